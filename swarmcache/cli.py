@@ -69,7 +69,7 @@ def _use_code_archive() -> None:
 
     outcome = code_archive.use(code_archive.TASK if command == "exec" else code_archive.CLIENT)
     if outcome == code_archive.MISSING and command in ("run", "start"):
-        from swarmcache.commands.run.archiving.building import build_and_use
+        from swarmcache.run.archiving.building import build_and_use
 
         build_and_use()
 
@@ -89,11 +89,12 @@ def main() -> int:
 
 def _run_command() -> int:
     """Run the command through the fast parser if that understands it, or else through typer."""
-    from swarmcache.commands import BadOption, fail, fast_parser, report
+    from swarmcache.base.console import BadOption, fail, report
+    from swarmcache.commands import fast_parser
     from swarmcache.errors import SwarmcacheError
 
     if sys.argv[1:2] == ["run"]:
-        from swarmcache.commands.run.coordinator.arguments import with_repeated_paths
+        from swarmcache.commands.run.arguments import with_repeated_paths
 
         sys.argv[2:], executable = with_repeated_paths(sys.argv[2:])
         if executable:
@@ -107,7 +108,7 @@ def _run_command() -> int:
         except SwarmcacheError as error:
             return fail(error)
 
-    from swarmcache.commands.start_up import lasting_imports
+    from swarmcache.runtime.start_up import lasting_imports
 
     if sys.argv[1:2] == ["__complete"]:  # not a typer command: its words are another command's
         with lasting_imports():
@@ -128,7 +129,7 @@ def _prepare(command: str, values: dict[str, Any]) -> Callable[[], int]:
     if command not in ("run", "start"):  # the others import too little to gain
         return fast_parser.prepare(command, values)
 
-    from swarmcache.commands.start_up import lasting_imports
+    from swarmcache.runtime.start_up import lasting_imports
 
     with lasting_imports():
         return fast_parser.prepare(command, values)

@@ -14,8 +14,8 @@ import pytest
 from hypothesis import find, settings, strategies
 
 from swarmcache.client.connection import local_socket
-from swarmcache.commands.start_up import lasting_imports
 from swarmcache.runtime.file_workers import pool
+from swarmcache.runtime.start_up import lasting_imports
 from swarmcache.storage.cache_dir import CacheDir
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache

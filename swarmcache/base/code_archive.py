@@ -1,6 +1,6 @@
 """The code archive: one file with the code of all modules that ``run`` needs on a node.
 
-Importing them from a file server takes thousands of operations. ``commands/run/archiving/`` builds
+Importing them from a file server takes thousands of operations. ``run/archiving/`` builds
 the archive, and docs/internals/code-archive.md has the design.
 
 Every process reads this file from the file server. So it is a single file that imports nothing of

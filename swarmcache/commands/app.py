@@ -8,12 +8,12 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from swarmcache.commands import fail
+from swarmcache.base.console import fail
 from swarmcache.errors import SwarmcacheError
 
 # The commands of each module, in the order of the manual. Each module has a typer ``app``.
 COMMANDS = {
-    "run.coordinator.command": ("run", "exec", "start", "stop"),
+    "run.command": ("run", "exec", "start", "stop"),
     "get.command": ("get",),
     "env.command": ("env",),
     "cp.command": ("cp",),
@@ -90,7 +90,7 @@ def run(arguments: list[str], app: typer.Typer | None = None) -> int:
 def _show_version(wanted: bool) -> None:
     if wanted:
         from swarmcache.base.version import version_line
-        from swarmcache.commands.terminal.output import printing
+        from swarmcache.terminal.output import printing
 
         with printing():
             print(version_line())

@@ -18,7 +18,7 @@ from typing import Any, Literal, get_args, get_type_hints
 import typer.main
 
 from swarmcache.commands.app import build_app
-from swarmcache.commands.terminal.output import printing
+from swarmcache.terminal.output import printing
 
 # The shell itself completes files and programs, with its own quoting and expansions.
 Kind = Literal["words", "files", "programs"]

@@ -7,9 +7,9 @@ import os
 
 import typer
 
-from swarmcache.commands import report
+from swarmcache.base.console import report
 from swarmcache.commands.options import ConfigOption, JsonOption
-from swarmcache.commands.terminal.output import printing
+from swarmcache.terminal.output import printing
 
 app = typer.Typer()
 

@@ -100,13 +100,13 @@ _REPEATABLE = ("writable", "prefetch", "mount", "exclude", "env", "data", "extra
 # For each command: its module, which has ``prepare_COMMAND``; its options; the parameter of its
 # operands, and whether it takes several.
 COMMANDS: dict[str, tuple[str, Options, str, bool]] = {
-    "get": ("get.main", GET, "files", True),
-    "env": ("env.main", ENV, "directory", False),
-    "cp": ("cp.main", CP, "paths", True),
-    "run": ("run.coordinator.main", RUN, "command", True),
+    "get": ("commands.get.main", GET, "files", True),
+    "env": ("commands.env.main", ENV, "directory", False),
+    "cp": ("commands.cp.main", CP, "paths", True),
+    "run": ("commands.run.main", RUN, "command", True),
     "exec": ("run.task.enter", {}, "command", True),
-    "start": ("run.coordinator.main", START, "", False),
-    "stop": ("run.coordinator.main", {}, "", False),
+    "start": ("commands.run.main", START, "", False),
+    "stop": ("commands.run.main", {}, "", False),
 }
 
 
@@ -151,6 +151,6 @@ def parse(arguments: list[str]) -> dict[str, Any] | None:
 def prepare(command: str, values: dict[str, Any]) -> Callable[[], int]:
     """Return the function that runs a parsed command. Raises BadOption."""
     function = f"prepare_{command}"
-    module = __import__(f"swarmcache.commands.{COMMANDS[command][0]}", fromlist=[function])
+    module = __import__(f"swarmcache.{COMMANDS[command][0]}", fromlist=[function])
     run: Callable[[], int] = getattr(module, function)(**values)
     return run

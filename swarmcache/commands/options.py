@@ -9,8 +9,8 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
+from swarmcache.base.console import BadOption
 from swarmcache.client.files.source import real_path_of
-from swarmcache.commands import BadOption
 from swarmcache.commands.fast_parser import parse_timeout
 
 ConfigOption = Annotated[Path | None, typer.Option("--config", help="The configuration file.")]

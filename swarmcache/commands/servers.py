@@ -15,8 +15,8 @@ from swarmcache.commands.options import (
     ConfigOption,
     SocketOption,
 )
-from swarmcache.commands.start_up import lasting_imports
 from swarmcache.errors import LocalError
+from swarmcache.runtime.start_up import lasting_imports
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

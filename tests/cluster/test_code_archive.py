@@ -105,7 +105,7 @@ def test_a_later_job_needs_few_operations_and_sees_nothing_of_the_archive(
 
 def test_archived_modules_keep_their_attributes_sources_and_data(site: Site, home: Path) -> None:
     script = """
-import importlib.resources, traceback, msgspec._core, swarmcache.commands.run.task as task
+import importlib.resources, traceback, msgspec._core, swarmcache.run.task as task
 from swarmcache.base import quantities
 for module in (msgspec, msgspec._core, task, quantities):
     print(module.__file__, module.__package__, module.__spec__.origin, vars(module).get("__path__"))

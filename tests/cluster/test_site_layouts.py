@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from swarmcache.base.locations import job_of
-from swarmcache.commands.run.workspace.directories import cache_bases
 from swarmcache.core.run.networks import Interface, ranked
 from swarmcache.protocol.run import Options, Plan
+from swarmcache.run.workspace.directories import cache_bases
 from testbed.box import require
 
 # The child is forked, although other tests may have left threads.

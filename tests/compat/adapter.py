@@ -145,7 +145,7 @@ def vacate_term(root, name, number):
 def slurm_epilog(sockets):
     """The installed epilog's command, with a directory in place of /var/tmp."""
     code = (
-        "import importlib.metadata as m, swarmcache.commands.run.workspace.places as places\n"
+        "import importlib.metadata as m, swarmcache.run.workspace.places as places\n"
         f"places.SWARMS_DIRS = [{str(sockets)!r}]\n"
         "(epilog,) = m.entry_points(name='swarmcache-slurm-epilog')\n"
         "raise SystemExit(epilog.load()())"

@@ -13,6 +13,7 @@ from tests.support.closing_report import without_other_reads
 
 # Each node's own disk. The hosts of a box share /tmp, and their /var/tmp is a tmpfs.
 SCRATCH, SCRATCH_MIB = "/run/scratch", 128
+RUN_MODULE = re.compile(r"swarmcache\.(commands\.)?run\.")  # in the command line of a process
 # Like ssh, runs a shell command on a host with a fresh environment. The host's server listens on a
 # socket in the box's directory.
 SSH = """#!/bin/sh
@@ -102,7 +103,7 @@ class Site:
         for node in self.box.nodes:
             commands = Path(f"/proc/{node.keeper.pid}/root/proc").glob("[0-9]*/cmdline")
             found += self.files_on(node)
-            found += [path for path in commands if "swarmcache.commands.run." in text_of(path)]
+            found += [path for path in commands if RUN_MODULE.search(text_of(path))]
         return found
 
     def wait_until_clean(self):

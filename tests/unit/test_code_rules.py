@@ -35,6 +35,7 @@ HIT_MODULES = {
     "commands.get.main",
     "commands.fast_parser",
     "errors",
+    "base.console",
     "base.lazy_imports",
     "base.locations",
 }

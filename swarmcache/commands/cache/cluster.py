@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from swarmcache.base.console import report
 from swarmcache.base.paths import is_within
 from swarmcache.base.quantities import parse_duration
 from swarmcache.base.units import rounded_size
@@ -20,21 +21,12 @@ from swarmcache.client.calls import threads
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import real_path_of
-from swarmcache.commands import report
 from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
     SocketOption,
     real_paths,
-)
-from swarmcache.commands.terminal.output import (
-    ExitStatus,
-    JsonArray,
-    duration_text,
-    path_fields,
-    printing,
-    shown_path,
 )
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.protocol.local import (
@@ -48,6 +40,14 @@ from swarmcache.protocol.local import (
     ReplicasOn,
     decode_node_answer,
     encode_request,
+)
+from swarmcache.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    duration_text,
+    path_fields,
+    printing,
+    shown_path,
 )
 
 # The largest reply: a page of 256 replicas with paths of maximum length.

@@ -12,9 +12,9 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from swarmcache.base.console import EXIT_FAILED, report
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
-from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.cache.table import FileTable
 from swarmcache.commands.options import (
     ConfigOption,
@@ -22,15 +22,6 @@ from swarmcache.commands.options import (
     SocketOption,
     real_paths,
 )
-from swarmcache.commands.terminal.output import (
-    ExitStatus,
-    JsonArray,
-    path_fields,
-    printing,
-    readable_path,
-    shown_path,
-)
-from swarmcache.commands.terminal.screen import Screen
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     AboutCache,
@@ -43,6 +34,15 @@ from swarmcache.protocol.local import (
     Unpin,
     Verify,
 )
+from swarmcache.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    path_fields,
+    printing,
+    readable_path,
+    shown_path,
+)
+from swarmcache.terminal.screen import Screen
 
 # The sort order "none" has no key: files are printed as they arrive.
 SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {

@@ -11,10 +11,10 @@ from typing import Annotated, Any
 
 import typer
 
+from swarmcache.base.console import report
 from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import FileLocations, local_path, locate, rank_hosts
-from swarmcache.commands import report
 from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
@@ -23,14 +23,14 @@ from swarmcache.commands.options import (
     NullOption,
     SocketOption,
 )
-from swarmcache.commands.terminal.output import (
+from swarmcache.errors import DaemonRefused, DirectoryUnusable, SourceUnreadable
+from swarmcache.terminal.output import (
     ExitStatus,
     JsonArray,
     path_fields,
     printing,
     shown_path,
 )
-from swarmcache.errors import DaemonRefused, DirectoryUnusable, SourceUnreadable
 
 FILES_HELP = "A file, a directory (all files below it) or a bundle (the files that it lists)."
 

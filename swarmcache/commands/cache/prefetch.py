@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from swarmcache.base.console import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Progress
 from swarmcache.client.calls.names import is_hub_name
@@ -20,7 +21,6 @@ from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.locate import Tree, expand
-from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
@@ -28,11 +28,6 @@ from swarmcache.commands.options import (
     JsonOption,
     ProgressOption,
     SocketOption,
-)
-from swarmcache.commands.terminal.output import (
-    JsonArray,
-    path_fields,
-    printing,
 )
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import SourceUnreadable
@@ -48,9 +43,14 @@ from swarmcache.protocol.local import (
     decode_prefetch_answer,
     encode_request,
 )
+from swarmcache.terminal.output import (
+    JsonArray,
+    path_fields,
+    printing,
+)
 
 if TYPE_CHECKING:
-    from swarmcache.commands.terminal.progress import TransferDisplay
+    from swarmcache.terminal.progress import TransferDisplay
 
 
 Reply = Placed | NodeSilent | Notice | Transferred
@@ -163,7 +163,7 @@ def run_prefetch(
     """
     display = None
     if progress and sys.stderr is not None and sys.stderr.isatty():
-        from swarmcache.commands.terminal.progress import TransferDisplay
+        from swarmcache.terminal.progress import TransferDisplay
 
         display = TransferDisplay()
     with printing(), ExitStack() as stack:

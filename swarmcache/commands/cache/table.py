@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from swarmcache.base.units import rounded_size
-from swarmcache.commands.terminal.layout import GAP, shortened
-from swarmcache.commands.terminal.output import duration_text, shown_path
 from swarmcache.protocol.local import CachedFile
+from swarmcache.terminal.layout import GAP, shortened
+from swarmcache.terminal.output import duration_text, shown_path
 
 # "cached by" is shown only if the daemon names the users.
 FORMATS = {

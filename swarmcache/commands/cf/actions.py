@@ -7,6 +7,10 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
+from swarmcache.base.console import (
+    EXIT_FAILED,
+    print_stderr,
+)
 from swarmcache.base.locations import OUTPUTS_DIRECTORY, default_output_dir
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.bundle_get import BundleAnswer
@@ -18,10 +22,6 @@ from swarmcache.client.files.source import real_path_of
 from swarmcache.client.locate import FileLocations, locate, own_path, path_by_settings
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
-from swarmcache.commands import (
-    EXIT_FAILED,
-    print_stderr,
-)
 from swarmcache.commands.cf.config import CfConfig
 from swarmcache.commands.cf.output import TransferLog, log_not_connected, print_result
 from swarmcache.errors import (

@@ -37,7 +37,7 @@ def install_cf(
     Run it again after moving swarmcache to another Python.
     """
     from swarmcache.commands.cf.install import install
-    from swarmcache.commands.terminal.output import printing
+    from swarmcache.terminal.output import printing
 
     installed = install(prefix)
     with printing():

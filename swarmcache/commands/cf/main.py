@@ -16,16 +16,16 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.client.connection.local_socket import connect
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.source import real_path_of
-from swarmcache.commands import (
+from swarmcache.base.console import (
     EXIT_FAILED,
     EXIT_NOT_CACHED,
     abandon_stdout,
     print_stderr,
 )
+from swarmcache.client.calls.names import may_be_bundle
+from swarmcache.client.connection.local_socket import connect
+from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.source import real_path_of
 from swarmcache.commands.cf.arguments import (
     COPY,
     GET,

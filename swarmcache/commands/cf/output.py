@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 
-from swarmcache.commands import print_stderr
+from swarmcache.base.console import print_stderr
 from swarmcache.errors import ReasonCode
 
 TYPE_CHECKING = False  # avoids importing typing

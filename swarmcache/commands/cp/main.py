@@ -8,14 +8,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from swarmcache.base.console import BadOption, report
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import HUB_NAME_REFUSED
-from swarmcache.commands import BadOption, report
-from swarmcache.commands.terminal.meter import Meter
-from swarmcache.commands.terminal.tally import CopyTally
 from swarmcache.errors import UsageError
+from swarmcache.terminal.meter import Meter
+from swarmcache.terminal.tally import CopyTally
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

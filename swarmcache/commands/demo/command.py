@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from swarmcache.commands.terminal.output import printing
+from swarmcache.terminal.output import printing
 
 app = typer.Typer()
 

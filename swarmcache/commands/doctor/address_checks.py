@@ -8,10 +8,10 @@ import socket
 from swarmcache.base.units import HostPort
 from swarmcache.commands.doctor.cluster_checks import connect_error
 from swarmcache.commands.doctor.findings import Finding, Found, Note, name_list
-from swarmcache.commands.interfaces import advice_on_advertised
 from swarmcache.config import Config
 from swarmcache.errors import ConfigError, RemoteError
 from swarmcache.net.direct import direct_rpc, is_this_host
+from swarmcache.net.interfaces import advice_on_advertised
 from swarmcache.net.link import node_behind
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.status import Node

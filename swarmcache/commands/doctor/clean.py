@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from swarmcache.base.console import report
 from swarmcache.base.units import rounded_size
 from swarmcache.client.cp.temp_files import LeftOver, remove_left_over
-from swarmcache.commands import report
 from swarmcache.commands.doctor.tree_walk import walk
-from swarmcache.commands.terminal.output import printing, shown_path
+from swarmcache.terminal.output import printing, shown_path
 
 
 def clean(directories: Sequence[Path]) -> int:

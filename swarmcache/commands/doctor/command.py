@@ -8,13 +8,13 @@ from typing import Annotated
 
 import typer
 
-from swarmcache.commands import EXIT_FAILED
+from swarmcache.base.console import EXIT_FAILED
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
     SocketOption,
 )
-from swarmcache.commands.terminal.output import printing
+from swarmcache.terminal.output import printing
 
 app = typer.Typer()
 

@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from swarmcache.commands.doctor.findings import Caution, Finding, Found, Note, name_list
-from swarmcache.commands.terminal.output import duration_text, shown_path
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.status import UNLISTED, UNREADABLE, Cluster, Member, SiteNode, SitePath
+from swarmcache.terminal.output import duration_text, shown_path
 
 _REMEDIES = {
     UNLISTED: "give all nodes the same site.paths, and reload or upgrade their daemons",

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from swarmcache.commands.terminal.output import shown_path
 from swarmcache.errors import (
     SwarmcacheError,
 )
+from swarmcache.terminal.output import shown_path
 
 LISTED_MAX = 10  # names listed per finding; the rest are counted
 

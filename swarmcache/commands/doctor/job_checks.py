@@ -9,14 +9,14 @@ from pathlib import Path
 from swarmcache.base.locations import NO_JOB, job_of
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.units import rounded_size
-from swarmcache.commands import interfaces
 from swarmcache.commands.doctor.findings import Found, Note, name_list
-from swarmcache.commands.run.mounts import namespace
-from swarmcache.commands.run.workspace import places
 from swarmcache.config import Config
 from swarmcache.core.run.networks import ranked
 from swarmcache.errors import LocalError
+from swarmcache.net import interfaces
 from swarmcache.protocol.run import NCCL_VARIABLE
+from swarmcache.run.mounts import namespace
+from swarmcache.run.workspace import places
 
 
 def check_job(config: Config) -> Found:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from swarmcache.api import Client
+from swarmcache.base.console import EXIT_FAILED, report
 from swarmcache.client.answers import Answer, Progress
-from swarmcache.commands import EXIT_FAILED, report
 from swarmcache.commands.get.main import directory_options, print_answers
 from swarmcache.errors import NotCached, SourceUnreadable
 

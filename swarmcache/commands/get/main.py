@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import sys
 
+from swarmcache.base.console import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
 from swarmcache.client.answers import Answer
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
-from swarmcache.commands import EXIT_FAILED, EXIT_NOT_CACHED, BadOption, abandon_stdout, report
 from swarmcache.errors import NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from swarmcache.client.answers import OnProgress, Progress
     from swarmcache.client.daemon_client import AnyPath
     from swarmcache.client.directory_options import DirectoryOptions
-    from swarmcache.commands.terminal.meter import Meter
-    from swarmcache.commands.terminal.tally import GetTally
+    from swarmcache.terminal.meter import Meter
+    from swarmcache.terminal.tally import GetTally
 
 
 def prepare_get(
@@ -163,8 +163,8 @@ class _Bar:
 
     def _show(self, progress: Progress) -> None:
         if self._shown is None:
-            from swarmcache.commands.terminal.meter import Meter
-            from swarmcache.commands.terminal.tally import GetTally
+            from swarmcache.terminal.meter import Meter
+            from swarmcache.terminal.tally import GetTally
 
             self._shown = GetTally(), Meter()
         tally, meter = self._shown

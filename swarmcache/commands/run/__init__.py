@@ -1,6 +1,10 @@
-"""``swarmcache run``, ``start`` and ``stop``: a private swarm for one job.
+"""The command lines of ``run``, ``exec``, ``start`` and ``stop``.
 
-``coordinator/``, ``agent/``, ``server/`` and ``fetcher/`` are one process each. The other files
-serve several of them. "The life of a run" in docs/internals/architecture.md follows a job through
-all of them.
+The package ``swarmcache.run`` does their work.
 """
+
+import time
+
+# When ``run`` began to load its code. The start of the process is no measure of that, since a
+# script may end with ``exec swarmcache run``.
+BEGAN_S = time.monotonic()

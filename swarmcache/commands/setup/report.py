@@ -11,10 +11,10 @@ from pathlib import Path
 
 from swarmcache.base.locations import find_config_file
 from swarmcache.base.units import HostPort
-from swarmcache.commands.interfaces import advice_on_advertised
 from swarmcache.commands.setup.plan import Plan
 from swarmcache.commands.setup.settings import advertised
 from swarmcache.commands.setup.systemd import DAEMON, SOCKET, TRACKER
+from swarmcache.net.interfaces import advice_on_advertised
 
 COLUMNS = 80
 DONE = {"create": "created", "keep": "kept", "replace": "replaced"}

@@ -12,19 +12,19 @@ from typing import Annotated, Any, NoReturn
 
 import typer
 
+from swarmcache.base.console import report
 from swarmcache.base.quantities import parse_duration
 from swarmcache.client.daemon_client import Client
-from swarmcache.commands import report
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
     SocketOption,
 )
 from swarmcache.commands.status.tables import Limits, statistics_lines, status_lines
-from swarmcache.commands.terminal.layout import ERROR, Line, paragraph
-from swarmcache.commands.terminal.output import DAY_S, printing
-from swarmcache.commands.terminal.screen import Screen
 from swarmcache.errors import DaemonUnavailable, PeerUnavailable, RemoteError
+from swarmcache.terminal.layout import ERROR, Line, paragraph
+from swarmcache.terminal.output import DAY_S, printing
+from swarmcache.terminal.screen import Screen
 
 INTERVAL_S = 2.0
 INTERVAL_MIN_S = 0.1  # each update costs the tracker a status of all nodes

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from swarmcache.commands.terminal.output import duration_text
+from swarmcache.terminal.output import duration_text
 
 # A running tracker lists the nodes that it rejects, so old gossip would only name daemons that have
 # been stopped. Recent gossip also finds those that cannot reach it.

@@ -14,8 +14,8 @@ from typing import Any, TypeAlias
 
 from swarmcache.base.units import rounded_size
 from swarmcache.commands.status.plain_nodes import refused_plain_nodes
-from swarmcache.commands.terminal.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
-from swarmcache.commands.terminal.output import duration_text
+from swarmcache.terminal.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
+from swarmcache.terminal.output import duration_text
 
 Fields: TypeAlias = Mapping[str, Any]
 

@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from swarmcache.base.console import abandon_stdout
 from swarmcache.client.locate import NodeBytes
-from swarmcache.commands import abandon_stdout
 from swarmcache.commands.submit.job_script import NoPreference, Submission
 from swarmcache.errors import LocalError
 

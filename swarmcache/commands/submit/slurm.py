@@ -19,8 +19,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import ClassVar
 
+from swarmcache.base.slurm_queries import query_environ
 from swarmcache.client.locate import NodeBytes
-from swarmcache.commands.slurm_queries import query_environ
 from swarmcache.commands.submit.job_script import NoPreference, Submission
 from swarmcache.commands.submit.scheduler import Placement, Rankings, Scheduler, query
 

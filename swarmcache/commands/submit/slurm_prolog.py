@@ -28,7 +28,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from swarmcache.commands import report
+from swarmcache.base.console import report
 
 PREFIX = "swarmcache:"
 COMMENT_MAX_BYTES = 1024  # slurmctld rejects a job with a longer comment

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from swarmcache.base.console import report
 from swarmcache.client.calls.threads import call
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import NodeBytes, files_of, locate, rank_hosts
-from swarmcache.commands import report
 from swarmcache.commands.submit.grid_engine import GridEngine
 from swarmcache.commands.submit.job_files import DRY_RUN_MAX_S, DryRun
 from swarmcache.commands.submit.job_script import (
@@ -29,8 +29,8 @@ from swarmcache.commands.submit.job_script import (
 from swarmcache.commands.submit.scheduler import Placement, Rankings, Scheduler, submit
 from swarmcache.commands.submit.slurm import Slurm
 from swarmcache.commands.submit.slurm_prolog import comment_for
-from swarmcache.commands.terminal.output import printing
 from swarmcache.errors import SwarmcacheError, UsageError
+from swarmcache.terminal.output import printing
 
 SCHEDULERS: dict[str, type[Scheduler]] = {"sbatch": Slurm, "qsub": GridEngine}
 TASK_VARIABLES = (b"SLURM_ARRAY_TASK_ID", b"SGE_TASK_ID")

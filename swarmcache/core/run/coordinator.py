@@ -1,6 +1,6 @@
 """The state machine of ``run``: waits for the nodes, reports their problems, and stops them.
 
-``commands/run/coordinator/swarm.py`` is its driver.
+``run/coordinator/swarm.py`` is its driver.
 
 Invariant: all agents are told of the same tracker, and no agent is ended that may still be waiting
 for the job's processes.

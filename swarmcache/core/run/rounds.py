@@ -2,7 +2,7 @@
 
 Inputs are fetched in *rounds*, one at a time. The job waits for the first. Later rounds bring the
 inputs of ``--no-wait``, and retry those that have fallen back. To *switch* an input is to turn its
-link to the copy, or to mount the copy. ``commands/run/fetcher/main.py`` is the driver.
+link to the copy, or to mount the copy. ``run/fetcher/main.py`` is the driver.
 
 Invariant: once the job runs, an input that it can write to is switched only by a *guarded* round,
 which watches for such writes.

@@ -2,7 +2,7 @@
 
 Linux removes all mounts below a directory whose lookup fails once, as in an outage of the file
 server. And a cache disk that fails hides healthy originals. An inspection finds both without a
-request to the file server. ``commands/run/watch/watcher.py`` is the driver.
+request to the file server. ``run/watch/watcher.py`` is the driver.
 
 Invariant: only a mount that has vanished costs the file server anything, and no copy on a failed
 disk is mounted again.

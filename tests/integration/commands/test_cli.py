@@ -25,11 +25,11 @@ import swarmcache
 from swarmcache.cli import plain_get, put_pythonpath_last
 from swarmcache.client.answers import Progress
 from swarmcache.commands.app import COMMANDS, GROUPS, build_app
-from swarmcache.commands.terminal.progress import TransferDisplay
-from swarmcache.commands.terminal.tally import GetTally
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import NodeStatus, Original
 from swarmcache.protocol.local import Progress as DaemonProgress
+from swarmcache.terminal.progress import TransferDisplay
+from swarmcache.terminal.tally import GetTally
 from tests.support.scripted_daemon import Asked, ScriptedDaemon, caching_in
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
@@ -470,7 +470,7 @@ def test_the_bar_ends_quietly_with_its_terminal() -> None:
     script = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.commands.terminal.progress import TransferDisplay
+from swarmcache.terminal.progress import TransferDisplay
 display = TransferDisplay()
 display.show("file", 1, 2)
 sys.stdin.read()

@@ -18,10 +18,10 @@ import pytest
 
 from swarmcache.base.units import HostPort
 from swarmcache.commands.app import run
-from swarmcache.commands.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
 from swarmcache.core.tracker.events import CloseSession
 from swarmcache.core.tracker.state import TrackerState
 from swarmcache.net.direct import is_this_host
+from swarmcache.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server
 

@@ -16,12 +16,12 @@ from swarmcache.commands.doctor import checks
 from swarmcache.commands.doctor.cluster_checks import check_ports
 from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
 from swarmcache.commands.doctor.findings import Finding, Note
-from swarmcache.commands.run.running_daemon import refusal
 from swarmcache.config import load
 from swarmcache.errors import ConfigError
 from swarmcache.net.metrics import daemon_metrics, tracker_metrics
 from swarmcache.protocol import noise
 from swarmcache.protocol.run import Options, Plan, Stop, encode
+from swarmcache.run.running_daemon import refusal
 from testbed import fork_server
 from testbed.box import wait_until
 from tests.support.local_daemons import (

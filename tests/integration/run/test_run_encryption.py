@@ -7,15 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run.coordinator import main
-from swarmcache.commands.run.running_daemon import refusal
+from swarmcache.commands.run.main import prepare_run
 from swarmcache.protocol.run import Options
+from swarmcache.run.running_daemon import refusal
 from tests.support.local_daemons import LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'
-FIRST_HOST_ENCRYPTS = (
-    "from swarmcache.commands.run.coordinator import main; main.refusal_to_encrypt = str"
-)
+FIRST_HOST_ENCRYPTS = "from swarmcache.run.coordinator import main; main.refusal_to_encrypt = str"
 
 
 def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
@@ -70,5 +68,5 @@ def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys)
     monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
     monkeypatch.setitem(sys.modules, "swarmcache.protocol.noise", None)
 
-    assert main.prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
+    assert prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
     assert "pip install --upgrade cryptography" in capsys.readouterr().err

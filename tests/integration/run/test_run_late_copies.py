@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from swarmcache.api import Client
-from swarmcache.commands.run.writes import Writes
+from swarmcache.run.writes import Writes
 from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE
 from tests.integration.run.test_run_mount import crowd, put

@@ -15,8 +15,8 @@ pytestmark = pytest.mark.slow
 SERVER = """
 import os, sys, time
 from pathlib import Path
-from swarmcache.commands.run.server import main as server
-from swarmcache.commands.run.workspace.directories import Directories
+from swarmcache.run.server import main as server
+from swarmcache.run.workspace.directories import Directories
 from swarmcache.protocol.run import Options
 from swarmcache.protocol.run import Plan
 from swarmcache.daemon.cluster import tracker_session

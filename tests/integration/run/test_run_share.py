@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.commands.app import run
-from swarmcache.commands.run.coordinator import share
 from swarmcache.protocol.run import Options, Plan
+from swarmcache.run.coordinator import share
 from swarmcache.storage import meeting_place
 from tests.support.closing_report import without_report
 

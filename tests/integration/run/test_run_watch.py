@@ -27,7 +27,7 @@ def started(directory, *options, socket="/no/daemon"):
 def unmount(job, paths):
     """As the kernel does when a lookup above them fails."""
     record = find_record(job.ask("echo $_SWARMCACHE_MOUNTS"))
-    program = "from swarmcache.commands.run.mounts.namespace import Namespace;"
+    program = "from swarmcache.run.mounts.namespace import Namespace;"
     program += f"Namespace(*{record}).unmount({list(map(bytes, paths))})"
     subprocess.run([SWARMCACHE.with_name("python"), "-c", program], check=True)
 

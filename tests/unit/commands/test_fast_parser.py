@@ -92,7 +92,7 @@ def test_the_fast_parser_accepts_every_option(name):
 @pytest.mark.slow
 def test_no_command_that_jobs_wait_for_imports_typer():
     modules = ", ".join(f"swarmcache.commands.{each[0]}" for each in COMMANDS.values())
-    helpers = "swarmcache.commands.run.agent.supervisor, swarmcache.commands.run.fetcher.main"
+    helpers = "swarmcache.run.agent.supervisor, swarmcache.run.fetcher.main"
     script = f"import sys, swarmcache.cli, {modules}, {helpers}; print('typer' in sys.modules)"
 
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"

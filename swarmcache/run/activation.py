@@ -1,0 +1,163 @@
+"""Activates a venv or conda environment for the command of ``run``.
+
+The environment's own scripts run in bash on this host, as they would at the top of a job
+script. The job gets their limits and umask, and their variables in a form that is valid on all
+nodes.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import re
+import resource
+import subprocess
+import tempfile
+from contextlib import suppress
+
+from swarmcache.errors import LocalError
+from swarmcache.run.job import Context
+
+# The output of the scripts goes to stderr. The shell's state comes back on the former stdout.
+# $1 is the soft limit on open files, and the other arguments are the scripts to source.
+_SOURCE = """exec 9>&1 >&2; ulimit -Sn "$1"; swarmcache_scripts=("${@:2}"); set --
+for swarmcache_script in "${swarmcache_scripts[@]}"; do . "$swarmcache_script" 9>&-; done
+{ printf '%s\\0' "$(umask)" "$(</proc/self/limits)"; /usr/bin/env -0; } >&9"""
+# The job's exported shell options. Many activation scripts would fail under its "set -eu".
+_OPTIONS = ("SHELLOPTS", "BASHOPTS")
+# Changes to these variables concern only the shell, and do not reach the job.
+_OF_THE_SHELL = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "PS1", *_OPTIONS})
+_LIMITS = re.compile(rb"^Max \D+? (\d+|unlimited) +(\d+|unlimited)", re.MULTILINE)
+
+
+def activated(prefix: str, context: Context, *, quiet: bool = False) -> Context:
+    """What a process inherits in the environment at ``prefix``. Raises LocalError.
+
+    ``quiet``: discard the output of its scripts.
+    """
+    before = context.environ
+    environ = {name: value for name, value in before.items() if name != "PYTHONHOME"}
+    context = context._replace(environ=environ)
+
+    is_conda = os.path.isdir(f"{prefix}/conda-meta")
+    if is_conda:
+        context = _deactivated(context, quiet)
+        context = _conda_activated(prefix, context, quiet)
+    else:
+        context = _sourced(_files(prefix, "bin/activate"), context, quiet)
+
+    # The scripts may know the environment by other paths, but only ``prefix`` is valid everywhere.
+    environ = dict(context.environ)
+    aliases = [os.path.realpath(prefix)]
+    if not is_conda:
+        # The script names the place where the venv was made, even if it has been moved since.
+        if environ.get("VIRTUAL_ENV") != before.get("VIRTUAL_ENV"):
+            aliases.append(environ.get("VIRTUAL_ENV", ""))
+        environ["VIRTUAL_ENV"] = prefix
+
+    for name, value in environ.items():
+        if value != before.get(name):
+            parts = (_replace_aliases(part, aliases, prefix) for part in value.split(os.pathsep))
+            environ[name] = os.pathsep.join(parts)
+
+    _put_on_path(prefix, environ)
+    return context._replace(environ=environ)
+
+
+def _conda_activated(prefix: str, context: Context, quiet: bool) -> Context:
+    """Set the variables of a conda environment, and then source its activation scripts."""
+    environ = dict(context.environ)
+    environ.pop("VIRTUAL_ENV", None)  # uv and other tools would prefer it
+    environ |= {"CONDA_PREFIX": prefix, "CONDA_DEFAULT_ENV": prefix, **_conda_variables(prefix)}
+    _put_on_path(prefix, environ)
+
+    scripts = sorted(_files(prefix, "etc/conda/activate.d/*.sh"))
+    return _sourced(scripts, context._replace(environ=environ), quiet)
+
+
+def _deactivated(context: Context, quiet: bool) -> Context:
+    """Leave the conda environment that was active when the job was submitted, as conda does."""
+    if not (former := context.environ.get("CONDA_PREFIX")):
+        return context
+    scripts = sorted(_files(former, "etc/conda/deactivate.d/*.sh"), reverse=True)
+    context = _sourced(scripts, context, quiet)
+
+    former_variables = _conda_variables(former)
+    environ = {
+        name: value for name, value in context.environ.items() if name not in former_variables
+    }
+    parts = environ.get("PATH", os.defpath).split(os.pathsep)
+    environ["PATH"] = os.pathsep.join(each for each in parts if each != f"{former}/bin")
+    return context._replace(environ=environ)
+
+
+def _put_on_path(prefix: str, environ: dict[str, str]) -> None:
+    path = environ.get("PATH", os.defpath)
+    if f"{prefix}/bin" not in path.split(os.pathsep):
+        environ["PATH"] = os.pathsep.join([f"{prefix}/bin", path])
+
+
+def _replace_aliases(text: str, aliases: list[str], prefix: str) -> str:
+    """Replace the paths ``aliases`` by ``prefix``, also within options such as ``-I/x``."""
+    for alias in filter(None, aliases):
+        text = re.sub(rf"{re.escape(alias)}(?=[/ ]|$)", lambda _: prefix, text)
+    return text
+
+
+def _files(prefix: str, pattern: str) -> list[str]:
+    return glob.glob(f"{glob.escape(prefix)}/{pattern}")
+
+
+def _conda_variables(prefix: str) -> dict[str, str]:
+    """The variables that the packages set, overridden by ``conda env config vars``."""
+    found: dict[str, str] = {}
+    for path in [*sorted(_files(prefix, "etc/conda/env_vars.d/*")), f"{prefix}/conda-meta/state"]:
+        try:
+            with suppress(FileNotFoundError), open(path, "rb") as file:
+                content = json.load(file)
+                values = content.get("env_vars", {}) if path.endswith("/state") else content
+                found |= {name: str(value) for name, value in values.items()}
+        except (OSError, ValueError, AttributeError) as error:
+            raise LocalError(f"--env: cannot read the variables in {path}: {error}") from error
+    return {name: value for name, value in found.items() if value != "***unset***"}
+
+
+def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
+    """Source the scripts in bash, and return the context that they leave. Raises LocalError."""
+    if not scripts:
+        return context
+    kind = resource.RLIMIT_NOFILE
+    descriptors_max = (context.limits.get(kind) or resource.getrlimit(kind))[0]
+    try:
+        # Not a pipe, which a process that a script leaves in the background would keep open.
+        with tempfile.TemporaryFile() as state:
+            status = subprocess.call(
+                ["/bin/bash", "--norc", "-c", _SOURCE, "bash", str(descriptors_max), *scripts],
+                env={name: each for name, each in context.environ.items() if name not in _OPTIONS},
+                stdin=subprocess.DEVNULL,
+                stdout=state,
+                stderr=subprocess.DEVNULL if quiet else None,
+            )
+            state.seek(0)
+            fields = state.read().split(b"\0")
+    except OSError as error:
+        raise LocalError(f"--env: cannot run bash to activate it: {error.strerror}") from error
+    if status or len(fields) < 3:
+        raise LocalError(f"--env: an activation script has exited with status {status}")
+
+    # The fields are the umask, the table of limits, and then one NAME=VALUE for each variable.
+    pairs = (os.fsdecode(entry).partition("=") for entry in fields[2:] if entry)
+    environ = {name: value for name, _, value in pairs if name not in _OF_THE_SHELL}
+    environ |= {name: context.environ[name] for name in _OF_THE_SHELL & context.environ.keys()}
+    # The kernel lists the limits in the order of their numbers.
+    limits = {
+        number: (_limit(soft), _limit(hard))
+        for number, (soft, hard) in enumerate(_LIMITS.findall(fields[1]))
+    }
+    umask = int(fields[0], 8)
+    return context._replace(environ=environ, limits={**context.limits, **limits}, umask=umask)
+
+
+def _limit(text: bytes) -> int:
+    return int(text) if text.isdigit() else resource.RLIM_INFINITY

@@ -1,0 +1,1 @@
+"""The process that srun or ssh starts on each node."""

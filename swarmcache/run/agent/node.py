@@ -1,0 +1,334 @@
+"""What an agent runs on its node: the links, the namespace, the server and the fetcher.
+
+With ``--share``, the jobs on a node use one cache, and one of them runs its daemon. A job that
+begins with another job's daemon is a *guest*.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from contextlib import ExitStack, suppress
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
+from swarmcache.base.paths import is_within
+from swarmcache.base.surroundings import LINKED, Surroundings
+from swarmcache.base.views import view_of
+from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import CacheUsers, Plan
+from swarmcache.run.agent.fetcher_process import FetcherProcess
+from swarmcache.run.agent.observer_process import ObserverProcess
+from swarmcache.run.agent.results_in_cache import leave_for_later_jobs, shared_names_of
+from swarmcache.run.agent.saving import run_name, save_added_files
+from swarmcache.run.agent.server_process import ServerProcess
+from swarmcache.run.agent.shared_changes import report_shared_changes
+from swarmcache.run.agent.unsaved import Unsaved
+from swarmcache.run.agent.watcher_process import WatcherProcess
+from swarmcache.run.reports import clean_up_pulse, send, send_problem
+from swarmcache.run.running_daemon import UNCOVERED, has_permanent_daemon
+from swarmcache.run.workspace import leftovers, links
+from swarmcache.run.workspace.added_directories import added_directories
+from swarmcache.run.workspace.added_files import AddedFile, Copy, Search, Zone, is_rescued
+from swarmcache.run.workspace.command_notice import send_notice
+from swarmcache.run.workspace.directories import Directories, cache_bases, make_directories
+from swarmcache.run.workspace.link_directories import make_links
+from swarmcache.run.workspace.node_cache import NodeCache
+from swarmcache.run.workspace.owners import IsNeeded, needed_by_jobs
+from swarmcache.run.workspace.places import Place, socket_places
+from swarmcache.run.workspace.shared_links import SharedLinks
+from swarmcache.run.workspace.view_locks import HeldViews
+
+_HELD_FD_MIN = 1024  # leaves the descriptors that ``select`` can watch
+
+
+class Node:
+    """The processes and directories of a job on one node.
+
+    ``server``: the job's own daemon, if it has started one.
+    ``has_daemon``: whether any daemon serves the job: the permanent one, another job's, or its own.
+    """
+
+    def __init__(self, plan: Plan, stack: ExitStack, *, has_daemon: bool) -> None:
+        """Create the directories, which ``stack`` removes, and start the processes."""
+        self.has_daemon = has_daemon
+        self.fetcher = FetcherProcess(self._on_copy, self._announce_cache)
+        self.server: ServerProcess | None = None
+        self._watcher: WatcherProcess | None = None
+        self._observer: ObserverProcess | None = None
+        self._order: messages.Fetch | None = None
+        self._plan = plan
+        self._environ = dict(os.environ)
+        self._began_ns = time.time_ns()
+        self._views = HeldViews()
+        self._shared_links = SharedLinks()
+        self._shared: NodeCache | None = None
+        self._is_guest = False  # it has begun with another job's daemon
+        self._caches: list[bytes] = []
+        self._own_caches: list[bytes] = []  # of a daemon that is not permanent
+
+        parents = socket_places()
+        bases = cache_bases(plan, os.environ) if plan.daemons else []
+        is_needed = needed_by_jobs(plan.name)
+        searched = [place.path for place in parents + bases]
+        leftovers.remove_in_background(searched, plan.name, is_needed, stack)
+
+        self._links = make_links(plan, parents, stack)
+        send(messages.Linked(list(map(os.fsdecode, self._links))))
+
+        if plan.daemons:
+            self._provide_daemon(parents, bases, is_needed, stack)
+        elif not has_daemon:
+            send_problem("its permanent daemon does not answer", fatal=True)
+
+        if plan.options.inputs:
+            self.fetcher.launch(self._environ)
+        if plan.options.mounts and self._links:
+            # Tasks look for the namespace in the first directory that has the swarm's name.
+            named = (directory for directory in self._links if plan.name.encode() in directory)
+            _hold_namespace(next(named), stack)
+
+    def _provide_daemon(
+        self, parents: list[Place], bases: list[Place], is_needed: IsNeeded, stack: ExitStack
+    ) -> None:
+        """Start the job's own daemon or join that of another job, and report a failure."""
+        plan = self._plan
+        # If no daemon comes up, the client must not turn to that of another run.
+        self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
+        if plan.options.encrypt and has_permanent_daemon():
+            send_problem(UNCOVERED)
+
+        try:
+            self._use(make_directories(plan, parents, bases, is_needed, stack))
+        except (SwarmcacheError, OSError) as error:
+            send_problem(str(error), fatal=True)
+
+    def _use(self, directories: Directories) -> None:
+        """Start a server in these directories, unless another job already serves their cache."""
+        self._directories = directories
+        self._shared = directories.shared
+        self._environ["SWARMCACHE_SOCKET"] = str(directories.own / SWARM_SOCKET_NAME)
+        if self._shared is not None:
+            standby = os.open(directories.own / STANDBY_NAME, os.O_RDWR | os.O_CREAT, 0o600)
+            fcntl.flock(standby, fcntl.LOCK_EX)
+            self._is_guest = not self._shared.lead()
+
+        if self._is_guest:
+            send(directories.chosen())
+        else:
+            self.server = ServerProcess(self._plan, directories)
+        self.has_daemon = True
+
+        cache = directories.cache.resolve()
+        self._own_caches.append(bytes(cache))
+        self._announce_cache(bytes(cache.parent))
+
+    @property
+    def _cache_users(self) -> CacheUsers:
+        if self._shared is not None:
+            return CacheUsers.SHARE_NAME
+        return CacheUsers.THIS_JOB if self._plan.daemons else CacheUsers.ALL_JOBS
+
+    @property
+    def fds(self) -> list[int]:
+        """The descriptors to wait for. Call ``advance`` when one is readable."""
+        if self.server is None or self.fetcher.started:
+            return self.fetcher.fds + (self._observer.fds if self._observer else [])
+        return [self.server.ready_fd]
+
+    def tell(self, order: messages.Join) -> None:
+        """Pass the coordinator's choice of tracker on to the server."""
+        if self.server is not None and not self._is_guest:
+            self.server.tell(order)
+
+    def prepare_for_command(self, request: messages.Observe) -> None:
+        """Have the server free its memory, and start the observer."""
+        if self.server is not None:
+            send_notice(self._directories.own)
+
+        if not self._plan.options.observe:
+            send(messages.Observing())
+        elif self._order is not None:  # otherwise the daemon is still starting
+            copies = list(map(self._announcement_of, self.fetcher.copies))
+            caches = self._own_caches or self._caches
+            self._observer = ObserverProcess(self._plan.name, self._order, request, copies, caches)
+
+    def _announcement_of(self, copy: Copy) -> messages.Cached:
+        index = self._plan.options.inputs.index(copy.input)
+        return messages.Cached(index, copy.path, copy.since_ns)
+
+    def advance(self) -> None:
+        """Start the fetcher once the daemon serves, and handle what the processes have sent."""
+        had_fetched = self.fetcher.done
+        self._watch_daemon()
+
+        is_starting = self.server is not None and self.has_daemon and not self.server.is_ready()
+        if not (is_starting or self.fetcher.started):
+            self._start_fetching()
+
+        self.fetcher.advance()
+        if self._watcher is not None:
+            self._watcher.advance()
+        if self._observer is not None:
+            self._observer.advance()
+
+        if self._shared is not None and self.fetcher.done and not had_fetched:
+            self._shared.settle()
+
+    def _start_fetching(self) -> None:
+        if self.server is None and self.has_daemon:  # a server says that itself
+            send(messages.Serving())
+
+        plan = self._plan
+        self._order = messages.Fetch(
+            plan.options, self._links, plan.editable, self.has_daemon, self._cache_users
+        )
+        self.fetcher.start(self._order)
+        self._watcher = WatcherProcess(self._order)
+
+    def _watch_daemon(self) -> None:
+        """Notice the exit of this job's server, or take over from another job whose server is gone.
+
+        Each job tries to take over once, and then leaves that to the others.
+        """
+        if self.server is not None:
+            self.has_daemon = not self.server.check()
+        elif self._shared is not None and self.has_daemon and self._shared.lead():
+            try:
+                self.server = ServerProcess(self._plan, self._directories)
+                self.server.tell(messages.Join(""))
+            except OSError as error:
+                self.has_daemon = False
+                send_problem(str(error), fatal=True)
+        if not self.has_daemon:
+            self._resign()
+
+    def _resign(self) -> None:
+        """Let another job run the shared daemon, and stop standing by to take over."""
+        if self._shared is not None:
+            self._shared.resign()
+            leftovers.remove_files([bytes(self._directories.own / STANDBY_NAME)])
+
+    def _on_copy(self, copy: Copy) -> None:
+        """Keep a copy for the job, and let its containers reach it."""
+        if self._observer is not None:
+            self._observer.add(self._announcement_of(copy))
+
+        view = view_of(copy.path)
+        if view:
+            self._views.hold(view)
+        elif self._shared or (copy.input.is_linked and not self._plan.daemons):
+            # A job's own daemon evicts nothing that it has given. Any other spares what is open.
+            _keep_open(copy.path)
+
+        if copy.input.is_linked and not view:
+            self._join_shared_links()
+        if not self._is_announced(copy.path):
+            self._announce_cache(user_directory_of(copy.path))
+
+    def _join_shared_links(self) -> None:
+        """Take over the fetcher's hold on the links that it has made outside the views."""
+        for directory in Surroundings(self._links).paths[LINKED]:
+            with suppress(OSError):
+                self._shared_links.join(user_directory_of(directory))
+
+    def _is_announced(self, path: bytes) -> bool:
+        return any(is_within(path, cache) for cache in self._caches)
+
+    def _announce_cache(self, cache: bytes) -> None:
+        """Report a new cache directory. The first one becomes the target of the cache link."""
+        if not cache or self._is_announced(cache):
+            return
+
+        if not self._caches:
+            with suppress(OSError):
+                for directory in self._links:
+                    links.point_at_cache(directory, cache)
+        self._caches.append(cache)
+        send(messages.Storing(cache))
+
+    def stop(self, wait_max_s: float, *, compare_originals: bool, hurried: bool) -> None:
+        """End the node's processes. The daemon serves until the added files are saved."""
+        self.fetcher.close()
+        if self._observer is not None:
+            self._observer.finish(hurried=hurried)
+        if self._watcher is not None:
+            self._watcher.close(compare_originals=compare_originals)
+        self._save_results()
+        self._views.release()
+        self._shared_links.leave(Surroundings(self._links).paths[LINKED])
+
+        if self._is_guest:
+            send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))
+        elif self.fetcher.repeated_bytes:
+            send(messages.Repeated(self.fetcher.repeated_bytes))
+        if self.server is not None:
+            self.server.stop(wait_max_s)
+        self._resign()
+
+    def _save_results(self) -> None:
+        """Find and save the files that the job has written into the cache."""
+        copies = self.fetcher.copies
+        own_cache = self._own_caches[0] if self._own_caches else b""
+        late = [copy.path for copy in copies if not self._plan.options.awaits(copy.input)]
+        search = Search(copies, self._links, own_cache, self._began_ns, late)
+        files = search.files(clean_up_pulse())
+
+        has_saved_all = self._save(files) if files else True
+        if has_saved_all and self._plan.daemons and self._plan.options.keep_cache:
+            self._remove_from_kept_cache(added_directories(copies, clean_up_pulse()))
+
+        if self._shared is not None and self._shared.had_other_members():
+            report_shared_changes(copies, files)
+        if self._cache_users is CacheUsers.ALL_JOBS:
+            leave_for_later_jobs(files)
+
+    def _save(self, files: list[AddedFile]) -> bool:
+        """Save the job's files, and return whether all are saved. The others stay on the node."""
+        ending = {links: os.path.dirname(links) for links in self._links}
+        ending |= {cache: os.path.dirname(os.path.dirname(cache)) for cache in self._own_caches}
+        unsaved = Unsaved(run_name(self._plan), ending)
+        unsaved.keep(files, clean_up_pulse())
+
+        def on_saved(saved: list[AddedFile]) -> None:
+            unsaved.release(saved)
+            self._remove_from_kept_cache([file.path for file in saved if not _may_stay(file)])
+
+        has_saved_all = save_added_files(
+            self._plan, files, self._environ, on_saved, unsaved.release, self._watch_daemon
+        )
+        if not has_saved_all:
+            is_alone = self._cache_users is CacheUsers.THIS_JOB
+            unsaved.report(files, self._own_caches if is_alone else [])
+        return has_saved_all
+
+    def _remove_from_kept_cache(self, paths: list[bytes]) -> None:
+        """Remove saved files from a cache in which they would outlive their originals."""
+        if self._shared is not None:
+            self._shared.remove_in_the_end(shared_names_of(paths))
+        elif self._plan.daemons and self._plan.options.keep_cache:
+            leftovers.remove_files(shared_names_of(paths))
+
+
+def _may_stay(file: AddedFile) -> bool:
+    """Whether the next job finds a file in a kept cache: a new one beside a copy of ``get``."""
+    return (
+        file.zone is Zone.ELSEWHERE and not is_rescued(file) and not os.path.lexists(file.original)
+    )
+
+
+def _keep_open(path: bytes) -> None:
+    """Hold a copy open until the agent exits, which protects it from eviction."""
+    with suppress(OSError):
+        fd = os.open(path, os.O_RDONLY)
+        fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, _HELD_FD_MIN)
+        os.close(fd)
+
+
+def _hold_namespace(directory: bytes, stack: ExitStack) -> None:
+    from swarmcache.run.mounts import namespace
+
+    if obstacle := namespace.create(os.fsdecode(directory), stack):
+        send_problem(f"--mount: {obstacle}, so the job reads the originals: use --data and --env")

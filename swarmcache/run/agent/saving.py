@@ -1,0 +1,252 @@
+"""Saves the files that a job has written into the cache, before the agent removes that.
+
+They go to a new directory and never to the original: several nodes may have written one name, and
+the copy of a permanent daemon may hold the unfinished files of another job.
+
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...      from the copy of an input
+    PLACE/swarmcache-saved-JOB-RANDOM/NODE/by-path/...   others, by the path that they stand for
+
+A child process does the work, because the file server may hang. All code that it needs is loaded
+with this module, since swarmcache may be upgraded or removed while the job runs.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import select
+import signal
+import socket
+import stat
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import groupby
+
+import swarmcache.base.locks  # the client imports these three only when it needs them
+import swarmcache.base.path_expansion
+import swarmcache.config.loading  # noqa: F401
+from swarmcache.api import Client
+from swarmcache.base.copies import is_alike
+from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
+from swarmcache.client.cp.copy import copy_files
+from swarmcache.core.run.lifetime import ALIVE_S
+from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.run import Plan
+from swarmcache.run.processes import die_with
+from swarmcache.run.reports import Pulse, send, send_problem
+from swarmcache.run.workspace import places
+from swarmcache.run.workspace.added_files import AddedFile
+
+_PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
+OnSaved = Callable[[list[AddedFile]], None]
+
+
+def save_added_files(
+    plan: Plan,
+    files: Sequence[AddedFile],
+    environ: Mapping[str, str],
+    on_saved: OnSaved,
+    on_skipped: OnSaved,
+    meanwhile: Callable[[], None],
+) -> bool:
+    """Save files and report where, or why not. Returns whether all are saved.
+
+    Gives up after a long time without progress. ``environ``: that of a client of the node's daemon.
+    The child calls ``on_saved`` with the files that are saved, and ``on_skipped`` with those that
+    equal their originals.
+    """
+    progress, progress_end = os.pipe()
+    agent = os.getpid()
+    child = os.fork()
+    if child == 0:
+        status = 1
+        try:
+            die_with(agent)
+            os.environ.update(environ)
+            saver = _Saver(plan, lambda *counts: os.write(progress_end, _PROGRESS.pack(*counts)))
+            status = 0 if saver.run(files, on_saved, on_skipped) else 1
+        except Exception as error:
+            _report_failure(repr(error))
+        finally:
+            os._exit(status)
+
+    os.close(progress_end)
+    has_exited = _wait_for_exit(progress, meanwhile)
+    os.close(progress)
+    if not has_exited:
+        os.kill(child, signal.SIGKILL)
+        _report_failure("the file server does not respond")
+    return has_exited and not os.waitpid(child, 0)[1]
+
+
+def run_name(plan: Plan) -> str:
+    """What tells the directories of this run's saved files from those of others."""
+    return plan.name.removeprefix(swarm_prefix(os.geteuid()))
+
+
+def _wait_for_exit(progress: int, meanwhile: Callable[[], None]) -> bool:
+    """Relay the child's progress until it exits; False if it falls silent.
+
+    It counts waits instead of reading a clock, since the job may be suspended.
+    """
+    pulse = Pulse()
+    counts = (0, 0)
+    silent_s = 0.0
+    while silent_s < FILE_SERVER_WAIT_S:
+        meanwhile()
+        pulse.send(messages.Leaving(*counts))
+        if not select.select([progress], [], [], ALIVE_S)[0]:
+            silent_s += ALIVE_S
+        elif data := os.read(progress, 256 * _PROGRESS.size):
+            counts = _PROGRESS.unpack(data[-_PROGRESS.size :])
+            silent_s = 0.0
+        else:
+            return True
+    return False
+
+
+class _Saver:
+    """Saves files in the first place that works, and what is left in the next."""
+
+    def __init__(self, plan: Plan, on_progress: Callable[[int, int], object]) -> None:
+        self._plan = plan
+        self._on_progress = on_progress
+        self._sizes: dict[bytes, int] = {}
+        self._saved_bytes = self._total_bytes = 0
+        self._error = ""
+
+    def run(self, files: Sequence[AddedFile], on_saved: OnSaved, on_skipped: OnSaved) -> bool:
+        """Return whether all files are saved."""
+        unsaved = self._measure_results(files)
+        on_skipped([file for file in files if file.path not in self._sizes])
+
+        for place in self._places():
+            if not unsaved:
+                break
+
+            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run_name(self._plan)}"))
+            former_error = self._error
+            saved_paths: set[bytes] = set()
+            try:
+                saved_paths.update(self._copy(unsaved, top))
+            except (OSError, SwarmcacheError) as error:
+                self._error = f"{os.fsdecode(place)}: {getattr(error, 'strerror', None) or error}"
+
+            saved = [file for file in unsaved if file.path in saved_paths]
+            _report_saved(saved, top, former_error)
+            on_saved(saved)
+            unsaved = [file for file in unsaved if file.path not in saved_paths]
+
+        if unsaved:
+            _report_failure(self._error)
+        return not unsaved
+
+    def _measure_results(self, files: Sequence[AddedFile]) -> list[AddedFile]:
+        """Return the files that are worth saving, sorted by directory, and note their sizes."""
+        results = []
+        for file in sorted(files, key=lambda file: os.path.split(file.path)):
+            with suppress(FileNotFoundError):
+                if _is_result(file):
+                    self._sizes[file.path] = os.lstat(file.path).st_size
+                    results.append(file)
+            self._on_progress(0, 0)
+
+        self._total_bytes = sum(self._sizes.values())
+        return results
+
+    def _places(self) -> Iterator[bytes]:
+        """The job's working directory and the home, if they outlast it. Then this node's disk."""
+        home = home_dir(os.environ, os.geteuid())
+        for path in filter(None, [os.fsdecode(self._plan.working_directory), home]):
+            place = places.examine(path, self._plan.job, os.environ)
+            if not (place.per_job or place.in_memory):
+                yield os.fsencode(path)
+        yield os.fsencode(SWARMS_DIRS[0])
+
+    def _copy(self, files: Sequence[AddedFile], top: bytes) -> Iterator[bytes]:
+        """Yield the path of each file that is saved. Raises OSError, SwarmcacheError."""
+        try:
+            os.mkdir(top, 0o700)
+        except FileExistsError:  # from another node, unless the place is one like /tmp
+            is_public = os.stat(os.path.dirname(top)).st_mode & stat.S_ISVTX
+            if is_public and os.lstat(top).st_uid != os.geteuid():
+                raise
+
+        node = os.path.join(top, os.fsencode(socket.gethostname()))
+        for parent, group in groupby(files, lambda file: os.path.dirname(file.saved_as)):
+            target = os.path.join(node, parent)
+            os.makedirs(target, exist_ok=True)
+            yield from self._copy_into([file.path for file in group], target)
+
+    def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
+        """Copy files as ``cp`` does, and so within the file server's slot limit."""
+        regular = []
+        for path in paths:
+            if os.path.islink(path):
+                os.symlink(os.readlink(path), os.path.join(target, os.path.basename(path)))
+                yield self._count(path)
+            else:
+                regular.append(path)
+
+        with closing(Client()) as client:
+            for outcome in copy_files(
+                client,
+                regular,
+                target,
+                bundle=False,
+                register=False,
+                on_progress=lambda progress: self._show(progress.done_bytes),
+            ):
+                if outcome.error:
+                    self._error = f"{os.fsdecode(outcome.destination)}: {outcome.error}"
+                else:
+                    yield self._count(outcome.source)
+
+    def _count(self, path: bytes) -> bytes:
+        """Add a saved file to the progress, and return its path."""
+        self._saved_bytes += self._sizes[path]
+        self._show(0)
+        return path
+
+    def _show(self, more_bytes: int) -> None:
+        self._on_progress(self._saved_bytes + more_bytes, self._total_bytes)
+
+
+def _is_result(file: AddedFile) -> bool:
+    """Whether a file is worth saving: it differs from its original, or has none."""
+    if not file.original:
+        return True
+    with suppress(OSError):
+        if is_alike(os.lstat(file.path), os.stat(file.original)):
+            return not filecmp.cmp(file.path, file.original, shallow=False)
+    return not file.is_touched
+
+
+def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:
+    why = f" ({former_error})" if former_error else ""
+    for kind, what in _described(files):
+        where = f"saved in {os.fsdecode(top)}"
+        send_problem(f"{what}; {where}{why}", kind=f"{kind} {where}")
+
+
+def _report_failure(reason: str) -> None:
+    send_problem(f"cannot save the job's files: {reason}", kind="cannot save")
+
+
+def report_unsaved(files: Sequence[AddedFile], whereabouts: str) -> None:
+    """Report files that are not saved, which makes ``run`` fail."""
+    for _, what in _described(files):
+        send(messages.Unsaved(f"{what}, and not all could be saved; {whereabouts}"))
+
+
+def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
+    """For each input and zone, yield a key that groups messages, and a sentence on the files."""
+    for option, zone in dict.fromkeys((file.option, file.zone) for file in files):
+        names = (file.name for file in files if (file.option, file.zone) == (option, zone))
+        first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))
+        more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
+        what = f"the job wrote {os.fsdecode(first)!r}{more} {zone.value}"
+        yield f"{option} {zone.name}", f"{option}: {what}" if option else what

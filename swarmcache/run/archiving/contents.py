@@ -1,0 +1,160 @@
+"""The program that writes the content of a code archive to stdout.
+
+It imports what the processes of ``run`` import, part by part, and archives the modules that each
+part has added. So it needs an interpreter of its own, and imports little itself.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import site
+import sys
+import time
+import zlib
+from contextlib import suppress
+from importlib import import_module
+from importlib.machinery import ExtensionFileLoader, SourceFileLoader
+
+from swarmcache.base import code_archive
+
+TYPE_CHECKING = False  # typing would become part of what each task reads
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from importlib.machinery import ModuleSpec
+
+# The modules of each part, without those that they import at their top. "PACKAGE.*" stands for the
+# modules directly in a package. A module that is missing here is imported from the installation.
+_PARTS = {
+    code_archive.TASK: (
+        "swarmcache.commands.fast_parser",
+        "swarmcache.commands.signals",
+        "swarmcache.run.task.*",
+    ),
+    code_archive.CLIENT: (
+        "encodings.idna",
+        "swarmcache.client.bundles",
+        "swarmcache.client.directories.*",
+        "swarmcache.client.environments.*",
+        "swarmcache.commands.run.arguments",
+        "swarmcache.commands.run.main",
+        "swarmcache.run.*",
+        "swarmcache.run.coordinator.*",
+        "swarmcache.run.fetcher.*",
+        "swarmcache.run.mounts.*",
+        "swarmcache.runtime.start_up",
+    ),
+    code_archive.DAEMON: (
+        "swarmcache.commands.run.agent",
+        "swarmcache.run.agent.*",
+        "swarmcache.run.server.*",
+        "swarmcache.run.watch.*",
+    ),
+}
+# Few jobs need this, and it imports the client of the Hugging Face Hub, which is large.
+_LEFT_OUT = ("swarmcache.run.hub",)
+_TIMESTAMP_STEP_S = 1.0  # Lustre and SFTP have whole seconds
+
+
+def main() -> None:
+    """Write the header and the parts."""
+    roots = _archived_roots()
+    stamps = _settled_stamps(roots)
+    sections = [marshal.dumps((code_archive.INSTALLATION, stamps))]
+
+    for part in _import_parts(roots):
+        sections.append(marshal.dumps({spec.name: _entry(spec) for spec in part}))
+
+    sys.stdout.buffer.writelines(map(code_archive.section, sections))
+
+
+def _import_parts(roots: list[str]) -> list[list[ModuleSpec]]:
+    """Import each part, and return the modules from ``roots`` that it has added."""
+    parts = []
+    earlier: set[str] = set()
+    for patterns in _PARTS.values():
+        for name in _expanded(patterns):
+            import_module(name)
+        parts.append([spec for spec in _imported_from(roots) if spec.name not in earlier])
+        earlier.update(spec.name for spec in parts[-1])
+    return parts
+
+
+def _archived_roots() -> list[str]:
+    """The entries of ``sys.path`` whose modules are archived.
+
+    A standard library on a node's own disk costs the server nothing, and differs among nodes.
+    """
+    library = os.path.dirname(os.__file__)
+    candidates = (code_archive.SITE_DIRECTORY, library, f"{library}/lib-dynload")
+    return list(filter(code_archive.is_on_file_server, filter(os.path.isdir, candidates)))
+
+
+def _settled_stamps(roots: list[str]) -> dict[str, tuple[int, int] | None]:
+    """The timestamps of the directories whose change makes the archive outdated.
+
+    If one is very recent, this waits, so that any later change gives a different timestamp.
+    """
+    with suppress(OSError):  # the first import of a top-level module would change the stamp
+        os.mkdir(f"{code_archive.SITE_DIRECTORY}/__pycache__")
+
+    # A package that is installed in the user's directory takes the place of ours.
+    user_directories = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []
+    stamps = {each: code_archive.stamp_of(each) for each in (*roots, *user_directories)}
+
+    newest_s = max(max(stamp) for stamp in stamps.values() if stamp) / 1e9
+    if time.time() < newest_s + _TIMESTAMP_STEP_S:
+        time.sleep(_TIMESTAMP_STEP_S)
+    return stamps
+
+
+def _expanded(patterns: tuple[str, ...]) -> Iterator[str]:
+    """Yield the names of the modules that the patterns of one part stand for."""
+    for pattern in patterns:
+        package = pattern.removesuffix(".*")
+        if package == pattern:
+            yield pattern
+            continue
+
+        for file in sorted(os.listdir(import_module(package).__path__[0])):
+            name = f"{package}.{file.removesuffix('.py')}"
+            if file.endswith(".py") and not file.startswith("__") and name not in _LEFT_OUT:
+                yield name
+
+
+def _imported_from(roots: list[str]) -> Iterator[ModuleSpec]:
+    """The modules so far whose package an installer has put into one of ``roots``."""
+    for module in list(sys.modules.values()):
+        spec: ModuleSpec | None = getattr(module, "__spec__", None)
+        if spec is None or type(spec.loader) not in (SourceFileLoader, ExtensionFileLoader):
+            continue
+
+        root = code_archive.searched_directory(str(spec.origin))
+        for _ in range(spec.name.count(".")):
+            root = os.path.dirname(root)
+        if root in roots and not _is_linked(root, str(spec.origin)):
+            yield spec
+
+
+def _is_linked(root: str, file: str) -> bool:
+    """Whether the file's top-level package is a link, as some editable installations are."""
+    top_level = os.path.relpath(file, root).partition("/")[0]
+    return os.path.islink(f"{root}/{top_level}")
+
+
+def _entry(spec: ModuleSpec) -> tuple[str, bytes | None]:
+    """A module's path, and its compressed code; None if it must be loaded from that path."""
+    from swarmcache.run.archiving.shared_objects import relocatable_image  # in no part
+
+    file = str(spec.origin)
+    if isinstance(spec.loader, SourceFileLoader):
+        bytecode = marshal.dumps(spec.loader.get_code(spec.name))
+        return file, zlib.compress(bytecode)
+
+    is_package = spec.submodule_search_locations is not None  # it needs its directory
+    image = None if is_package else relocatable_image(file)
+    return file, zlib.compress(image) if image else None
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""Finds the job's nodes, and builds the commands that start an agent on each."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import socket
+import subprocess
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from swarmcache.base.console import report
+from swarmcache.errors import ConfigError
+from swarmcache.protocol.run import NCCL_VARIABLE
+from swarmcache.run.coordinator.launcher import Launcher, local_launcher
+from swarmcache.run.coordinator.slurm import slurm_launchers
+from swarmcache.run.processes import HELPER_VARIABLE, agent_command
+from swarmcache.run.workspace.places import SCRATCH_VARIABLES
+
+_SSH_OPTIONS = ("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=60")
+# What a Python from an environment module needs to start. ssh passes no variables on.
+_PYTHON_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERBASE")
+# For the choice of disk and network. The plan has the others, where a node's own value wins.
+_SITE_VARIABLES = (NCCL_VARIABLE, *(name for name in SCRATCH_VARIABLES if "TMPDIR" not in name))
+_HOST_FILES = ("PBS_NODEFILE", "PE_HOSTFILE", "LSB_DJOB_HOSTFILE")
+_FLUX_WAIT_MAX_S = 10.0
+
+
+def find_launchers(
+    hosts: str | None, environ: Mapping[str, str], *, daemons: bool = True, stays: bool = True
+) -> list[Launcher]:
+    """Choose the launchers for ``--hosts``, or else for the allocation. Raises ConfigError.
+
+    ``daemons``: the agents start daemons. ``stays``: they stay until the job ends.
+    """
+    environ = {**environ, HELPER_VARIABLE: "1"}
+    if hosts is not None:
+        return _for_hosts(hosts.split(","), "--hosts", environ)
+    if environ.get("SLURM_JOB_ID"):
+        return slurm_launchers(environ, daemons=daemons, stays=stays)
+    for variable in _HOST_FILES:
+        if file := environ.get(variable):
+            try:
+                with open(file, errors="replace") as lines:
+                    names = [line.split()[0] for line in lines if line.strip()]
+                return _for_hosts(names, file, environ)
+            except (OSError, ConfigError) as error:
+                report(f"cannot use ${variable}, so only this node gets a daemon: {error}")
+    if daemons and _is_flux_script_with_several_nodes(environ):
+        report("under Flux only this node gets a daemon: name the job's nodes with --hosts")
+    return [local_launcher(environ)]
+
+
+def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) -> list[Launcher]:
+    """One launcher per host: a child process for this one, and ssh for the others.
+
+    ``origin`` says in an error where the names come from. Raises ConfigError.
+    """
+    own = socket.gethostname()
+    passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
+    remote = shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
+    launchers = {}
+    for name in map(str.strip, names):
+        if not re.fullmatch(r"[\w:][\w.:%-]*", name):
+            raise ConfigError(f"{origin}: {name!r} is not a host name")
+        if name in ("localhost", own, own.partition(".")[0]) or name.startswith(f"{own}."):
+            launchers[own] = local_launcher(environ)
+        else:
+            launchers[name] = Launcher(["ssh", *_SSH_OPTIONS, name, remote], [name], environ)
+    if not launchers:
+        raise ConfigError(f"{origin} names no host")
+    return list(launchers.values())
+
+
+def _is_flux_script_with_several_nodes(environ: Mapping[str, str]) -> bool:
+    """Ask Flux whether this is a batch script with more than one node.
+
+    Flux sets no variable with the number of nodes for a batch script.
+    """
+    if "FLUX_URI" not in environ or "FLUX_JOB_ID" in environ:
+        return False
+    with suppress(OSError, ValueError, subprocess.SubprocessError):
+        size = subprocess.check_output(
+            ["flux", "getattr", "size"],
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            timeout=_FLUX_WAIT_MAX_S,
+        )
+        return int(size) > 1
+    return False

@@ -1,0 +1,30 @@
+"""The description of a command that starts agents."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from swarmcache.run.processes import agent_command
+
+
+@dataclass(frozen=True, slots=True)
+class Launcher:
+    """A command that starts agents on ``nodes``, which are names for messages.
+
+    If ``labelled``, each line of an agent's output starts with its index in ``nodes`` and a colon.
+    ``fallback`` is tried if no agent starts. If ``exclusive``, the job's own steps start only with
+    ``--overlap`` while it runs.
+    """
+
+    command: list[str]
+    nodes: list[str]
+    environ: Mapping[str, str]
+    labelled: bool = False
+    fallback: Launcher | None = None
+    exclusive: bool = False
+
+
+def local_launcher(environ: Mapping[str, str]) -> Launcher:
+    return Launcher(agent_command(), [socket.gethostname()], environ)

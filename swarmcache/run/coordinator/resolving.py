@@ -1,0 +1,71 @@
+"""Settles once, on the coordinator's host, what the inputs of a job are."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from swarmcache.base.console import report
+from swarmcache.client.calls.names import is_hub_name
+from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol.run import Input, Kind, Options
+from swarmcache.run.coordinator.invocation import variables_with_originals
+
+_SEARCH_MAX_S = 20.0
+
+
+def resolved(inputs: Sequence[Input]) -> list[Input]:
+    """Recognise packed environments, and pin each ``hf://`` name to a commit.
+
+    An unreadable ``hf://`` input is reported and dropped, unless it has a NAME that the job uses.
+    Raises SourceUnreadable, LocalError.
+    """
+    result = [
+        replace(given, kind=Kind.PACKED_ENVIRONMENT)
+        if given.kind is Kind.ENVIRONMENT and os.path.isfile(given.path)
+        else given
+        for given in inputs
+    ]
+    if not any(is_hub_name(given.path) for given in result):
+        return result
+    from swarmcache.run.hub import pinned
+
+    # The job's environment may set HF_HOME or a token when it is activated.
+    environ = variables_with_originals([e for e in result if not is_hub_name(e.path)], os.environ)
+    usable = []
+    for given in result:
+        try:
+            usable.append(pinned(given, environ) if is_hub_name(given.path) else given)
+        except SourceUnreadable as error:
+            if given.name:
+                raise
+            report(f"{given.option}: {error}")
+    return usable
+
+
+def recent_work(options: Options) -> list[bytes]:
+    """Find the recently changed entries of mounted projects, which the nodes need not copy.
+
+    A project is a mounted directory that contains the working directory. After ``_SEARCH_MAX_S``,
+    the entries found so far are returned.
+    """
+    mounts = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+    if not mounts:
+        return []
+
+    from swarmcache.client.calls.threads import TimedOut, call
+    from swarmcache.run.mounts.recent_work import RecentWork
+
+    found: list[bytes] = []
+
+    def search(_: object) -> None:
+        named = set(map(os.path.realpath, filter(os.path.isabs, mounts)))
+        for root in sorted(filter(options.is_project, named)):
+            found.extend(RecentWork(options.working_directory).at_source(root, named))
+
+    with suppress(TimedOut):
+        call(search, mounts, _SEARCH_MAX_S)
+    return found.copy()  # the abandoned thread may still add to it

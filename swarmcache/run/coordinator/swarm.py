@@ -1,0 +1,222 @@
+"""The driver of ``core/run/coordinator.py``: the launchers' pipes and the display.
+
+A launcher is a process that starts agents, such as srun or ssh. The agents' orders go to its stdin,
+and their reports come from its stdout.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import selectors
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from msgspec import Struct
+
+from swarmcache.base.console import report
+from swarmcache.core.run import events
+from swarmcache.core.run.coordinator import Coordinator, Phase
+from swarmcache.protocol import run as messages
+from swarmcache.run.coordinator.launcher import Launcher
+from swarmcache.run.processes import ignore_job_signals
+from swarmcache.terminal.meter import Meter
+from swarmcache.terminal.tally import Figures
+
+# ``srun --label`` begins each line with the number of its task.
+_LABEL = re.compile(rb" *(\d+): (.*)")
+
+
+class _Channel(Struct):
+    """A running launcher, which leads a process group. ``output``: its own last line."""
+
+    number: int
+    launcher: Launcher
+    process: subprocess.Popen[bytes]
+    unsent: bytes = b""
+    received: bytes = b""
+    output: str = ""
+
+
+class Swarm:
+    """The agents of one job. Call ``start``, keep serving it, and call ``stop`` in the end.
+
+    ``quiet``: keep the problems for ``stop``, instead of printing them.
+    """
+
+    def __init__(self, state: Coordinator, launchers: Sequence[Launcher]) -> None:
+        self.state, self.quiet = state, False
+        self._launchers = launchers
+        self._channels: dict[int, _Channel] = {}
+        self._selector = selectors.PollSelector()
+        self._meter = Meter()
+        self._kept: list[str] = []
+
+    def start(self) -> None:
+        """Launch the agents, and return when the job need not wait for them any longer."""
+        for number, launcher in enumerate(self._launchers):
+            self._launch(number, launcher)
+        self._serve_until(Phase.RUNNING)
+
+    def activate(self, request: bytes) -> bytes:
+        """Have the first node activate an environment, and return its reply. Raises LocalError."""
+        self._handle(events.ActivationWanted(request))
+        while (reply := self.state.activation()) is None:
+            self._poll()
+        return reply
+
+    def start_observers(self, command: list[bytes], search_path: bytes) -> None:
+        """Return when the nodes observe what the command opens, or have had their time."""
+        self._handle(events.CommandDue(command, search_path))
+        while self.state.observers.are_awaited(time.monotonic()):
+            self._poll()
+
+    def serve(self, fd: int) -> bool:
+        """Serve the agents for at most a heartbeat, and return whether ``fd`` is readable."""
+        self._selector.register(fd, selectors.EVENT_READ)
+        try:
+            return self._poll()
+        finally:
+            self._selector.unregister(fd)
+
+    @contextmanager
+    def served_in_thread(self) -> Iterator[None]:
+        """Call ``serve`` for the duration of the block."""
+        done, done_end = os.pipe()
+
+        def keep_serving() -> None:
+            while not self.serve(done):
+                pass
+
+        thread = threading.Thread(target=keep_serving)
+        thread.start()
+        try:
+            yield
+        finally:
+            os.close(done_end)
+            thread.join()
+            os.close(done)
+
+    def stop(self, *, at_once: bool = True, wait: bool = True) -> list[str]:
+        """Stop the agents, and return the last problems and a summary.
+
+        Without ``at_once``, each agent first waits for the job's processes on its node. With
+        ``wait``, the call waits for the agents' clean-up.
+        """
+        self.quiet, self._meter = True, Meter()
+        self._handle(events.StopWanted(at_once, wait))
+        self._serve_until(Phase.DONE)
+        for channel in self._channels.values():
+            channel.process.poll()
+        return self._kept
+
+    def _serve_until(self, phase: Phase) -> None:
+        try:
+            while self.state.phase < phase:
+                if progress := self.state.progress():
+                    self._meter.show(Figures(*progress))
+                self._poll()
+        finally:
+            self._meter.clear()
+
+    def _handle(self, event: events.Event) -> None:
+        for effect in self.state.handle(event, time.monotonic()):
+            match effect:
+                case events.Tell():
+                    self._meter.clear()
+                    (self._kept.append if self.quiet else report)(effect.line)
+                case events.LaunchFallback():
+                    fallback = self._launchers[effect.launcher].fallback
+                    assert fallback is not None
+                    self._launch(effect.launcher, fallback)
+                case events.Send() if channel := self._channels.get(effect.launcher):
+                    self._send(channel, effect.message)
+                case events.EndLauncher() if channel := self._channels.get(effect.launcher):
+                    # On SIGTERM srun cancels its step. The others ignore that signal.
+                    gentle = channel.launcher.labelled and not effect.force
+                    with suppress(OSError):  # the leader is not reaped yet, so its id is not reused
+                        os.killpg(channel.process.pid, signal.SIGTERM if gentle else signal.SIGKILL)
+
+    def _launch(self, number: int, launcher: Launcher) -> None:
+        launched = events.Launched(number, launcher.nodes, launcher.fallback is not None)
+        try:
+            process = subprocess.Popen(
+                launcher.command,
+                env=launcher.environ,
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                process_group=0,  # out of the reach of Ctrl-C
+                preexec_fn=ignore_job_signals,  # noqa: PLW1509 (it takes no lock)
+            )
+        except OSError as error:
+            self._handle(launched)
+            reason = f"cannot run {launcher.command[0]}: {error.strerror}"
+            self._handle(events.LauncherEnded(number, reason))
+            return
+        assert process.stdin is not None and process.stdout is not None
+        os.set_blocking(process.stdin.fileno(), False)
+        self._channels[number] = channel = _Channel(number, launcher, process)
+        self._selector.register(process.stdout, selectors.EVENT_READ, channel)
+        self._handle(launched)
+
+    # --- pipes ------------------------------------------------------------------------------------
+
+    def _poll(self) -> bool:
+        """Handle one round of I/O. Returns whether the descriptor of ``serve`` is readable."""
+        ready = self._selector.select(max(0, (self.state.wake_at_s() or 0) - time.monotonic()))
+        for key, _ in ready:
+            if key.events == selectors.EVENT_WRITE:
+                self._write(key.data)
+            elif key.data is not None:
+                self._read(key.data, key.fd)
+        self._handle(events.TimePassed())
+        return any(key.data is None for key, _ in ready)
+
+    def _send(self, channel: _Channel, message: messages.Message | None) -> None:
+        """Queue a message for a launcher, or close its stdin for None.
+
+        Heartbeats do not pile up.
+        """
+        if message is None:
+            self._write(channel, close=True)
+        elif not (channel.unsent and isinstance(message, messages.Heartbeat)):
+            channel.unsent += messages.encode(message)
+            self._write(channel)
+
+    def _write(self, channel: _Channel, *, close: bool = False) -> None:
+        """Write what the pipe takes, and watch it for the rest."""
+        stdin = channel.process.stdin
+        if stdin is None or stdin.closed:
+            return
+        try:
+            channel.unsent = channel.unsent[stdin.write(channel.unsent) or 0 :]
+        except BrokenPipeError:  # the launcher has exited, and its output says why
+            close = True
+        with suppress(KeyError):
+            self._selector.unregister(stdin)
+        if close:
+            stdin.close()
+        elif channel.unsent:
+            self._selector.register(stdin, selectors.EVENT_WRITE, channel)
+
+    def _read(self, channel: _Channel, fd: int) -> None:
+        """Turn a launcher's output into events: one per line of an agent, and one at its end."""
+        data = os.read(fd, 1 << 16)
+        *lines, channel.received = (channel.received + (data or b"\n")).split(b"\n")
+        for line in filter(bytes.strip, lines):
+            label = _LABEL.match(line if channel.launcher.labelled else b"0: " + line)
+            if label and int(label[1]) < len(channel.launcher.nodes):
+                heard = messages.decode_report(line) or label[2].decode(errors="replace").strip()
+                self._handle(events.Heard(channel.number, int(label[1]), heard))
+            else:
+                channel.output = line.decode(errors="replace").strip()
+        if not data:
+            self._selector.unregister(fd)
+            self._write(channel, close=True)
+            self._handle(events.LauncherEnded(channel.number, channel.output))

@@ -1,0 +1,53 @@
+"""Tells the user, once for the job, how copied directories differ from their originals."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+
+from swarmcache.run.reports import listed, send_problem
+
+_SORT = "sort your listings: each node lists a copied directory in another order"
+
+
+class CopiedDirectories:
+    """The directories that a node's job sees as copies. Only the main thread may use it."""
+
+    def __init__(self) -> None:
+        self._has_data = self._has_told_of_order = False
+        self._closed: list[bytes] = []
+        self._group_writable: list[bytes] = []
+
+    def add_data(self, name: bytes, copy: bytes, original_mode: int) -> None:
+        """Note a directory that is not software, so that the job may divide it or pass it on."""
+        self._has_data = True
+        # With root's daemon, the group's bits are the mask of the ACL that admits the user.
+        with suppress(OSError):
+            if os.stat(copy).st_mode & ~original_mode & stat.S_IWGRP:
+                self._group_writable.append(name)
+
+    def add_closed(self, name: bytes) -> None:
+        """Note a directory that is mounted whole, although the job may want to write there."""
+        self._closed.append(name)
+
+    def report(self) -> None:
+        """Tell what is new. The kinds let the coordinator print one line for all nodes."""
+        tells_of_order = self._has_data and not self._has_told_of_order
+        parts = [_SORT] if tells_of_order else []
+        if self._closed:
+            names = listed(sorted(self._closed))
+            parts.append(
+                f"large directories are read-only, so the job cannot create files in {names}"
+            )
+        if parts:
+            send_problem("; ".join(parts), kind="order" if tells_of_order else "closed")
+
+        if self._group_writable:
+            send_problem(
+                f"the job sees {listed(sorted(self._group_writable))} as writable by the group, and"
+                " 'tar -p' or 'cp -a' would pass that on: use 'swarmcache cp'",
+                kind="writable by the group",
+            )
+        self._has_told_of_order = self._has_data
+        self._closed, self._group_writable = [], []

@@ -1,0 +1,229 @@
+"""Requests the copies for ``--mount`` side by side, as far as they fit (``core/run/room.py``).
+
+An input is *bulky* if it exceeds an equal share of the free space. The others are requested at
+once. Bulky inputs follow one by one, smallest first, and may be cached only in part.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from msgspec import Struct
+
+from swarmcache.base.paths import is_below, is_within
+from swarmcache.client.answers import Answer
+from swarmcache.client.directories.get import DirectoryAnswer
+from swarmcache.client.route import DIRECTORIES_IN_FLIGHT
+from swarmcache.core.run import retries, room
+from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.errors import ReasonCode
+from swarmcache.protocol.directories import Quota
+from swarmcache.protocol.run import Kind
+from swarmcache.run.fetcher.requests import Query, Requests
+from swarmcache.run.mounts.sources import Sources, outermost
+
+_NO_ROOM = (ReasonCode.NO_SPACE, ReasonCode.USER_LIMIT)
+
+
+class Recipient(Protocol):
+    """What plans the mounts of the copies."""
+
+    def query_for(self, directory: bytes) -> Query:
+        """The query for a directory, without what stays the original anyway."""
+
+    def add(self, path: bytes, answer: Answer) -> None:
+        """Take a copy. Only one thread at a time calls this."""
+
+    def mounts_left(self) -> int:
+        """How many mounts a further directory may have."""
+
+
+class Channel(Struct, frozen=True):
+    """A round's access to the daemon and to the user.
+
+    ``wait_for_turn`` returns once the job's other inputs have their room, or at once with False if
+    some of them come in later rounds. ``rivals``: the number of those other inputs.
+    """
+
+    requests: Requests
+    get: Callable[[Query], list[Answer]]
+    warn: Callable[[str], None]
+    wait_for_turn: Callable[[], bool]
+    rivals: int
+
+
+class _Claim(Struct, frozen=True):
+    """A directory or a set of ``files`` that needs room in the cache."""
+
+    name: bytes
+    size_bytes: int
+    files: Sequence[bytes] = ()
+
+
+@dataclass
+class Shortage:
+    """How much is cached of an input for which the room did not suffice."""
+
+    cached_bytes: int
+    size_bytes: int
+
+
+class Copying:
+    """The requests of one round's mounts. Methods raise OSError and SwarmcacheError."""
+
+    def __init__(self, sources: Sources, channel: Channel, recipient: Recipient) -> None:
+        self.is_complete = True  # all paths are cached whole
+        self.is_postponed = False  # some need a later round
+        self.shortages: dict[bytes, Shortage] = {}  # by the name of the input
+        self._sources = sources
+        self._channel = channel
+        self._recipient = recipient
+        self._accepting = threading.Lock()
+        self._refused: set[bytes] = set()  # the directories that a retry would not bring
+
+    def fetch(
+        self, files: list[bytes], directories: list[bytes], libraries: Sequence[bytes] = ()
+    ) -> None:
+        """Cache the outermost paths. If a directory does not fit, try the given paths inside it."""
+        outer_files = outermost(files, directories)
+        if len(outer_files) > MOUNTS_MAX:
+            self._channel.warn(
+                f"only the first {MOUNTS_MAX:,} files are mounted: name their directory"
+            )
+        roots = [*outermost(directories, directories), *libraries]
+        if not (outer_files or roots):
+            return
+
+        pending = set(roots)
+
+        def fetch_within(root: bytes) -> None:
+            pending.remove(root)
+            inner_files = [path for path in files if is_within(path, root)]
+            self.fetch(inner_files, [path for path in directories if is_below(path, root)])
+
+        bulky = self._fetch_side_by_side(outer_files[:MOUNTS_MAX], roots)
+        if bulky and self._channel.wait_for_turn():
+            self._fetch_in_turn(bulky, fetch_within)
+        elif bulky:
+            self.is_complete = False
+            self.is_postponed = True
+
+        for root in sorted(pending & self._refused):
+            fetch_within(root)
+
+    def _fetch_side_by_side(self, files: list[bytes], roots: list[bytes]) -> list[_Claim]:
+        """Cache the inputs that are not bulky, and return the others."""
+        file_sets = self._sets_of(files)
+        share_bytes: float = math.inf
+        quota = None
+        if space := self._channel.requests.space_at([]):
+            inputs = len(file_sets) + len(roots) + self._channel.rivals
+            share_bytes = room.share_bytes(space.free_bytes, inputs)
+            quota = Quota(whole_max_bytes=share_bytes)
+
+        bulky = [file_set for file_set in file_sets if file_set.size_bytes > share_bytes]
+        modest = [file_set for file_set in file_sets if file_set.size_bytes <= share_bytes]
+        modest_files = [path for file_set in modest for path in file_set.files]
+        with ThreadPoolExecutor(1 + DIRECTORIES_IN_FLIGHT) as pool:
+            file_request = pool.submit(self._fetch_files, modest, modest_files)
+            sizes_bytes = list(pool.map(lambda root: self._fetch_directory(root, quota), roots))
+            file_request.result()
+
+        bulky += [_Claim(root, size) for root, size in zip(roots, sizes_bytes, strict=True) if size]
+        return bulky
+
+    def _sets_of(self, files: list[bytes]) -> list[_Claim]:
+        """Group files that compete for room together, such as the matches of one pattern."""
+        by_name: dict[bytes, list[bytes]] = defaultdict(list)
+        for path in files:
+            by_name[self._sources.set_names[path]].append(path)
+        return [
+            _Claim(name if len(paths) > 1 else paths[0], self._size_of(paths), paths)
+            for name, paths in by_name.items()
+        ]
+
+    def _size_of(self, files: Sequence[bytes]) -> int:
+        return sum(self._sources.sizes_bytes[path] for path in files)
+
+    def _fetch_in_turn(self, bulky: list[_Claim], fetch_within: Callable[[bytes], None]) -> None:
+        """Cache the bulky inputs, smallest first, each as far as the remaining room allows.
+
+        ``fetch_within`` caches the inputs that lie inside a directory.
+        """
+        later_bytes = sum(claim.size_bytes for claim in bulky)
+        for claim in sorted(bulky, key=lambda claim: (claim.size_bytes, claim.name)):
+            later_bytes -= claim.size_bytes
+            its_room = self._room_for(claim)
+            if claim.files:
+                sizes_bytes = {path: self._sources.sizes_bytes[path] for path in claim.files}
+                self._fetch_files([claim], room.files_that_fit(its_room, sizes_bytes))
+                continue
+
+            if claim.size_bytes > its_room.available_bytes:
+                fetch_within(claim.name)  # a portion keeps what is cached
+
+            mounts_max = self._recipient.mounts_left()
+            quota = room.quota_of_directory(its_room, claim.size_bytes, later_bytes, mounts_max)
+            unmet_bytes = self._fetch_directory(claim.name, quota)
+            if unmet_bytes:
+                self._refused.add(claim.name)
+                self._note_shortage(claim.name, 0, unmet_bytes)
+
+    def _room_for(self, bulky: _Claim) -> room.Room:
+        requests = self._channel.requests
+        space = requests.space_at([os.path.realpath(path) for path in bulky.files or [bulky.name]])
+        if space is None:  # the request tries the whole, and reports what is wrong with the daemon
+            return room.Room(bulky.size_bytes, taken_bytes=0)
+        return room.Room(space.free_bytes + space.held_bytes, requests.cached_bytes())
+
+    def _fetch_files(self, file_sets: list[_Claim], paths: list[bytes]) -> None:
+        """Cache these paths of some sets of files, in one request."""
+        answers = self._channel.get(Query(Kind.MOUNT, paths)) if paths else []
+
+        had_room = set()
+        for path, answer in zip(paths, answers, strict=True):
+            if answer.reason_code not in _NO_ROOM:
+                had_room.add(path)
+                self._accept(path, answer)
+
+        for file_set in file_sets:
+            if not had_room.issuperset(file_set.files):
+                cached_bytes = self._size_of([path for path in file_set.files if path in had_room])
+                self._note_shortage(file_set.name, cached_bytes, file_set.size_bytes)
+
+    def _fetch_directory(self, root: bytes, quota: Quota | None) -> int:
+        """Cache a directory or a portion. Returns its size if the quota allows neither, else 0."""
+        (answer,) = self._channel.get(replace(self._recipient.query_for(root), quota=quota))
+        left_out_bytes = answer.left_out_bytes if isinstance(answer, DirectoryAnswer) else 0
+        if left_out_bytes and not answer.cached:
+            return left_out_bytes
+
+        self._accept(root, answer)
+        if left_out_bytes:
+            self._note_shortage(root, answer.size_bytes, answer.size_bytes + left_out_bytes)
+        if not answer.cached and answer.reason_code not in retries.TRANSIENT:
+            self._refused.add(root)
+        return 0
+
+    def _accept(self, path: bytes, answer: Answer) -> None:
+        """Report an answer's problems, and pass its copy to the recipient."""
+        with self._accepting:
+            # The base method omits a directory's uncached entries, which simply stay originals.
+            for complaint in Answer.complaints(answer):
+                self._channel.warn(complaint)
+
+            if answer.cached:
+                self._recipient.add(path, answer)
+            else:
+                self.is_complete = False
+
+    def _note_shortage(self, name: bytes, cached_bytes: int, size_bytes: int) -> None:
+        self.is_complete = False
+        self.shortages[name] = Shortage(cached_bytes, size_bytes)

@@ -1,0 +1,86 @@
+"""One input of a job, with what the fetcher has learnt about it."""
+
+from __future__ import annotations
+
+import os
+import stat
+from dataclasses import dataclass, field
+
+from swarmcache.client.answers import Answer
+from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.protocol.run import Input, Kind
+from swarmcache.run.fetcher import neighbours
+from swarmcache.run.writes import Writes
+
+
+@dataclass(eq=False)
+class JobInput:
+    """An input on this node.
+
+    A *prefix* is an input such as /nfs/hg38, whose *members* are hg38.fa and hg38.dict.
+    """
+
+    given: Input
+    index: int  # its position among the job's inputs, by which messages name it
+    # Whether the job starts only once this input is cached.
+    is_awaited: bool
+    members: list[bytes] = field(default_factory=list)  # the files of a prefix
+    directory_mode: int = 0  # of the original, if that is a directory
+    # Whether its copy has been searched for matches of ``--exclude`` and ``--writable``.
+    is_searched: bool = False
+    copies: list[Answer] = field(default_factory=list)  # of those ``paths`` that are cached
+    # Notices the job's writes to the original, if the input is fetched while the job runs.
+    writes: Writes | None = None
+
+    @property
+    def copy(self) -> Answer | None:
+        """Its copy. For a prefix, that of its first cached member."""
+        return self.copies[0] if self.copies else None
+
+    @property
+    def paths(self) -> list[bytes]:
+        """The paths to request."""
+        return self.members or [self.given.path]
+
+    @property
+    def is_mount(self) -> bool:
+        return self.given.kind is Kind.MOUNT
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether the job reaches the original until it is switched to the copy."""
+        return self.given.is_linked and self.given.original is not None
+
+    def is_directory(self) -> bool:
+        return os.path.isdir(self.given.path)
+
+    def examine(self) -> str:
+        """Look at the source before any transfer, and return what is wrong with it, or ""."""
+        path = self.given.path
+        if self.given.kind is Kind.DATA and not os.path.lexists(path):
+            self.members = neighbours.members_of(path)
+        if self.members:
+            return ""
+
+        try:
+            mode = os.stat(path).st_mode
+        except OSError as error:
+            hint = ": all nodes must see the Hub cache" if self.given.pinned else ""
+            return reason_of(error) + hint
+
+        self.directory_mode = mode if stat.S_ISDIR(mode) else 0
+        if self.given.kind is Kind.ENVIRONMENT and os.access(path, os.X_OK):
+            return _problem_of_environment(path)
+        return ""
+
+
+def _problem_of_environment(prefix: bytes) -> str:
+    from swarmcache.client.environments.venvs import NO_ENVIRONMENT, is_environment
+
+    if not is_environment(prefix):
+        return NO_ENVIRONMENT
+
+    python = os.path.join(prefix, b"bin/python")
+    if os.path.islink(python) and not os.path.exists(python):  # the next in PATH would run
+        return f"its base Python is missing: {os.fsdecode(os.path.realpath(python))}"
+    return ""

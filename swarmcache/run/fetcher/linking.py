@@ -1,0 +1,67 @@
+"""Turns the links of a job's inputs from the originals to the copies."""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.errors import NotCached
+from swarmcache.protocol.run import Fetch, Kind
+from swarmcache.run.fetcher.job_input import JobInput
+from swarmcache.run.fetcher.placing import Placing
+from swarmcache.run.fetcher.reporter import Reporter
+from swarmcache.run.workspace import links
+
+_WRITTEN = "files were written or in use in or beside it, so the job keeps the original"
+
+
+class Linking:
+    """The links of one node."""
+
+    def __init__(self, order: Fetch, reporter: Reporter) -> None:
+        self._order = order
+        self._reporter = reporter
+        self._placing = Placing(order, reporter)
+        self._targets: dict[int, bytes] = {}  # by the index of their input
+
+    def switch(self, job_input: JobInput) -> None:
+        """Turn the link of an input to its copy, or warn that it stays.
+
+        Raises OSError, SwarmcacheError.
+        """
+        assert job_input.copy is not None, "switching an input without a copy"
+        try:
+            self._point_unless_written(job_input, self._placing.place(job_input))
+        except NotCached as error:
+            self._reporter.warn(job_input, str(error))
+
+    def _point_unless_written(self, job_input: JobInput, target: bytes) -> None:
+        """Turn a link, unless that would hide what the job has written. Raises NotCached.
+
+        The check is repeated afterwards, since the job may write while the link is being turned.
+        """
+        if _is_written(job_input):
+            raise NotCached(_WRITTEN)
+
+        self._point(job_input, target)
+
+        if _is_written(job_input):
+            self._point(job_input, job_input.given.path)
+            raise NotCached(_WRITTEN)
+
+    def _point(self, job_input: JobInput, target: bytes) -> None:
+        self._targets[job_input.index] = target
+        inputs = self._order.options.inputs
+        for directory in self._order.directories:
+            links.point_at_copy(directory, inputs, self._targets, job_input.index)
+
+
+def _is_written(job_input: JobInput) -> bool:
+    """Whether the running job may have written to the original of an input."""
+    writes = job_input.writes
+    if writes is None:
+        return False
+
+    paths = list(job_input.paths)
+    if job_input.given.kind is Kind.DATA:  # through the link, it may have written beside it too
+        paths.append(os.path.dirname(job_input.given.path.rstrip(b"/")) + b"/.")
+    return any(writes.touched(path) or writes.is_recent(path) for path in paths)

@@ -1,0 +1,303 @@
+"""Caches the paths of ``--mount``, and mounts the copies in the job's namespace.
+
+A *library* is the standard library of a venv's base Python, which is mounted with the venv. A
+directory is mounted *whole*, or else its files are mounted *singly*, so that the job can still
+create files in it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+
+from swarmcache.base.globs import literal_start
+from swarmcache.base.job_mounts import add_points, read_points
+from swarmcache.base.paths import is_below, is_within
+from swarmcache.base.procfs import read_mountinfo
+from swarmcache.base.quantities import rounded_size
+from swarmcache.client.answers import Answer, MountedAnswer
+from swarmcache.client.directories.get import DirectoryAnswer
+from swarmcache.core.directories.snapshot import Snapshot
+from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
+from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
+from swarmcache.core.run.stopwatch import Phase
+from swarmcache.daemon.sources.mounts import MountTable, find_mount
+from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol.run import Kind, Mount, Mounted, Options
+from swarmcache.run.fetcher import neighbours
+from swarmcache.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.run.fetcher.copied_directories import CopiedDirectories
+from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
+from swarmcache.run.fetcher.public_modes import public_mode_warning
+from swarmcache.run.fetcher.requests import Query
+from swarmcache.run.mounts.mounter import Mounter, Outcome
+from swarmcache.run.mounts.namespace import Namespace
+from swarmcache.run.mounts.projects import Projects
+from swarmcache.run.mounts.sources import Sources, matches_of, outermost
+from swarmcache.run.mounts.table import Table
+from swarmcache.run.mounts.tree import Job, Tree
+from swarmcache.run.reports import listed, send, send_problem
+
+_RECENT_NAMED_MAX = 12
+
+
+class Mounting:
+    """The mounts of one round. Call ``fetch``, and ``mount`` once the other threads are idle."""
+
+    def __init__(self, options: Options, job: Job, channel: Channel) -> None:
+        self._working_directory = options.working_directory
+        self._job = job
+        self._channel = channel
+        self._warn = channel.warn
+        self._stopwatch = channel.requests.stopwatch
+        self._table = Table()
+        self._sources = Sources()
+        self._shortages: Mapping[bytes, Shortage] = {}
+
+        all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+        self._projects = Projects(options, lambda: self._expand(all_paths))
+
+    # --- caching ---------------------------------------------------------------------------------
+
+    def fetch(self, paths: Sequence[bytes]) -> Copying:
+        """Cache the paths, and plan their mounts. Raises OSError, SwarmcacheError."""
+        sources = self._sources = self._expand(paths)
+        exclusions = self._job.exclusions
+        files = [path for path in sources.files if not exclusions.excludes_file(path)]
+        directories = [path for path in sources.directories if not exclusions.excludes_path(path)]
+        libraries = [path for path in sources.libraries if not exclusions.excludes_path(path)]
+
+        # A library that overlaps another input goes later. It may then be cached already, and it
+        # leaves out nothing that the other input has cached.
+        apart = [path for path in libraries if not _overlaps(path, [*files, *directories])]
+        copying = Copying(sources, self._channel, self)
+        copying.fetch(files, directories, apart)
+
+        others = outermost(libraries, self._table.roots)
+        copying.fetch([], [], [path for path in others if path not in {*apart, *directories}])
+
+        while further := self._settle():
+            copying.fetch([], further)
+        self._shortages = copying.shortages
+        return copying
+
+    def _expand(self, paths: Sequence[bytes]) -> Sources:
+        """Find the files and directories meant. A missing path may be a prefix or a pattern."""
+        sources = Sources()
+        for path in paths:
+            matches = []
+            if not os.path.lexists(path):
+                matches = neighbours.members_of(path) or matches_of(path)
+
+            try:
+                sources.add(path, matches or [path])
+            except SourceUnreadable as error:
+                self._warn(f"{os.fsdecode(path)!r}: {error}")
+        return sources
+
+    def query_for(self, directory: bytes) -> Query:
+        if self._is_library(directory):
+            return Query(Kind.MOUNT, [directory], unneeded=self._sources.libraries[directory])
+        return Query(Kind.MOUNT, [directory], excluded={directory: self._not_to_copy(directory)})
+
+    def _is_library(self, root: bytes) -> bool:
+        return root in self._sources.libraries and root not in self._sources.directories
+
+    def _not_to_copy(self, root: bytes) -> list[bytes]:
+        """Globs of what stays the original. Without any, the scan is that of a plain ``get``."""
+        globs = [*self._job.exclusions.globs, *self._projects.unneeded(root)]
+        if os.path.lexists(os.path.join(root, GIT)):
+            globs.insert(0, GIT)
+        return [glob for glob in globs if _may_match_in(root, glob)]
+
+    # --- planning --------------------------------------------------------------------------------
+
+    def mounts_left(self) -> int:
+        return self._table.mounts_left()
+
+    def add(self, path: bytes, answer: Answer) -> None:
+        """Plan the mounts of a copy that has arrived."""
+        with self._timed():
+            self._add(path, answer)
+
+    def _settle(self) -> list[bytes]:
+        """Finish the plans so far, and return further directories that need their own copy."""
+        with self._timed():
+            return self._table.settle()
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        self._stopwatch.add(Phase.MOUNT, began_s, time.monotonic())
+
+    def _add(self, path: bytes, answer: Answer) -> None:
+        copy = os.path.realpath(answer.copy_path)
+        if isinstance(answer, MountedAnswer):  # by a ``run`` around this one
+            return
+
+        if isinstance(answer, DirectoryAnswer):
+            self._add_directory(path, answer)
+        elif os.path.isdir(copy):
+            self._warn(f"{answer.asked!r} is cached only file by file; using the original path")
+        elif not (_is_database(copy) and neighbours.journal_of(path)):
+            self._table.add_file(path, copy)
+
+    def _add_directory(self, root: bytes, answer: DirectoryAnswer) -> None:
+        is_library = self._is_library(root)
+        budget = 0 if is_library else BUDGET  # no job writes into a library
+        tree = self._plan(root, answer, budget)
+
+        # A directory can be mounted whole only if its copy has a mount point for each original.
+        needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
+        if needs_originals and not answer.left_out_bytes:
+            excluded = {root: self._projects.unneeded(root)}
+            (complete,) = self._channel.get(Query(Kind.MOUNT, [root], excluded=excluded))
+            if isinstance(complete, DirectoryAnswer):
+                tree = self._plan(root, complete, budget)
+
+        self._table.add_tree(tree, is_library=is_library)
+
+    def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
+        """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""
+        tree = Tree(root, os.path.realpath(answer.copy_path), Snapshot(answer.snapshot), self._job)
+        tree.judge(self._projects.project_of(tree))
+        choose(tree.top, budget, tree.packages())
+        return tree
+
+    # --- mounting --------------------------------------------------------------------------------
+
+    def mount(self, namespace: Namespace, directories: CopiedDirectories) -> list[Mount]:
+        """Make the planned mounts, and return those that have succeeded. Raises OSError."""
+        earlier_points = read_points(namespace.directory)
+        planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
+        room = max(0, MOUNTS_MAX - len(earlier_points))
+        mounter = Mounter(namespace, earlier_points, self._job.is_written, self._table.packages)
+        try:
+            with self._timed():
+                outcome = mounter.mount(planned[:room], self._table.anchors)
+        except OSError as error:
+            self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
+            return []
+
+        points = {mount.point: mount.mode for mount in outcome.mounted}
+        points |= {root + b"/": 0 for root in self._table.roots}
+        add_points(namespace.directory, points)
+        _keep_automounts(points)
+
+        self._report_originals(outcome, beyond_limit=planned[room:])
+        self._report_shortages()
+        self._report_recent_work()
+        self._report_mounts(outcome, directories)
+        self._report_bytecode(outcome)
+        return outcome.mounted
+
+    def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
+        """Tell the user which paths were not mounted, with one line for each cause."""
+        by_cause: dict[str, list[bytes]] = defaultdict(list)
+        by_cause["changed since it was copied"] = outcome.changed
+        by_cause["its copy cannot be mounted as a whole"] = self._table.unmountable
+        by_cause[f"a job has at most {MOUNTS_MAX:,} mounts"] = [
+            mount.point for mount in beyond_limit
+        ]
+        for path, number in outcome.failed:
+            if number != errno.ENOENT:  # the original is gone
+                by_cause[os.strerror(number)].append(path)
+
+        for cause, paths in by_cause.items():
+            if paths:
+                text = f"--mount: using the original of {listed(sorted(paths))}: {cause}"
+                send_problem(text, kind=cause)
+
+        if self._table.has_noexec_programs:
+            self._warn(
+                "programs and libraries stay the originals, because the cache's disk is mounted"
+                " noexec: name another with --cache-dir"
+            )
+
+    def _report_shortages(self) -> None:
+        if not self._shortages:
+            return
+
+        names = sorted(outermost(self._shortages, self._shortages))
+        cached_bytes = sum(self._shortages[name].cached_bytes for name in names)
+        size_bytes = sum(self._shortages[name].size_bytes for name in names)
+        send_problem(
+            f"--mount: {listed(names)}: cached {rounded_size(cached_bytes)} of"
+            f" {rounded_size(size_bytes)}; the rest does not fit",
+            kind="no room",
+        )
+
+    def _report_recent_work(self) -> None:
+        paths = [
+            os.path.relpath(path, self._working_directory) for path in self._projects.left_out()
+        ]
+        if paths:
+            send_problem(
+                f"--mount: your work of the last {RECENT_DAYS} days stays writable and is not"
+                f" cached: {listed(paths, _RECENT_NAMED_MAX)}; to cache an entry, give it its own"
+                " --mount",
+                kind="recent work",
+            )
+
+    def _report_mounts(self, outcome: Outcome, directories: CopiedDirectories) -> None:
+        if outcome.mounted:
+            send(Mounted())
+
+        points = {mount.point for mount in outcome.mounted}
+        exposed = [*outcome.exposed, *(path + b"/*" for path in self._table.exposing & points)]
+        if exposed:
+            send_problem(public_mode_warning("--mount", listed(sorted(exposed))))
+
+        for mount in outcome.mounted:
+            if mount.point in self._table.crowded:
+                directories.add_closed(mount.point)
+            if mount.point in self._table.data:
+                directories.add_data(mount.point, mount.copy, mount.mode)
+
+    def _report_bytecode(self, outcome: Outcome) -> None:
+        """Only what is mounted whole matters: elsewhere the first job stores its bytecode."""
+        wholes = [mount for mount in outcome.mounted if mount.is_whole]
+        for prefix in self._sources.environments:
+            copies = [mount.copy for mount in wholes if is_within(mount.point, prefix)]
+            copies += [
+                mount.copy + prefix.removeprefix(mount.point)
+                for mount in wholes
+                if is_below(prefix, mount.point)
+            ]
+            if warning := lack_of_bytecode(copies, prefix):
+                self._warn(warning)
+
+
+def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
+    return any(is_within(path, directory) or is_within(directory, path) for path in paths)
+
+
+def _may_match_in(root: bytes, glob: bytes) -> bool:
+    """False only for an absolute glob that cannot match anything below ``root``."""
+    start = literal_start(glob)
+    return not glob.startswith(b"/") or is_below(start, root) or root.startswith(start)
+
+
+def _keep_automounts(points: Iterable[bytes]) -> None:
+    """Hold the file systems of these paths open, for as long as this process lives.
+
+    autofs unmounts one that no process outside the namespace uses, and the job's mounts with it.
+    """
+    if not any(mount.fs_type == b"autofs" for mount in read_mountinfo()):
+        return
+
+    with closing(MountTable()) as table:
+        mounts = table.current()
+    for file_system in {find_mount(mounts, point.rstrip(b"/")).point for point in points}:
+        with suppress(OSError):
+            os.set_inheritable(os.open(file_system, os.O_PATH), True)
+
+
+def _is_database(path: bytes) -> bool:
+    with open(path, "rb") as file:
+        return file.read(13) == b"SQLite format"

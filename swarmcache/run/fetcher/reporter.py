@@ -1,0 +1,71 @@
+"""What the fetcher tells its agent about copies and problems."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+from swarmcache.api import Client
+from swarmcache.client.answers import Answer
+from swarmcache.errors import SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.run.fetcher.job_input import JobInput
+from swarmcache.run.reports import send, send_problem
+
+_WARNINGS_MAX = 5
+
+
+class Reporter:
+    """Reports each copy and each warning once, however many rounds come across it."""
+
+    def __init__(self, *, has_daemon: bool) -> None:
+        self.copies: set[bytes] = set()  # the paths of all that the job has got
+        self.warnings: set[str] = set()
+        self._has_daemon = has_daemon  # without one, the agent has reported the cause already
+        self._announced: set[tuple[JobInput, bytes]] = set()
+
+    def warn(self, job_input: JobInput, text: str) -> None:
+        """Report a new warning about an input, up to ``_WARNINGS_MAX`` in all."""
+        line = f"{job_input.given.option}: {text}"
+        if line in self.warnings:
+            return
+
+        self.warnings.add(line)
+        if self._has_daemon and len(self.warnings) <= _WARNINGS_MAX:
+            send_problem(line)
+
+    def refuse(self, job_input: JobInput, text: str) -> None:
+        """Report that the node can neither cache nor read an input."""
+        send(messages.Unusable(job_input.index, text))
+
+    @contextmanager
+    def catching(self, inputs: Sequence[JobInput]) -> Iterator[None]:
+        """Report any exception as a problem of these inputs, so that the others can proceed."""
+        try:
+            yield
+        except Exception as error:
+            text = str(error) if isinstance(error, SwarmcacheError | OSError) else repr(error)
+            for job_input in inputs:
+                if job_input.given.original is None:
+                    self.refuse(job_input, text)
+                else:
+                    self.warn(job_input, f"{text}; using the original path")
+
+    def announce_copy(self, job_input: JobInput, answer: Answer) -> None:
+        """Report a copy under both of its names: where it is stored, and what the job is given."""
+        since_ns = time.time_ns()
+        sizes = {answer.copy_path: 0, os.fsencode(answer): answer.size_bytes}
+        for path, size_bytes in sizes.items():
+            if path and (job_input, path) not in self._announced:
+                self._announced.add((job_input, path))
+                self.copies.add(path)
+                send(messages.Cached(job_input.index, path, since_ns, size_bytes))
+
+    def announce_caches(self) -> None:
+        """Report all cache directories, which a container needs for the copies that come later."""
+        with suppress(SwarmcacheError, KeyError), Client() as client:
+            for directory in client.status()["node"]["directories"]:
+                if not directory["lost"]:
+                    send(messages.Storing(os.fsencode(directory["path"])))

@@ -1,0 +1,180 @@
+"""Requests the job's inputs from the daemon."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from swarmcache.api import Client
+from swarmcache.client.answers import Answer
+from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.connection.cache_client import space_at
+from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
+from swarmcache.client.request import Request, originals
+from swarmcache.client.route import get_answers
+from swarmcache.core.run.stopwatch import Phase, Stopwatch
+from swarmcache.errors import ReasonCode, SwarmcacheError
+from swarmcache.protocol import run as messages
+from swarmcache.protocol.directories import Quota
+from swarmcache.protocol.local import Space
+from swarmcache.protocol.run import CacheUsers, Fetch, Kind
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.fetcher.progress import NodeProgress
+from swarmcache.run.reports import send
+from swarmcache.run.writes import Writes
+
+if TYPE_CHECKING:
+    from swarmcache.client.answers import OnProgress
+
+
+@dataclass(frozen=True)
+class Query:
+    """Paths of one kind to cache. An environment or an archive comes alone."""
+
+    kind: Kind
+    paths: list[bytes]
+    unneeded: list[bytes] = field(default_factory=list)  # subdirectories to leave out
+    excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # globs to omit, by path
+    quota: Quota | None = None  # limits how much of a directory is cached
+    exact: bool = False  # only a scan that begins after the request will do
+
+
+class Requests:
+    """Sends queries to the daemon, from any thread.
+
+    A query accepts any scan since the agent started, so that all nodes can share one.
+    """
+
+    def __init__(self, order: Fetch, exclusions: Exclusions, agent_began_s: float) -> None:
+        self.progress = NodeProgress()
+        self.stopwatch = Stopwatch()
+        self._order = order
+        self._exclusions = exclusions
+        self._agent_began_s = agent_began_s
+        self._cached: dict[str, int] = {}  # the size of each copy, by the requested path
+
+    def get(self, query: Query, writes: Writes | None) -> list[Answer]:
+        """Cache the paths, and return an answer for each. Raises SwarmcacheError, OSError.
+
+        Afterwards ``writes`` knows where the running job has written to their originals.
+        """
+        answers = self._get_from_any_daemon(query)
+        if writes is None:
+            return answers
+
+        for path, answer in zip(query.paths, answers, strict=True):
+            writes.watch(answer.copy_path, path)
+
+        # The watches see only later writes. A fresh scan finds those that came before.
+        if any(os.path.isdir(answer.copy_path) for answer in answers):
+            answers = self._get_from_any_daemon(replace(query, exact=True))
+
+        for path, answer in zip(query.paths, answers, strict=True):
+            writes.examine(answer.copy_path, path)
+        writes.examine_processes(query.paths)
+        return answers
+
+    def space_at(self, paths: list[bytes]) -> Space | None:
+        """The room for the sources with these real paths; None if the daemon cannot tell."""
+        try:
+            with Client() as client:
+                return space_at(client.connections, paths)
+        except SwarmcacheError:  # that of 0.5.0 refuses, and any other fault shows in ``get``
+            return None
+
+    def report_lack_of_room(self) -> None:
+        """Have the daemon count a fallback for what the job has left out, since it does not fit."""
+        with Client() as client:
+            client.connections.report_fallbacks([ReasonCode.NO_SPACE])
+
+    def cached_bytes(self) -> int:
+        """The size of all copies that the job has got."""
+        return sum(list(self._cached.values()))
+
+    def _get_from_any_daemon(self, query: Query) -> list[Answer]:
+        """Send a query, and repeat it if it fails while another job replaces the daemon."""
+        progress = self.progress.add_request()
+        while True:
+            with Client() as client, self.progress.attempt(progress) as on_progress:
+                sent_s = time.time()
+                began_s = time.monotonic()
+                request = Request(client.connections, query.paths, on_progress=on_progress)
+                try:
+                    answers = list(self._send(client, request, query))
+                except SwarmcacheError:
+                    if client.connections.has_new_daemon(sent_s):
+                        continue
+                    raise
+
+                self._note_times(answers, began_s)
+                is_complete = all(answer.cached for answer in answers)
+                if is_complete or not client.connections.has_new_daemon(sent_s):
+                    self._report_repeated(answers)
+                    return answers
+
+    def _send(self, client: Client, request: Request, query: Query) -> Iterable[Answer]:
+        """Make one attempt at a query, with the client call for its kind of input."""
+        options = self._order.options
+        agent_age_s = time.monotonic() - self._agent_began_s
+        stale_s = None if query.exact else options.max_stale_s + agent_age_s
+
+        match query.kind:
+            case Kind.MOUNT:
+                request.options = DirectoryOptions(stale_s)
+                request.options.unneeded = query.unneeded
+                request.options.excluded = query.excluded
+                request.options.quota = query.quota
+                request.options.with_snapshot = True
+                return get_answers(request)
+            case Kind.DATA:
+                writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
+                request.options = DirectoryOptions(stale_s, writable)
+                # For the originals' modes, which a permanent daemon's copies lack.
+                request.options.with_snapshot = self._order.cache_users is CacheUsers.ALL_JOBS
+                return get_answers(request.replace(bundle=None))
+            case Kind.ENVIRONMENT:
+                return [_get_environment(request, stale_s)]
+            case Kind.PACKED_ENVIRONMENT:
+                return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]
+            case Kind.ARCHIVE:
+                return [self._extract(request)]
+
+    def _extract(self, request: Request) -> Answer:
+        from swarmcache.client.archives.get import get_extracted
+        from swarmcache.client.archives.variants import SHARED, Writable
+
+        options = self._order.options
+        globs = [b"*"] if self._order.editable else options.writable
+        variant = Writable(globs, shared=not options.writable) if globs else SHARED
+        return get_extracted(request, options.extract_limit_bytes, variant)
+
+    def _note_times(self, answers: list[Answer], began_s: float) -> None:
+        scans_s = [getattr(answer, "scan_s", 0.0) for answer in answers]  # directories have one
+        if any(scans_s):
+            self.stopwatch.add(Phase.SCAN, began_s, began_s + max(scans_s))
+        self.stopwatch.add(Phase.COPY, began_s + min(scans_s, default=0.0), time.monotonic())
+
+    def _report_repeated(self, answers: list[Answer]) -> None:
+        """Note the copies, and report repeated hits, which the summary must not count."""
+        repeated = [answer for answer in answers if answer.hit and answer.asked in self._cached]
+        if repeated:
+            send(messages.Repeated(sum(answer.size_bytes for answer in repeated)))
+
+        for answer in answers:
+            if answer.cached:
+                self._cached[answer.asked] = answer.size_bytes
+
+
+def _get_environment(request: Request, stale_s: float | None) -> Answer:
+    from swarmcache.client.environments.get import get_with_base
+
+    def get(on_progress: OnProgress) -> Answer:
+        return get_with_base(request.replace(on_progress=on_progress), stale_s)
+
+    try:
+        return call(get, request.paths, None, request.on_progress)
+    except TimedOut as error:
+        return originals(request.connections, request.paths, error)[0]

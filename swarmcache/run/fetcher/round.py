@@ -1,0 +1,264 @@
+"""Carries out one round of the fetcher: its requests, each in a thread, and its switches.
+
+A *round* fetches a set of inputs side by side. To *switch* an input is to turn its link to the
+copy, or to mount the copy. A *guarded* round runs beside the job, and so watches for the job's
+writes to the originals.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.client.answers import Answer
+from swarmcache.core.run import retries, rounds
+from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Link, Mount
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.fetcher.bytecode import lack_of_bytecode
+from swarmcache.run.fetcher.copied_directories import CopiedDirectories
+from swarmcache.run.fetcher.job_input import JobInput
+from swarmcache.run.fetcher.linking import Linking
+from swarmcache.run.fetcher.placing import has_neighbours
+from swarmcache.run.fetcher.reporter import Reporter
+from swarmcache.run.fetcher.requests import Query, Requests
+from swarmcache.run.mounts.namespace import Namespace
+from swarmcache.run.reports import send_problem
+from swarmcache.run.watch.journal import Journal
+from swarmcache.run.workspace.added_files import mark_unpacked
+from swarmcache.run.writes import FILE_CLOCK_LAG_S, Writes
+
+if TYPE_CHECKING:  # a job without mounts does not import it
+    from swarmcache.run.fetcher.mounting import Mounting
+
+
+class Context(Struct, frozen=True):
+    """What the rounds of a fetcher share."""
+
+    order: Fetch
+    began_ns: int  # by the wall clock
+    namespace: Namespace | None
+    exclusions: Exclusions
+    requests: Requests
+    reporter: Reporter
+    linking: Linking
+    directories: CopiedDirectories
+    post: Callable[[rounds.Event[JobInput]], None]  # hands an event to the main thread
+
+
+class Round:
+    """A running round. Its public methods are for the main thread."""
+
+    def __init__(
+        self, context: Context, start: rounds.StartRound[JobInput], *, is_first: bool
+    ) -> None:
+        self._context = context
+        self._reporter = context.reporter
+        self._is_guarded = start.guarded
+        self._is_first = is_first
+        self._may_postpone = start.may_postpone
+        self._link_threads: list[threading.Thread] = []
+        self._earlier_warnings = len(context.reporter.warnings)
+        self._resources = ExitStack()
+        self._mounting: Mounting | None = None
+
+        threading.Thread(target=self._fetch_all, args=(start.inputs,), daemon=True).start()
+
+    def switch(self, inputs: Sequence[JobInput]) -> None:
+        """Switch one linked input, or all mounted ones."""
+        with self._reporter.catching(inputs):
+            switches = self._mount() if inputs[0].is_mount else self._link(inputs[0])
+            if self._context.order.directories:
+                Journal(self._context.order.directories).append(switches)
+
+    def _mount(self) -> list[Mount]:
+        assert self._mounting is not None
+        assert self._context.namespace is not None
+        return self._mounting.mount(self._context.namespace, self._context.directories)
+
+    def _link(self, job_input: JobInput) -> list[Link]:
+        """Turn an input's link. Returns an entry for the watcher if the link can be turned back."""
+        assert job_input.copy is not None
+        if self._is_guarded:  # what the job writes into the copy must be newer than the copy
+            time.sleep(FILE_CLOCK_LAG_S)
+        self._context.linking.switch(job_input)
+
+        copy = os.fsencode(job_input.copy)
+        if not job_input.given.is_environment and os.path.isdir(copy):
+            self._context.directories.add_data(job_input.given.path, copy, job_input.directory_mode)
+
+        disk = user_directory_of(copy)
+        return [Link(job_input.index, copy, disk)] if disk and job_input.is_exposed else []
+
+    def close(self) -> rounds.RoundClosed:
+        self._resources.close()
+        self._context.directories.report()
+        return rounds.RoundClosed(len(self._reporter.warnings) > self._earlier_warnings)
+
+    def _fetch_all(self, inputs: Sequence[JobInput]) -> None:
+        threads = []
+        for batch in _batches(inputs):
+            with self._reporter.catching(batch):
+                thread = threading.Thread(target=self._fetch_batch, args=(batch,))
+                thread.start()
+                threads.append(thread)
+                if not batch[0].is_mount:
+                    self._link_threads.append(thread)
+
+        for thread in threads:
+            thread.join()
+        self._context.post(rounds.RequestsEnded())
+
+    def _fetch_batch(self, batch: Sequence[JobInput]) -> None:
+        with self._reporter.catching(batch):
+            writes = None
+            if self._is_guarded and any(job_input.is_exposed for job_input in batch):
+                writes = self._resources.enter_context(closing(Writes(self._context.began_ns)))
+
+            if batch[0].is_mount:
+                self._fetch_mounts(batch, writes)
+            else:
+                self._fetch_links(batch, writes)
+
+    def _fetch_mounts(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
+        from swarmcache.run.fetcher.copying import Channel
+        from swarmcache.run.fetcher.mounting import Mounting
+        from swarmcache.run.mounts.tree import Job
+
+        def get(query: Query) -> list[Answer]:
+            answers = self._context.requests.get(query, writes)
+            self._note_answers(batch, answers)
+            return answers
+
+        def is_written(path: bytes) -> bool:
+            return writes is not None and writes.touched(path)
+
+        job = Job(self._context.exclusions, is_written, self._context.requests.progress.advance)
+        warn = partial(self._reporter.warn, batch[0])
+        options = self._context.order.options
+        rivals = len(options.inputs) - len(batch)
+        channel = Channel(self._context.requests, get, warn, self._wait_for_turn, rivals)
+        self._mounting = Mounting(options, job, channel)
+
+        copying = self._mounting.fetch([job_input.given.path for job_input in batch])
+        for job_input in batch:
+            job_input.is_searched = copying.is_complete
+        if copying.shortages:
+            self._context.requests.report_lack_of_room()
+        if copying.is_postponed:
+            self._context.post(rounds.Postponed(batch))
+
+        # Mounting forks, which is safe only once the other threads are idle.
+        self._context.post(rounds.Arrived(batch, switch_last=True))
+
+    def _wait_for_turn(self) -> bool:
+        """Let the inputs that are not mounted go first, since they cannot be cached in part.
+
+        Returns False at once if further inputs come in later rounds.
+        """
+        if self._may_postpone:
+            return False
+
+        for thread in self._link_threads:
+            thread.join()
+        return True
+
+    def _fetch_links(self, batch: Sequence[JobInput], writes: Writes | None) -> None:
+        paths = [path for job_input in batch for path in job_input.paths]
+        answers = iter(self._context.requests.get(Query(batch[0].given.kind, paths), writes))
+
+        for job_input in batch:
+            job_input.writes = writes
+            own_answers = list(islice(answers, len(job_input.paths)))
+            with self._reporter.catching([job_input]):
+                self._accept(job_input, own_answers)
+
+    def _accept(self, job_input: JobInput, answers: Sequence[Answer]) -> None:
+        """Take the answer for an input that is not mounted. A prefix has one for each member."""
+        if self._is_first and not any(answer.usable for answer in answers):
+            self._reporter.refuse(job_input, "; ".join(answers[0].complaints()))
+            return
+
+        self._complain(job_input, answers)
+        self._note_answers([job_input], answers)
+
+        job_input.copies = [answer for answer in answers if answer.cached]
+        if job_input.copy is None:
+            return
+
+        self._context.exclusions.search_copy(os.fsencode(job_input.copy), job_input.given.path)
+        job_input.is_searched = True
+
+        if job_input.given.is_linked:
+            self._inspect_copy(job_input, os.fsencode(job_input.copy))
+            # Other inputs of this round may be among its neighbours.
+            self._context.post(rounds.Arrived([job_input], switch_last=has_neighbours(job_input)))
+
+    def _complain(self, job_input: JobInput, answers: Sequence[Answer]) -> None:
+        if job_input.writes is not None and job_input.writes.touched(job_input.given.path):
+            return  # the switch reports that the job has written there
+
+        for answer in answers:
+            for complaint in answer.complaints():
+                self._reporter.warn(job_input, complaint)
+
+    def _inspect_copy(self, job_input: JobInput, copy: bytes) -> None:
+        """Warn of missing bytecode or public modes, or record which files an archive had."""
+        given = job_input.given
+        link_directories = self._context.order.directories
+        if given.is_environment:
+            warning = lack_of_bytecode([copy], given.path)
+            if warning:
+                self._reporter.warn(job_input, warning)
+        elif given.kind is Kind.ARCHIVE and link_directories:
+            with suppress(OSError):  # without the mark, a chmod counts as a change
+                mark_unpacked(link_directories[0], copy)
+        elif given.kind is Kind.DATA and self._context.order.cache_users is CacheUsers.ALL_JOBS:
+            _warn_of_public_modes(job_input)
+
+    def _note_answers(self, inputs: Sequence[JobInput], answers: Sequence[Answer]) -> None:
+        """Announce the copies, and ask for a retry if that may bring more."""
+        for answer in answers:
+            if answer.cached:
+                self._reporter.announce_copy(inputs[0], answer)
+
+        if any(map(_is_transient_fallback, answers)):
+            self._context.post(rounds.FellBack(inputs))
+
+
+def _warn_of_public_modes(job_input: JobInput) -> None:
+    # It imports the client for directories, which many jobs do not need.
+    from swarmcache.run.fetcher.public_modes import first_exposed, public_mode_warning
+
+    exposed = first_exposed(job_input.copies)
+    if exposed:
+        send_problem(public_mode_warning(job_input.given.option, f"the private file {exposed!r}"))
+
+
+def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
+    """Divide inputs into those that share a thread. The mounted ones come last."""
+    batches: dict[str | JobInput, list[JobInput]] = defaultdict(list)
+    for job_input in inputs:
+        if job_input.is_mount:
+            batches["mounts"].append(job_input)
+        elif job_input.given.kind is not Kind.DATA:
+            batches[job_input].append(job_input)
+        elif job_input.is_directory():  # after files, their size would be reported too late
+            batches["directories"].append(job_input)
+        else:
+            batches["files"].append(job_input)
+    return sorted(batches.values(), key=lambda batch: batch[0].is_mount)
+
+
+def _is_transient_fallback(answer: Answer) -> bool:
+    members = getattr(answer, "members", [answer])  # of a bundle
+    return any(member.reason_code in retries.TRANSIENT for member in members)

@@ -1,0 +1,94 @@
+"""Finds out whether a job still has processes on this node."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from swarmcache.base.locations import NO_JOB, jobs_of
+from swarmcache.base.procfs import Process, processes_of, read_process
+from swarmcache.run.processes import HELPER_VARIABLE
+
+# In the environment of the job's command: the name of its swarm.
+SWARM_VARIABLE = "_SWARMCACHE_SWARM"
+# Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
+# Since 26.05 its name in cgroup v2 is the job's SLUID, such as s8FJ2K0M4QT100.
+_JOB_CGROUP = re.compile(rb"/job_\d+/|/s[0-9A-Z]{13}/(?=step_)")
+
+
+class JobProcesses:
+    """The user's processes that ``belongs`` selects, except swarmcache's own helpers."""
+
+    def __init__(self, belongs: Callable[[Process], bool]) -> None:
+        self._belongs = belongs
+        self._witness: Process | None = None
+
+    def exist(self) -> bool:
+        """Whether any such process runs. No scan is needed while the last one found is alive."""
+        if self._witness is not None:
+            now = read_process(self._witness.pid)
+            if now is not None and now.start_ticks == self._witness.start_ticks:
+                return True
+
+        # A process that forks and exits during a scan can hide its child from that scan.
+        self._witness = self._scan() or self._scan()
+        return self._witness is not None
+
+    def _scan(self) -> Process | None:
+        for process in processes_of(os.geteuid()):
+            helper = process.pid == os.getpid() or HELPER_VARIABLE in process.environ
+            if not helper and self._belongs(process):
+                return process
+        return None
+
+
+def users_of_swarm(name: str, job: str) -> JobProcesses:
+    """For an agent: the processes of COMMAND, and the job's others that began after this one.
+
+    The older ones, such as the batch script, may be waiting for the agent.
+    """
+    own = read_process(os.getpid())
+    is_in_job = _in_job(job)
+    since_ticks = own.start_ticks if own else 0
+
+    def belongs(process: Process) -> bool:
+        if names_swarm(process, name):
+            return True
+        return process.start_ticks > since_ticks and is_in_job(process)
+
+    return JobProcesses(belongs)
+
+
+def names_swarm(process: Process, name: str) -> bool:
+    """Whether a variable of the process contains the swarm's name, as ``SWARM_VARIABLE`` does."""
+    return any(name in value for value in process.environ.values())
+
+
+def processes_of_job(job: str) -> JobProcesses:
+    """For the coordinator of ``start``: the job's processes, or else those of this session."""
+    if job == NO_JOB:
+        return JobProcesses(lambda process: process.session == os.getsid(0))
+    if "SLURM_JOB_ID" in os.environ and "SLURMD_NODENAME" not in os.environ:
+        return JobProcesses(lambda _: False)  # the shell of salloc can outlive its job
+    return JobProcesses(_in_job(job))
+
+
+def _in_job(job: str) -> Callable[[Process], bool]:
+    """Selects the processes with the job's id in their environment, or in the job's cgroup."""
+    cgroup = _JOB_CGROUP.search(_cgroups("self")) if "SLURM_JOB_ID" in os.environ else None
+
+    def is_in_job(process: Process) -> bool:
+        if job in jobs_of(process.environ):
+            return True
+        return cgroup is not None and cgroup[0] in _cgroups(process.pid)
+
+    return is_in_job
+
+
+def _cgroups(process: int | str) -> bytes:
+    with suppress(OSError):
+        return Path(f"/proc/{process}/cgroup").read_bytes()
+    return b""

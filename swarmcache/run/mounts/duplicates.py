@@ -1,0 +1,69 @@
+"""Makes the duplicates that are mounted in place of shared copies (``core/run/mount_modes.py``).
+
+A *duplicate* is one job's own copy of a small file, with the original's mode. A permanent daemon's
+copies are read-only and readable by all, and ``cp`` would pass that mode on.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from swarmcache.core.copy_modes import CopyModes, source_mode
+from swarmcache.core.run.mount_modes import duplicable
+from swarmcache.protocol.run import Mount
+from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
+
+_DIRECTORY = b".swarmcache-duplicates"
+_MODES = CopyModes(like_source=True, editable=True)  # those of a job's own daemon
+
+
+class Duplicates:
+    """The duplicates for one set of mounts. Thread-safe.
+
+    They lie below ``disk`` at the paths of their sources, as copies do in a cache.
+    """
+
+    def __init__(self, job_directory: str, files: Sequence[Mount]) -> None:
+        """``job_directory`` is private, and is removed when the job ends."""
+        self.disk = os.path.join(os.fsencode(job_directory), _DIRECTORY)
+        self._points = duplicable({mount.point: mount.size_bytes for mount in files})
+        os.makedirs(self.disk, 0o700, exist_ok=True)
+
+    def make(self, mount: Mount, original: os.stat_result) -> Mount | None:
+        """The mount of a new duplicate. None if there is no room for it."""
+        if mount.point not in self._points:
+            return None
+        if is_noexec(self.disk) and needs_exec(mount.copy):
+            return None
+
+        duplicate = self.disk + mount.copy.removeprefix(mount.disk)
+        try:
+            _duplicate(mount.copy, duplicate, original)
+        except OSError:
+            return None
+        return replace(mount, copy=duplicate, disk=self.disk)
+
+
+def _duplicate(copy: bytes, duplicate: bytes, original: os.stat_result) -> None:
+    """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
+    os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
+    status = os.stat(copy)
+    mode = _MODES.of(bool(status.st_mode & stat.S_IXUSR), source_mode(original.st_mode))
+
+    with open(duplicate, "xb") as target:  # an existing one may be mounted
+        try:
+            with open(copy, "rb") as source:
+                shutil.copyfileobj(source, target)
+            target.flush()
+            os.fchmod(target.fileno(), mode)
+            os.utime(target.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
+        except OSError:
+            with suppress(OSError):
+                os.unlink(duplicate)
+            raise

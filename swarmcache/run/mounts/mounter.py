@@ -1,0 +1,225 @@
+"""Mounts copies over their originals, from inside the job's namespace.
+
+Invariant: no copy is ever writable at the path of its original.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Set as AbstractSet
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import groupby
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmcache.base.copies import is_alike
+from swarmcache.base.paths import with_ancestors
+from swarmcache.core.directories.layout import is_in_any
+from swarmcache.core.run.mount_modes import exposes, is_misleading
+from swarmcache.protocol.run import Mount, Serving
+from swarmcache.run.mounts.duplicates import Duplicates
+from swarmcache.run.mounts.namespace import Namespace
+from swarmcache.run.reports import send
+from swarmcache.run.system_calls import bind, make_read_only, unmount
+
+LOOKUP_THREADS = 16  # each waits for the file server
+_MOUNTS_PER_REPORT = 256
+_SECRET_MAX_BYTES = 16 << 10
+_READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
+
+
+class Outcome(msgspec.Struct):
+    """What has become of the mounts. One that was not worth making is in no list."""
+
+    mounted: list[Mount] = []  # with their real paths and the status of their originals
+    changed: list[bytes] = []  # the original differs from the copy
+    failed: list[tuple[bytes, int]] = []  # with the errno
+    exposed: list[bytes] = []  # private files whose mounted copies have a public mode
+
+
+class Mounter:
+    """Makes one set of mounts."""
+
+    def __init__(
+        self,
+        namespace: Namespace,
+        earlier_points: Collection[bytes],
+        is_written: Callable[[bytes], bool],
+        packages: AbstractSet[bytes] = frozenset(),
+    ) -> None:
+        """``is_written`` tells whether the running job may have written at or below a path.
+
+        Jobs do not pass on the files of installed ``packages``, so their modes do not matter.
+        """
+        self._namespace = namespace
+        self._earlier_points = earlier_points
+        self._is_written = is_written
+        self._packages = packages
+        self._whole_points: set[bytes] = set()
+        self._read_only_views: dict[bytes, bytes] = {}  # by disk
+        self._first_names: dict[bytes, bytes] = {}  # by real path; links give a file several names
+        self._outcome = Outcome()
+
+    def mount(self, mounts: Sequence[Mount], anchors: Collection[bytes] = ()) -> Outcome:
+        """Make the mounts in a child process, so other threads must be idle. Raises OSError."""
+
+        def inside() -> bytes:
+            self._anchor(anchors)
+            return msgspec.msgpack.encode(self._mount_all(mounts))
+
+        reply = self._namespace.call_inside(inside)
+        if not reply:  # the child was killed
+            raise OSError(errno.EINTR, os.strerror(errno.EINTR))
+        return msgspec.msgpack.decode(reply, type=Outcome)
+
+    def _anchor(self, paths: Collection[bytes]) -> None:
+        """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""
+        above_mounts = {path for point in self._earlier_points for path in with_ancestors(point)}
+        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
+            for _, level in groupby(sorted(set(paths) - above_mounts, key=_depth), _depth):
+                list(pool.map(_mount_onto_itself, level))
+                send(Serving())
+
+    def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
+        files = [mount for mount in mounts if not mount.is_whole]
+        wholes = [mount for mount in mounts if mount.is_whole]
+        self._whole_points = {mount.point for mount in wholes}
+        passed_on = [mount for mount in files if not is_in_any(mount.point, self._packages)]
+        duplicates = Duplicates(self._namespace.directory, passed_on)
+
+        with ExitStack() as stack:
+            for disk in {duplicates.disk, *(mount.disk for mount in mounts)}:
+                self._read_only_views[disk] = stack.enter_context(self._read_only_view(disk))
+
+            # The files come first, while their paths still lead through the original directories.
+            self._in_parallel(partial(self._mount_file, duplicates), files)
+            self._in_parallel(self._mount_whole, wholes)
+        return self._outcome
+
+    @contextmanager
+    def _read_only_view(self, disk: bytes) -> Iterator[bytes]:
+        """A read-only mount of a disk. What is mounted from there is read-only from the start."""
+        view = os.fsencode(tempfile.mkdtemp(prefix=".swarmcache-", dir=self._namespace.directory))
+        bind(disk, view)
+        try:
+            make_read_only(view)
+            yield view
+        finally:
+            unmount(view)
+
+    def _in_parallel(self, make: Callable[[Mount], None], mounts: Sequence[Mount]) -> None:
+        """Call ``make`` for each mount in threads, noting failures and reporting progress."""
+
+        def attempt(mount: Mount) -> None:
+            try:
+                make(mount)
+            except OSError as error:
+                self._outcome.failed.append((mount.point, error.errno or errno.EIO))
+
+        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
+            for count, _ in enumerate(pool.map(attempt, mounts)):
+                if count % _MOUNTS_PER_REPORT == 0:
+                    send(Serving())
+
+    def _is_covered(self, point: bytes) -> bool:
+        """Whether the job sees a copy at this real path without a further mount."""
+        if point in self._earlier_points:
+            return True
+        parents = with_ancestors(os.path.dirname(point))
+        return any(path in self._whole_points or path in self._earlier_points for path in parents)
+
+    def _mount_file(self, duplicates: Duplicates, mount: Mount) -> None:
+        """Mount the copy of one file, unless the file should stay the original."""
+        if self._is_written(mount.source):
+            return
+
+        with _opened(mount.point) as original:
+            point = os.readlink(original)
+            is_first_name = self._first_names.setdefault(point, mount.point) == mount.point
+            if not is_first_name or self._is_covered(point):
+                return
+
+            status = os.stat(original)
+            is_in_package = is_in_any(mount.point, self._packages)
+            if _stays_original(point, status):
+                if is_in_package:  # so that no installer can remove it
+                    _mount_onto_itself(point)
+                return
+
+            copy_status = os.stat(mount.copy)
+            if not is_alike(copy_status, status):
+                self._outcome.changed.append(mount.point)
+                return
+
+            duplicate = None
+            if is_misleading(copy_status.st_mode, status.st_mode):
+                duplicate = duplicates.make(mount, status)
+            if not (duplicate or is_in_package) and exposes(copy_status.st_mode, status.st_mode):
+                self._outcome.exposed.append(point)
+            self._cover(original, replace(duplicate or mount, point=point), status)
+
+    def _mount_whole(self, mount: Mount) -> None:
+        """Mount the copy of a directory, and on top of it the entries that stay originals."""
+        if self._is_covered(mount.point):
+            return
+
+        with _opened(mount.point) as original:
+            if self._cover(original, mount, os.stat(original)):
+                for name in mount.originals:
+                    with suppress(FileNotFoundError):
+                        bind(original + b"/" + name, mount.point + b"/" + name)
+
+    def _cover(self, original: bytes, mount: Mount, status: os.stat_result) -> bool:
+        """Mount a copy, unless that would hide what the job has written. Returns whether it has."""
+        if self._is_written(mount.source):
+            self._outcome.changed.append(mount.point)
+            return False
+
+        bind(self._read_only_views[mount.disk] + mount.copy.removeprefix(mount.disk), original)
+
+        if self._is_written(mount.source):
+            unmount(mount.point)
+            self._outcome.changed.append(mount.point)
+            return False
+
+        mode = stat.S_IMODE(status.st_mode)
+        self._outcome.mounted.append(
+            replace(mount, mode=mode, size_bytes=status.st_size, mtime_ns=status.st_mtime_ns)
+        )
+        return True
+
+
+@contextmanager
+def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
+    """A name for an original that needs no further lookup, and that no mount hides."""
+    fd = os.open(path, os.O_PATH | flags)
+    try:
+        yield b"/proc/self/fd/%d" % fd
+    finally:
+        os.close(fd)
+
+
+def _mount_onto_itself(path: bytes) -> None:
+    with suppress(OSError), _opened(path, os.O_NOFOLLOW) as entry:
+        bind(entry, entry)
+
+
+def _depth(path: bytes) -> int:
+    return path.count(b"/")
+
+
+def _stays_original(path: bytes, status: os.stat_result) -> bool:
+    """Whether a file is empty, as a lock is, or small and more private than its directory."""
+    if not status.st_size:
+        return True
+    if status.st_size > _SECRET_MAX_BYTES or status.st_mode & stat.S_IROTH:
+        return False
+    directory_mode = os.stat(os.path.dirname(path)).st_mode
+    return bool(directory_mode & ~status.st_mode & _READ_BY_OTHERS)

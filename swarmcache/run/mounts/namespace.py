@@ -1,0 +1,192 @@
+"""The one mount namespace that all of a job's processes on a node share.
+
+With a namespace for each task, MPI ranks could not read each other's memory.
+
+Its *record* is a symbolic link whose text has the holder's process id and the namespace's name.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import resource
+import select
+import signal
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import NamedTuple, NoReturn
+
+from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
+from swarmcache.base.procfs import process_ids
+from swarmcache.run import system_calls
+from swarmcache.run.mounts import nvidia, ssh
+from swarmcache.run.processes import become_idle, die_with
+
+_UNMOUNT_MAX_S = 10.0
+_NVIDIA_MAX_S = 10.0  # well below --start-timeout. A slower helper goes on while the node copies
+# From Linux 5.14 on, these soft limits of its creator cap all processes in a user namespace.
+_CAPPED_LIMITS = (
+    *(resource.RLIMIT_NPROC, resource.RLIMIT_MEMLOCK),
+    *(resource.RLIMIT_SIGPENDING, resource.RLIMIT_MSGQUEUE),
+)
+
+Work = Callable[[], bytes | None]  # runs in a child process
+
+
+class Namespace(NamedTuple):
+    """A job's namespace, as seen from outside."""
+
+    directory: str  # the directory of links that has its record
+    holder: int  # an idle process that keeps it alive
+    name: str  # as in /proc/PID/ns/mnt
+
+    def call_inside(self, work: Work, timeout_s: float | None = None) -> bytes:
+        """Call ``work`` in a child that may mount here, and return its result. Raises OSError."""
+
+        def inside() -> bytes | None:
+            system_calls.join(self.holder, self.name)
+            return work()
+
+        with ExitStack() as stack:
+            _, result = _fork(inside, stack, timeout_s)
+        return result
+
+    def unmount(self, points: Iterable[bytes], timeout_s: float | None = None) -> None:
+        """Uncover the originals at those points that are still mounted. Raises OSError."""
+
+        def unmount_all() -> None:
+            for point in points:
+                with suppress(OSError):
+                    system_calls.unmount(point)
+
+        self.call_inside(unmount_all, timeout_s)
+
+
+def create(directory: str, stack: ExitStack) -> str:
+    """Hold a namespace until ``stack`` ends, with its record in ``directory``.
+
+    Returns why that is impossible, or "".
+    """
+    try:
+        holder = _start_holder(stack)
+    except OSError as error:
+        return _cause(error)
+
+    with suppress(OSError), ExitStack() as child:
+        _fork(nvidia.create_devices, child, _NVIDIA_MAX_S)
+
+    namespace = Namespace(directory, holder, namespace_of(holder))
+    try:
+        os.symlink(f"{holder} {namespace.name}", f"{directory}/{RECORD}")
+    except OSError as error:
+        return f"cannot write to {directory}: {error.strerror}"
+
+    settings = ssh.included_settings()
+    if settings:
+        with suppress(OSError):  # ssh then says what is wrong
+            namespace.call_inside(partial(ssh.mount_settings, settings, directory))
+
+    stack.callback(_unmount_if_used, namespace)
+    return ""
+
+
+def find(link_directories: Iterable[bytes]) -> Namespace | None:
+    """The namespace that the agent has created, if any."""
+    for directory in map(os.fsdecode, link_directories):
+        with suppress(OSError):
+            holder, _, name = os.readlink(f"{directory}/{RECORD}").partition(" ")
+            return Namespace(directory, int(holder), name)
+    return None
+
+
+def obstacle() -> str:
+    """Why this user cannot create a namespace here, or ""."""
+    try:
+        with ExitStack() as stack:
+            _start_holder(stack)
+    except OSError as error:
+        return _cause(error)
+    return ""
+
+
+def _cause(error: OSError) -> str:
+    if error.errno == errno.ENOSPC:
+        return "user namespaces are turned off (sysctl user.max_user_namespaces)"
+    if error.errno in (errno.EPERM, errno.EACCES):
+        return (
+            "user namespaces are restricted, as by AppArmor or in a container"
+            " (Ubuntu 24.04: sysctl kernel.apparmor_restrict_unprivileged_userns)"
+        )
+    return f"cannot create a user namespace: {error.strerror}"
+
+
+def _start_holder(stack: ExitStack) -> int:
+    """Start an idle process in a new namespace, and return its id. Raises OSError."""
+
+    def hold() -> None:
+        for kind in _CAPPED_LIMITS:
+            _, hard = resource.getrlimit(kind)
+            resource.setrlimit(kind, (hard, hard))
+        system_calls.unshare()
+        become_idle()
+
+    holder, _ = _fork(hold, stack, None)
+    return holder
+
+
+def _fork(work: Work, stack: ExitStack, timeout_s: float | None) -> tuple[int, bytes]:
+    """Wait until ``work`` returns or executes a program, in a child that ends with ``stack``.
+
+    Returns the child's id and the result. Raises the child's OSError.
+    """
+    read_fd, write_fd = os.pipe()
+    parent = os.getpid()
+    child = os.fork()
+    if child == 0:
+        _reply_to(parent, work, write_fd)
+    os.close(write_fd)
+
+    with open(read_fd, "rb") as pipe:
+        has_ended, _, _ = select.select([pipe], [], [], timeout_s)
+        if not has_ended:
+            os.kill(child, signal.SIGKILL)  # without waiting for it, since its mount hangs
+            raise _os_error(errno.ETIMEDOUT)
+
+        stack.callback(os.waitpid, child, 0)
+        stack.callback(os.kill, child, signal.SIGKILL)
+        child_errno, _, result = pipe.read().partition(b":")
+
+    if child_errno:
+        raise _os_error(int(child_errno))
+    return child, result
+
+
+def _reply_to(parent: int, work: Work, write_fd: int) -> NoReturn:
+    """In the child: do the work, and write ``:RESULT`` or ``ERRNO:``."""
+    try:
+        die_with(parent)
+        try:
+            reply = b":" + (work() or b"")
+        except Exception as error:
+            reply = b"%d:" % (getattr(error, "errno", 0) or errno.EIO)
+
+        with open(write_fd, "wb") as pipe:
+            pipe.write(reply)
+    finally:
+        os._exit(0)
+
+
+def _os_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
+
+
+def _unmount_if_used(namespace: Namespace) -> None:
+    """Give processes that outlive the job the originals back, before the copies are removed."""
+    others = (pid for pid in process_ids() if pid != namespace.holder)
+    if not any(namespace_of(pid) == namespace.name for pid in others):
+        return
+
+    points = [point for point in read_points(namespace.directory) if not point.endswith(b"/")]
+    with suppress(OSError):
+        namespace.unmount(reversed(points), _UNMOUNT_MAX_S)

@@ -1,0 +1,305 @@
+"""The copy of one directory, with the policy's verdict on each entry of its snapshot.
+
+A verdict says whether the job sees the copy or the original. The verdicts fill a tree of
+``Directory`` objects, from which the caller chooses those to mount *whole*. Other files are mounted
+singly. A *blocked* directory cannot be mounted whole.
+
+Nearly all entries of a dataset are *ordinary* files, for which no rule has an exception. Those of
+one directory are judged together.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import groupby
+
+from msgspec import Struct
+
+from swarmcache.base.copies import user_directory_of
+from swarmcache.base.paths import is_within, with_ancestors
+from swarmcache.core.directories.layout import is_in_any, layout_of
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
+from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
+from swarmcache.core.run.mounts import Directory
+from swarmcache.protocol.run import Mount
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.mounts.copy_check import is_noexec, list_copy, needs_exec
+
+# uv installs a project again if the ctime of one of these has changed.
+_PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
+_FILE_KINDS = (Kind.FILE, Kind.HARD_LINK)
+_DIRECTORY = Kind.DIRECTORY  # on Python 3.11, looking a member up costs more than a call
+
+
+class Job(Struct, frozen=True):
+    """What the planning of mounts needs from its job."""
+
+    exclusions: Exclusions
+    is_written: Callable[[bytes], bool]  # whether it may have written at or below a path
+    on_progress: Callable[[], None]
+
+
+class Tree:
+    """A cached directory. Call ``judge`` first. Paths are those of the originals."""
+
+    def __init__(self, root: bytes, copy: bytes, snapshot: Snapshot, job: Job) -> None:
+        self.root = root
+        self.top = Directory(root)
+        self.noexec_programs: set[bytes] = set()  # they stay originals
+        self.left_out_count = 0  # of the entries that are not copied, since they stay originals
+        self._copy = copy
+        self._disk = user_directory_of(copy)
+        self._is_noexec = is_noexec(copy)
+        self._snapshot = snapshot
+        self._job = job
+
+        self._directories = {root: self.top}  # without those in ``_originals``
+        self._real_paths: dict[bytes, bytes] = {}  # of the directories behind links out of the tree
+        self._originals: set[bytes] = set()
+        self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
+        self._private_files: dict[bytes, Entry] = {}  # one for each directory that has any
+        self._segments: dict[bytes, set[int]] = defaultdict(set)  # with each directory's entries
+
+        start = root + b"/"
+        self.layout = layout_of(
+            (start + entry.name, entry.kind is _DIRECTORY)
+            for index in range(len(snapshot.segments))
+            for entry in self._decode(index)
+        )
+
+    def entries(self) -> Iterator[tuple[bytes, Entry]]:
+        return self._entries_of(range(len(self._snapshot.segments)))
+
+    def _entries_around(self, directories: Iterable[bytes]) -> Iterator[tuple[bytes, Entry]]:
+        """The entries of these directories, and the others in the same segments."""
+        indexes = {index for path in directories for index in self._segments.get(path, ())}
+        return self._entries_of(sorted(indexes))
+
+    def _entries_of(self, segments: Iterable[int]) -> Iterator[tuple[bytes, Entry]]:
+        for index in segments:
+            for entry in self._decode(index):
+                yield self.root + b"/" + entry.name, entry
+
+    def _decode(self, segment: int) -> list[Entry]:
+        self._job.on_progress()
+        return self._snapshot.segments[segment].entries()
+
+    def copy_of(self, path: bytes) -> bytes:
+        return self._copy + path.removeprefix(self.root)
+
+    def real_path_of(self, directory: Directory) -> bytes:
+        return self._real_paths.get(directory.path, directory.path)
+
+    def packages(self) -> list[Directory]:
+        """The installed packages that may be mounted."""
+        paths = sorted(self.layout.packages & self._directories.keys())
+        return [self._directories[path] for path in paths]
+
+    def entries_of_open_packages(self) -> Iterator[tuple[bytes, Entry]]:
+        """What packages have outside of whole mounts, unless the job is meant to write it."""
+        visible = {each.path for each in self.top.visible() if not (each.whole or each.one_mount)}
+        parents = {path for path in visible if is_in_any(path, self.layout.packages)}
+
+        written = self._originals - self.noexec_programs
+        for path, entry in self._entries_around({*parents, *map(os.path.dirname, parents)}):
+            is_inside = path in parents or os.path.dirname(path) in parents
+            is_left = path in written or _is_compiler_cache(path)
+            if is_inside and entry.kind is not Kind.ORIGINAL and not is_left:
+                yield path, entry
+
+    def judge(self, project: Project) -> None:
+        """Fill ``top`` with what may be mounted."""
+        self.top.one_mount = decide(Candidate(self.root), self.layout, project) is Verdict.ONE_MOUNT
+        names_hashes: Counter[bytes] = Counter()
+        expected_links: set[bytes] = set()
+
+        for parent, entries in self._siblings():
+            name_start = len(parent.path) - len(self.root)
+            names = [entry.name[name_start:] for entry in entries]
+            names_hashes[parent.path] += sum(map(hash, names))
+
+            for entry in self._add_ordinary_files(parent, entries, project):
+                path = self.root + b"/" + entry.name
+                if entry.kind in (Kind.SYMLINK, Kind.ORIGINAL):
+                    expected_links.add(self.copy_of(path))
+                self._add(parent, path, entry, project)
+
+        for directory in self._directories.values():
+            self._job.on_progress()
+            self._check_copy(directory, names_hashes[directory.path], expected_links)
+
+    def _siblings(self) -> Iterator[tuple[Directory, list[Entry]]]:
+        """Each run of entries with the same parent, unless that is in an original."""
+        for index in range(len(self._snapshot.segments)):
+            runs = groupby(self._decode(index), lambda entry: entry.name.rpartition(b"/")[0])
+            for parent_name, entries in runs:
+                parent_path = self.root + b"/" + parent_name if parent_name else self.root
+                self._segments[parent_path].add(index)
+                if parent_path in self._directories:
+                    yield self._directories[parent_path], list(entries)
+
+    def _add_ordinary_files(
+        self, parent: Directory, entries: list[Entry], project: Project
+    ) -> list[Entry]:
+        """Count the ordinary files among siblings if they are copies. Returns the other entries."""
+        if self._is_noexec:  # the content of each file matters
+            return entries
+
+        start = self.root + b"/"
+        files = [entry for entry in entries if entry.kind in _FILE_KINDS and not entry.source]
+        paths = [start + entry.name for entry in files]
+        apart = exceptional_among(paths, self.layout, project)
+        apart |= self._job.exclusions.excluded_among(self.root, paths)
+        if apart:
+            files = [entry for entry in files if start + entry.name not in apart]
+        if not files or self._verdict(start + files[0].name, files[0], project) is not Verdict.COPY:
+            return entries
+
+        self._add_copies(parent, files)
+        if len(files) == len(entries):
+            return []
+        added = {entry.name for entry in files}
+        return [entry for entry in entries if entry.name not in added]
+
+    def _add_copies(self, parent: Directory, files: list[Entry]) -> None:
+        """Count files that may be mounted, and note the first that is private."""
+        parent.files += len(files)
+
+        modes = {entry.mode for entry in files}
+        private_modes = {mode for mode in modes if mode and exposes(READABLE_BY_ALL, mode)}
+        if private_modes:
+            first = next(entry for entry in files if entry.mode in private_modes)
+            self._private_files.setdefault(parent.path, first)
+
+    def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
+        """Judge one entry, and record what follows for its parent directory."""
+        verdict = self._verdict(path, entry, project)
+        if verdict is Verdict.RECENT_WORK:  # the job must be able to replace it
+            parent.blocked = True
+
+        # A container's root can have no mount inside, and its links must not resolve on the host.
+        if self.layout.container_roots and (verdict is Verdict.ORIGINAL or entry.source):
+            self._protect_container_root(parent, entry, verdict)
+
+        if entry.kind is Kind.ORIGINAL:  # under a mount, this link would lead to itself
+            parent.blocked = True
+            self.left_out_count += verdict is Verdict.ORIGINAL
+        elif entry.kind is Kind.SYMLINK:  # its target has a verdict of its own
+            parent.has_links = True
+        elif entry.kind is Kind.DIRECTORY and verdict is not Verdict.ORIGINAL:
+            directory = Directory(path, has_own_budget=path in project.named)
+            directory.one_mount = verdict is Verdict.ONE_MOUNT
+            parent.children.append(directory)
+            self._directories[path] = directory
+            if entry.source:
+                self._real_paths[path] = entry.source
+        elif verdict is Verdict.COPY:
+            self._add_copies(parent, [entry])
+        else:
+            self._originals.add(path)
+
+    def _verdict(self, path: bytes, entry: Entry, project: Project) -> Verdict:
+        is_file = entry.kind in _FILE_KINDS
+        is_excluded = self._job.exclusions.excludes(self.root, entry.name, entry.source)
+        candidate = Candidate(path, is_file and not entry.size_bytes, is_excluded)
+        verdict = decide(candidate, self.layout, project)
+
+        if self._is_noexec and verdict is Verdict.COPY and needs_exec(self.copy_of(path)):
+            self.noexec_programs.add(path)
+            return Verdict.ORIGINAL
+        return verdict
+
+    def _protect_container_root(self, parent: Directory, entry: Entry, verdict: Verdict) -> None:
+        """In a container's root, block ``parent`` if the entry is an original or leads out."""
+        for root in self.layout.container_roots.intersection(with_ancestors(parent.path)):
+            real_root = self._real_paths.get(root, root)
+            if verdict is Verdict.ORIGINAL or not is_within(entry.source, real_root):
+                parent.blocked = True
+
+    def _check_copy(self, directory: Directory, names_hash: int, links: set[bytes]) -> None:
+        """Block a directory whose copy would not show its source.
+
+        By the snapshot, the hashes of its names add up to ``names_hash``, and ``links`` are the
+        paths in the copy that should be symbolic links.
+        """
+        listing = list_copy(self.copy_of(directory.path), links)
+        if listing is None:
+            directory.blocked = True
+            directory.files = 0
+            return
+
+        if listing.names_hash != names_hash or self._job.is_written(directory.path):
+            directory.blocked = True
+
+        for name, target in listing.linked_files.items():
+            path = directory.path + b"/" + name
+            self._linked_files[path] = target
+            directory.has_links = True
+            # The link is relative. From the mount point it leads to the original of its target,
+            # unless that is on another disk.
+            if not is_within(target, self._disk):
+                directory.blocked = True
+
+    def exposing(self, wholes: list[Directory]) -> set[bytes]:
+        """The real paths of those directories in which the copy of a private file looks public."""
+        real_paths = {directory.path: self.real_path_of(directory) for directory in wholes}
+        found: set[bytes] = set()
+        for parent, entry in self._private_files.items():
+            tops = real_paths.keys() & set(with_ancestors(parent))
+            if not tops or self.layout.is_software(parent):  # jobs do not pass that on
+                continue
+
+            with suppress(OSError):
+                if exposes(os.stat(self._copy + b"/" + entry.name).st_mode, entry.mode):
+                    found.update(real_paths[top] for top in tops)
+        return found
+
+    def single_mounts(self) -> Iterator[Mount]:
+        """The mounts of the files that are in no directory that is mounted whole."""
+        parents = {directory.path for directory in self.top.visible() if directory.has_singles}
+        for path, entry in self._entries_around(parents):
+            parent, _, name = path.rpartition(b"/")
+            if parent not in parents or entry.kind not in _FILE_KINDS:
+                continue
+            if name in _PROJECT_FILES or path in self._originals or _is_compiler_cache(path):
+                continue
+
+            if path not in self._linked_files:
+                yield Mount(path, path, self.copy_of(path), self._disk, entry.size_bytes)
+            elif self._linked_files[path]:
+                yield file_mount(path, self._linked_files[path])
+
+    def whole_mounts(self, directories: list[Directory]) -> list[Mount]:
+        """The mounts of these directories, and of the outside files that they link to."""
+        wholes = {}
+        for directory in directories:
+            point, copy = self.real_path_of(directory), self.copy_of(directory.path)
+            wholes[directory.path] = Mount(point, directory.path, copy, self._disk, is_whole=True)
+
+        for path in self._originals:
+            for top in wholes.keys() & set(with_ancestors(path)):
+                wholes[top].originals.append(os.path.relpath(path, top))
+
+        mounts = list(wholes.values())
+        for path, target in self._linked_files.items():
+            is_in_whole = not wholes.keys().isdisjoint(with_ancestors(path))
+            if is_in_whole and path not in self._originals and not is_within(target, self._copy):
+                mounts.append(file_mount(target.removeprefix(self._disk), target))
+        return mounts
+
+
+def _is_compiler_cache(path: bytes) -> bool:
+    """Whether a file is in ``__pycache__`` but no bytecode, as numba's index is.
+
+    Such a program fails if it cannot replace its file, where Python just goes on.
+    """
+    return os.path.dirname(path).endswith(b"/__pycache__") and not path.endswith(b".pyc")
+
+
+def file_mount(path: bytes, copy: bytes) -> Mount:
+    """The mount of a cached file. Raises OSError."""
+    return Mount(path, path, copy, user_directory_of(copy), os.path.getsize(copy))

@@ -1,0 +1,113 @@
+"""Enters the job's namespace on this node, and becomes a command.
+
+If entering is impossible the command still runs, on the originals. The three ways to get here
+differ in where they look for the program. Each returns only the exit code of a failure.
+"""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.base.console import report
+from swarmcache.base.job_mounts import find_record, namespace_of
+from swarmcache.base.locations import MOUNTS_VARIABLE
+from swarmcache.core.run.programs import shell_candidates, task_candidates
+from swarmcache.run import system_calls
+from swarmcache.run.task.given import take_given
+from swarmcache.run.task.program import become
+from swarmcache.run.task.swarms import only_swarm_on_node, swarm_named_in
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+# In a user namespace, a setuid Apptainer loses its helper, and makes a namespace only on request.
+_USERNS_VARIABLES = ("APPTAINER_USERNS", "SINGULARITY_USERNS")
+# Lists the variables that the wrappers of srun and sbatch unset, since Slurm starts tasks outside.
+_INSIDE_ONLY_VARIABLE = "_SWARMCACHE_INSIDE_ONLY"
+
+
+def main(arguments: list[str]) -> int:
+    """For ``swarmcache-task``: become srun, a task of srun or the job's command."""
+    match arguments:
+        case ["srun", real_srun, *srun_arguments]:
+            from swarmcache.run.task.srun import run_srun
+
+            return run_srun(real_srun, srun_arguments)
+        case ["task", swarm, callers_program, *command]:
+            return _run_task(swarm, callers_program, command)
+        case ["command", swarm, *command]:
+            return _run_command(swarm, command)
+    raise AssertionError(arguments)
+
+
+def prepare_exec(command: list[str]) -> Callable[[], int]:
+    return lambda: _run_exec(command)
+
+
+def _run_exec(command: list[str]) -> int:
+    """Become the command of ``swarmcache exec``."""
+    given = take_given()
+    swarm = swarm_named_in(given.variables) or only_swarm_on_node(given.variables)
+    _enter(swarm, command[0], given.variables)
+    return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
+
+
+def _run_command(swarm: str, command: list[str]) -> int:
+    """Become the command of ``run --mount``, which may also be in the working directory."""
+    given = take_given()
+    _enter(swarm, command[0], given.variables)
+    candidates = shell_candidates(command[0], given.variables.get("PATH", os.defpath) + ":.")
+    return become(command, candidates, given)
+
+
+def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
+    """Become a task of srun."""
+    given = take_given()
+    _enter(swarm, command[0], given.variables)
+    candidates = task_candidates(command[0], given.variables.get("PATH"), callers_program)
+    return become(command, candidates, given, named_by_path=True)
+
+
+def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:
+    """Enter the swarm's namespace, if it has one here, and add its variables to ``environ``."""
+    if not swarm:
+        return
+    environ[MOUNTS_VARIABLE] = swarm
+
+    record = find_record(swarm)
+    if record is None:
+        return
+    _, holder, namespace = record
+
+    try:
+        _join(holder, namespace)
+    except OSError as error:
+        report(
+            f"--mount: {program} reads the originals on {os.uname().nodename}: cannot enter"
+            f" the job's namespace: {error.strerror}"
+        )
+        return
+    environ |= _container_variables(environ)
+
+
+def _join(holder: int, namespace: str) -> None:
+    """Move into the namespace of a process, and keep the working directory. Raises OSError."""
+    if namespace == namespace_of("self"):
+        return
+
+    directory = os.getcwdb()
+    directory_fd = os.open(".", os.O_PATH)
+    system_calls.join(holder, namespace)
+    try:
+        os.chdir(directory)  # by name, since it may be mounted over
+    except OSError:
+        os.fchdir(directory_fd)
+
+
+def _container_variables(environ: dict[str, str]) -> dict[str, str]:
+    """The variables with which Apptainer starts in the namespace. Root needs none."""
+    if os.geteuid() == 0 or any(name in environ for name in _USERNS_VARIABLES):
+        return {}
+    variables = dict.fromkeys(_USERNS_VARIABLES, "1")
+    return {**variables, _INSIDE_ONLY_VARIABLE: " ".join(variables)}

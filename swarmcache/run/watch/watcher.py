@@ -1,0 +1,144 @@
+"""The driver of ``core/run/watch.py``: inspects the node, and repairs mounts and links.
+
+Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails,
+the job gets the originals back.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import select
+import time
+from contextlib import suppress
+from typing import NoReturn
+
+from swarmcache.base.paths import with_ancestors
+from swarmcache.base.procfs import read_mountinfo, unescaped
+from swarmcache.core.run import watch
+from swarmcache.protocol.run import Fetch, Link, Mount
+from swarmcache.run.mounts import namespace
+from swarmcache.run.mounts.mounter import Mounter
+from swarmcache.run.reports import listed, send_problem
+from swarmcache.run.watch.journal import Journal
+from swarmcache.run.watch.originals import State, compare
+from swarmcache.run.workspace import links
+from swarmcache.run.writes import paths_open_for_writing
+
+# The kernel announces changes to the mount table, but not a mount point that has lost its name.
+_LISTING_PERIOD_S = 60.0
+_DISK_ERRORS = (errno.EIO, errno.ENXIO, errno.ENODEV, errno.ENOTCONN, errno.EUCLEAN)
+
+
+class Watcher:
+    """The watch of one node."""
+
+    def __init__(self, order: Fetch) -> None:
+        self._order = order
+        self._watch = watch.Watch(random.Random())
+        self._journal = Journal(order.directories)
+        self._namespace = namespace.find(order.directories)
+        self._writable_disks: set[bytes] = set()
+
+        self._list_at_s = 0.0
+        self._table_changes = select.poll()
+        if self._namespace is not None:
+            table = os.open(f"/proc/{self._namespace.holder}/mountinfo", os.O_RDONLY)
+            self._table_changes.register(table, select.POLLPRI)
+
+    def run(self) -> NoReturn:
+        while True:
+            self._handle(watch.TimePassed())
+            time.sleep(max(0.0, self._watch.wake_at_s() - time.monotonic()))
+
+    def _handle(self, event: watch.Event) -> None:
+        for effect in self._watch.handle(event, time.monotonic()):
+            match effect:
+                case watch.Inspect():
+                    self._inspect()
+                case watch.Remount():
+                    self._handle(self._remount(effect.mounts))
+                case watch.Abandon():
+                    self._abandon(effect)
+
+    def _inspect(self) -> None:
+        """Tell the state machine of new mounts and links, failed disks, and the mount table."""
+        self._handle(watch.Added(self._journal.read_new()))
+
+        for disk in filter(self._has_failed, sorted(self._watch.disks)):
+            self._handle(watch.DiskFailed(disk))
+
+        is_listing_due = self._table_changes.poll(0) or time.monotonic() >= self._list_at_s
+        if self._namespace is not None and is_listing_due:
+            self._list_at_s = time.monotonic() + _LISTING_PERIOD_S
+            with suppress(OSError):  # the holder was killed
+                table = read_mountinfo(f"/proc/{self._namespace.holder}")
+                self._handle(watch.MountsListed({unescaped(mount.point) for mount in table}))
+
+    def _has_failed(self, disk: bytes) -> bool:
+        """Probe a disk with a file that has no name. A read could come from the page cache."""
+        try:
+            os.close(os.open(disk, os.O_TMPFILE | os.O_WRONLY, 0o600))
+        except OSError as error:
+            if error.errno == errno.EROFS:  # ext4 turns read-only when its device fails
+                return disk in self._writable_disks
+            return error.errno in _DISK_ERRORS
+
+        self._writable_disks.add(disk)
+        return False
+
+    def _remount(self, mounts: list[Mount]) -> watch.Remounted:
+        """Restore the vanished mounts whose originals are unchanged, and report the outcome."""
+        groups = compare(mounts)
+        restored = self._mount(groups[State.UNCHANGED]) if groups[State.UNCHANGED] else set()
+        if restored:
+            send_problem(
+                "--mount: mounts had vanished, as after an outage of the file server, and are back"
+            )
+
+        # A changed file is named at the end of the job.
+        lost = [mount.point for mount in groups[State.CHANGED] if mount.is_whole]
+        lost += [mount.point for mount in groups[State.UNCHANGED] if mount.point not in restored]
+        if lost:
+            send_problem(
+                f"--mount: using the original of {listed(lost)}: its mount has vanished, and it has"
+                " changed or cannot be mounted again",
+                kind="vanished",
+            )
+        return watch.Remounted(restored, {mount.point for mount in groups[State.CHANGED]})
+
+    def _mount(self, mounts: list[Mount]) -> set[bytes]:
+        """Mount again what the job has not opened for writing meanwhile. Returns those points."""
+        assert self._namespace is not None, "a mount without a namespace"
+        written = {parent for path in paths_open_for_writing() for parent in with_ancestors(path)}
+        idle = [mount for mount in mounts if mount.point not in written]
+        try:
+            outcome = Mounter(self._namespace, (), is_written=lambda _: False).mount(idle)
+        except OSError:
+            return set()
+        return {mount.point for mount in outcome.mounted}
+
+    def _abandon(self, effect: watch.Abandon) -> None:
+        """Give the job the originals in place of its copies on a failed disk."""
+        result = "the job uses the originals from now on"
+        if effect.links:
+            result += ", also for writing"
+
+        try:
+            if self._namespace is not None:
+                self._namespace.unmount([mount.point for mount in reversed(effect.mounts)])
+            for link in effect.links:
+                self._point_at_original(link)
+        except OSError as error:
+            result = f"the job cannot be given the originals: {error.strerror}"
+
+        cache = os.fsdecode(os.path.dirname(effect.disk))
+        send_problem(f"the disk of the cache {cache} has failed; {result}", kind="failed disk")
+
+    def _point_at_original(self, link: Link) -> None:
+        inputs = self._order.options.inputs
+        targets = {index: kept.copy for index, kept in self._watch.links.items()}
+        targets[link.index] = inputs[link.index].path
+        for directory in self._order.directories:
+            links.point_at_copy(directory, inputs, targets, link.index)

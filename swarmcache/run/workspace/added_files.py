@@ -1,0 +1,395 @@
+"""Finds the files that a job has written into the cache, where they do not last.
+
+Only local disks are read. An entry is this job's if its ctime is recent and no record describes it:
+neither one of the daemon's (``core/provenance.py``), nor a *mark*, with which the fetcher records a
+file that the job was given. If the records cannot be read, this also finds copies, so ``saving``
+compares each file with its original.
+
+The search covers the job's *views*, which are its private directories in
+the cache, and then the paths that jobs share.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from enum import Enum
+from functools import partial
+from typing import NamedTuple
+
+from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
+from swarmcache.base.locations import RESULTS_DIRECTORY
+from swarmcache.base.paths import is_below, with_ancestors
+from swarmcache.base.surroundings import REQUESTED, Surroundings
+from swarmcache.base.views import behind_view, view_of
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.protocol.run import Input, Kind
+from swarmcache.run.inputs import HUB_CACHE
+from swarmcache.run.workspace.marks import add_marks, mark_of, read_marks
+from swarmcache.run.workspace.walking import CACHE_TAG, Sift, walk
+from swarmcache.storage.records.reader import RecordReader
+
+_LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
+_PROGRESS_ENTRIES = 32  # under a second even if each costs a seek
+# Touched files are compared with their originals, which reads those again. After a ``chmod -R``,
+# that would be the whole dataset.
+_TOUCHED_MAX = 100
+# Beside the directories of the inputs among the saved files. No input can have these names.
+_BY_PATH = b"by-path"
+_BUNDLES = b"/" + RESULTS_DIRECTORY.encode()
+_REPLACED = b"replaced-copies"
+
+
+class Copy(NamedTuple):
+    """This node's copy of an input, and the time when it was complete."""
+
+    input: Input
+    path: bytes
+    since_ns: int
+
+
+class Zone(Enum):
+    """Where a file is, as a message says it."""
+
+    INSIDE = "into the copy"
+    FILE = "into the copy, not the original: rebuild any index that it has rewritten for it"
+    BESIDE = "beside the copy"  # or above it
+    ELSEWHERE = "into the cache"
+
+
+class AddedFile(NamedTuple):
+    """A file that the job may have written.
+
+    ``name``: for messages. ``saved_as``: a relative path. ``original``: empty if it has none.
+    ``is_touched``: only its ctime differs from the record, so it is more likely a copy.
+    """
+
+    path: bytes
+    option: str
+    zone: Zone
+    name: bytes
+    saved_as: bytes
+    original: bytes = b""
+    is_touched: bool = False
+
+
+class Search:
+    """One search of a node's cache, after the job has ended.
+
+    ``links``: the node's directories of links. ``own_cache``: the cache's directory, if its daemon
+    is one of ``run``. All that was written there since ``began_ns`` then counts as this job's.
+    ``late``: the paths of the copies for which the command has not waited.
+    """
+
+    def __init__(
+        self,
+        copies: Sequence[Copy],
+        links: Sequence[bytes],
+        own_cache: bytes,
+        began_ns: int,
+        late: Collection[bytes] = (),
+    ) -> None:
+        self._late = late
+        self._links = links
+        self._own_cache = own_cache
+        self._began_ns = began_ns
+        self._marks = read_marks(links[0]) if links else set()
+        self._moved: dict[bytes, bool] = {}  # by directory
+        self._on_progress: Callable[[], object] = lambda: None
+        self._readers: dict[bytes, RecordReader] = {}  # by the user's directory on each disk
+        self._resources = ExitStack()
+
+        # Copies by path. ``_roots`` are those outside views, ``_named`` the data and archives among
+        # them to which the job has links, and ``_given`` all that it can reach from those.
+        self._in_views = {copy.path: copy for copy in copies if view_of(copy.path)}
+        self._roots = {copy.path: copy for copy in copies if not view_of(copy.path)}
+        shared = [copy for copy in copies if copy.path in self._roots]
+        data = [copy for copy in shared if copy.input.kind in (Kind.DATA, Kind.ARCHIVE)]
+        self._unsearched = self._roots.keys() - {copy.path for copy in data}
+        self._named = {copy.path: copy for copy in data if copy.input.is_linked}
+
+        # What a job installs into an environment beside its data is no result.
+        parents = tuple({os.path.dirname(path) + b"/" for path in self._named})
+        around = {above for path in self._named for above in with_ancestors(path)}
+        self._given = dict(self._named)
+        for copy in shared:
+            is_beside = copy.path.startswith(parents) and not copy.input.is_environment
+            if is_beside or copy.path in around:
+                self._given.setdefault(copy.path, copy)
+
+    def files(self, on_progress: Callable[[], object]) -> list[AddedFile]:
+        """Find the added files. ``on_progress`` is called often while the disk answers."""
+        self._on_progress = on_progress
+        with self._resources:
+            return self._merged()
+
+    def _merged(self) -> list[AddedFile]:
+        """The files in the views and at the shared paths. One that is in both counts once."""
+        in_views = {behind_view(file.path): file for file in self._search_views()}
+
+        found = {file.path: file for file in in_views.values()}
+        for file in self._search_shared_paths():
+            if file.path not in in_views:
+                found.setdefault(file.path, file)
+            elif not is_same_file(file.path, in_views[file.path].path):
+                # The job has also written to the path that ``get`` prints.
+                saved_as = _REPLACED + b"/" + file.saved_as
+                found.setdefault(file.path, file._replace(saved_as=saved_as))
+        return list(found.values())
+
+    def _search_views(self) -> Iterator[AddedFile]:
+        """The job's entries in its views. A view begins empty, so any time counts."""
+        for copy in self._in_views.values():
+            for path, status in self._walk(copy.path, lambda path: path not in self._in_views):
+                if self._is_of_job(path, status):
+                    yield _file_inside(copy, path, view_of(path))
+
+        # The walk skips reserved names, such as that of the directory with the unpacked archives.
+        archives = [path for path, copy in self._in_views.items() if not copy.input.original]
+        for top in {*map(view_of, self._in_views), *map(os.path.dirname, archives)}:
+            for path, status in self._walk(top, lambda path: path not in self._in_views):
+                if path not in self._in_views and self._is_of_job(path, status):
+                    yield _file_beside(self._in_views.values(), path, view_of(path))
+
+    def _search_shared_paths(self) -> Iterator[AddedFile]:
+        for copy in self._given.values():
+            yield from self._inside(copy)
+        yield from self._beside()
+        yield from self._among_links()
+
+        if not self._own_cache:
+            for copy in self._given.values():
+                top = user_directory_of(os.path.dirname(copy.path))
+                yield from self._replaced(top, copy.path.removeprefix(top))
+                if is_below(copy.path, top + _BUNDLES):
+                    yield from self._around_members(copy)
+            return
+
+        with suppress(OSError):
+            for name in os.listdir(self._own_cache):
+                if not name.startswith(b"."):
+                    top = os.path.join(self._own_cache, name)
+                    yield from self._elsewhere(top)
+                    yield from self._replaced(top, b"")
+
+    def _inside(self, copy: Copy) -> Iterator[AddedFile]:
+        """All that is new or changed in the copy of an input."""
+        top = user_directory_of(os.path.dirname(copy.path))
+        sift = partial(self._without_old_files, copy.since_ns)
+        touched = []
+        for path, status in self._walk(copy.path, lambda path: path not in self._named, sift):
+            if self._is_new(path, status, copy.since_ns):
+                yield _file_inside(copy, path, top)
+            elif copy.input.original and _may_hide_edit(status, copy.since_ns):
+                touched.append(path)
+
+        if len(touched) <= _TOUCHED_MAX:
+            yield from (_file_inside(copy, path, top)._replace(is_touched=True) for path in touched)
+
+    def _without_old_files(
+        self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
+    ) -> Iterator[os.DirEntry[bytes]]:
+        """Drop a directory's unchanged files, which are nearly all, at the least cost."""
+        if self._may_be_moved(directory, since_ns):  # its files keep their times
+            since_ns = 0
+        fd = os.open(directory, os.O_PATH)
+        try:
+            for count, entry in enumerate(entries):
+                if not count % _PROGRESS_ENTRIES:
+                    self._on_progress()
+                try:
+                    is_file = entry.is_file(follow_symlinks=False) and entry.name != CACHE_TAG
+                    if is_file and not _has_changed(os.lstat(entry.name, dir_fd=fd), since_ns):
+                        continue
+                except OSError:
+                    pass  # the walk decides
+                yield entry
+        finally:
+            os.close(fd)
+
+    def _beside(self) -> Iterator[AddedFile]:
+        """What is new in the directories above the copies, and in those that the job has used."""
+        above: dict[bytes, bytes] = {}  # the user's directory of each
+        for directory in sorted({os.path.dirname(path) for path in self._named}):
+            top = user_directory_of(directory)
+            for ancestor in with_ancestors(directory):
+                if top and ancestor.startswith(top):
+                    above[ancestor] = top
+        since_ns = min((copy.since_ns for copy in self._given.values()), default=0)
+
+        def is_used(path: bytes) -> bool:
+            """Whether the job may have made this directory or written in it."""
+            if path in above or path in self._roots:
+                return False
+            status = os.lstat(path)  # the daemon's directories are sticky
+            if not status.st_mode & stat.S_ISVTX:
+                return True
+            return status.st_mtime_ns > since_ns and not _is_reserved(os.path.dirname(path))
+
+        for directory, top in above.items():
+            for path, status in self._walk(directory, is_used):
+                if self._is_new(path, status, since_ns):
+                    yield _file_beside(self._named.values(), path, top)
+
+    def _around_members(self, bundle: Copy) -> Iterator[AddedFile]:
+        """What is new in the directories that a bundle of copies lists, and beside its files."""
+        members: list[bytes] = []
+        with suppress(OSError), open(bundle.path, "rb") as file:
+            members = file.read().splitlines()
+
+        # A member that is not cached has its original's path, whose server may hang.
+        top = user_directory_of(os.path.dirname(bundle.path))
+        cached = [member for member in members if is_below(member, top)]
+        whole = {member for member in cached if os.path.isdir(member)}
+
+        def enter(path: bytes) -> bool:
+            is_listed = not whole.isdisjoint(with_ancestors(path))
+            return is_listed or not os.lstat(path).st_mode & stat.S_ISVTX
+
+        for directory in sorted(set(map(os.path.dirname, cached))):
+            for path, status in self._walk(directory, enter):
+                if self._is_new(path, status, bundle.since_ns):
+                    name = path.removeprefix(top)
+                    yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
+
+    def _among_links(self) -> Iterator[AddedFile]:
+        """The files in the directories of links, where a job may write by shortening a path."""
+        for top in self._links:
+            for path, status in self._walk(top, lambda path: os.path.basename(path) != HUB_CACHE):
+                if stat.S_ISREG(status.st_mode):
+                    name = path[len(top) + 1 :].lstrip(b".")
+                    yield AddedFile(path, "", Zone.BESIDE, name, _BY_PATH + b"/" + name)
+
+    def _elsewhere(self, top: bytes) -> Iterator[AddedFile]:
+        """What the job has written anywhere else in a user's directory, as in a copy of ``get``."""
+        has_requested = bool(Surroundings(self._links).paths[REQUESTED])
+        skipped = {*self._given, *self._unsearched}
+        if has_requested:  # a path from ``get`` may have led into a copy before it was complete
+            skipped.difference_update(self._late)
+
+        for path, status in self._walk(top, lambda path: path not in skipped):
+            if self._is_new(path, status, self._began_ns):
+                name = path[len(top) :]
+                yield AddedFile(path, "", Zone.ELSEWHERE, name, _BY_PATH + name, name)
+
+        # A mount is read-only, but a path from ``get`` may lead into its copy.
+        for copy in self._roots.values() if has_requested else ():
+            if copy.input.kind is Kind.MOUNT and copy.path not in self._given:
+                yield from self._inside(copy)
+
+    def _replaced(self, top: bytes, source: bytes) -> Iterator[AddedFile]:
+        """The job's entries that requests have replaced or removed, at or below a source's path."""
+        replaced = top + b"/" + REPLACED_DIRECTORY
+        for path, status in self._walk(replaced + source, lambda _: True):
+            name = path[len(replaced) :]
+            if _has_changed(status, self._began_ns):  # or else it is an earlier job's
+                yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name, name)
+
+    def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
+        """Whether a job has made or changed an entry since a time."""
+        if self._may_be_moved(os.path.dirname(path), since_ns):  # its files keep their times
+            since_ns = 0
+        return _has_changed(status, since_ns) and self._is_of_job(path, status)
+
+    def _is_of_job(self, path: bytes, status: os.stat_result) -> bool:
+        if mark_of(path, status) in self._marks:
+            return False
+        reader = self._reader_for(path)
+        return reader is None or reader.is_of_job(path, status)
+
+    def _reader_for(self, path: bytes) -> RecordReader | None:
+        """The records of the cache that a path is in; None if it is in none."""
+        for top, reader in self._readers.items():
+            if is_below(path, top):
+                return reader
+
+        with suppress(OSError):
+            if top := user_directory_of(os.path.dirname(path)):
+                self._readers[top] = self._resources.enter_context(closing(RecordReader(top)))
+                return self._readers[top]
+        return None
+
+    def _may_be_moved(self, directory: bytes, since_ns: int) -> bool:
+        """Whether the job may have moved a directory, or one above it, into the cache."""
+        if directory not in self._moved:
+            self._moved[directory] = self._has_moved_ancestor(directory, since_ns)
+        return self._moved[directory]
+
+    def _has_moved_ancestor(self, directory: bytes, since_ns: int) -> bool:
+        with suppress(OSError):
+            for ancestor in with_ancestors(directory):
+                status = os.lstat(ancestor)
+                if status.st_mode & stat.S_ISVTX:  # the daemon's
+                    return False
+                # In a lasting cache, one that has only gained a file may be an earlier job's.
+                is_own = bool(self._own_cache) or status.st_ctime_ns != status.st_mtime_ns
+                if is_own and status.st_ctime_ns > since_ns:
+                    return True
+        return False
+
+    def _walk(
+        self, top: bytes, enter: Callable[[bytes], bool], sift: Sift | None = None
+    ) -> Iterator[tuple[bytes, os.stat_result]]:
+        for file in walk(top, enter, sift):
+            self._on_progress()
+            yield file
+
+
+def _file_inside(copy: Copy, path: bytes, top: bytes) -> AddedFile:
+    """Describe a file of a copy. ``top``: the directory that stands for "/", if any."""
+    name = path[len(copy.path) + 1 :] or os.path.basename(path)
+    original = path.removeprefix(top) if top else b""
+    zone = Zone.FILE if path == copy.path else Zone.INSIDE
+    if copy.input.is_linked:
+        saved_as = os.path.join(copy.input.name.encode() or b"prefetch", name)
+    else:
+        saved_as = _BY_PATH + original
+    return AddedFile(path, copy.input.option, zone, name, saved_as, original)
+
+
+def _file_beside(copies: Iterable[Copy], path: bytes, top: bytes) -> AddedFile:
+    """Describe a file as lying beside the copy whose path is most like its own."""
+    closest = max(copies, key=lambda copy: (shared_start(path, copy.path), copy.input.option))
+    name = os.path.relpath(path, os.path.dirname(closest.path))
+    original = path.removeprefix(top)
+    return AddedFile(path, closest.input.option, Zone.BESIDE, name, _BY_PATH + original, original)
+
+
+def is_rescued(file: AddedFile) -> bool:
+    """Whether a request has replaced or removed a file."""
+    return is_below(file.saved_as, _REPLACED)
+
+
+def is_same_file(first: bytes, second: bytes) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.lstat(first), os.lstat(second))
+    return False
+
+
+def mark_unpacked(link_directory: bytes, copy: bytes) -> None:
+    """Store the marks of unpacked files, which have no originals. Raises OSError."""
+    add_marks(link_directory, walk(copy, lambda _: True))
+
+
+def shared_start(one: bytes, other: bytes) -> int:
+    """How many bytes two names begin with alike."""
+    return len(os.path.commonprefix([one, other]))  # noqa: RUF071
+
+
+def _is_reserved(path: bytes) -> bool:
+    return os.path.basename(path).startswith(b".swarmcache-")
+
+
+def _may_hide_edit(status: os.stat_result, since_ns: int) -> bool:
+    """Whether a job may have edited a small file and then restored its mtime."""
+    is_own_file = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
+    is_small = status.st_size <= PACKED_FILE_MAX_BYTES
+    return is_own_file and is_small and status.st_nlink == 1 and _has_changed(status, since_ns)
+
+
+def _has_changed(status: os.stat_result, since_ns: int) -> bool:
+    """Whether an entry's ctime may be later than a time."""
+    lag_ns = 0 if status.st_ctime_ns % 10**9 else _LAG_NS
+    return status.st_ctime_ns > since_ns - lag_ns

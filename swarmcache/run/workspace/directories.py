@@ -1,0 +1,242 @@
+"""Creates and removes a swarm's directories on one node.
+
+    /var/tmp/NAME           the daemon's socket and log, and the tracker's journal
+    /var/tmp/STABLE.paths   the ``links`` to the job's inputs
+    /var/tmp/NAME.paths     the same, for a job whose nodes differ in STABLE
+    BASE/STABLE.cache       the cache; with ``--keep-cache``, BASE/swarmcache-UID-kept
+    BASE/SHARED.cache       in its place, the ``node_cache`` of ``--share``
+    BASE/NAME.cache         unused; if it exists already, another node of the job shares BASE
+
+NAME is unique to the swarm. STABLE has the lowest number that no other job of the user has on this
+node, so that consecutive jobs get the same paths. Programs key their own caches by those paths.
+
+An agent holds an ``flock`` on each, which tells them from the ``leftovers`` of a killed one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import itertools
+import os
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from msgspec import Struct
+
+from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
+from swarmcache.base.path_expansion import expand_path
+from swarmcache.errors import ConfigError, DirectoryUnusable
+from swarmcache.protocol.run import PROTOCOL, Chosen, Plan
+from swarmcache.run.reports import clean_up_pulse, send_problem
+from swarmcache.run.workspace import places
+from swarmcache.run.workspace.leftovers import CACHE_BASE_LINK
+from swarmcache.run.workspace.node_cache import NodeCache
+from swarmcache.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
+from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.run.workspace.settings import run_setting
+from swarmcache.storage.fs.durability import Durability
+from swarmcache.storage.fs.own_directory import open_own_directory
+
+_CACHE_SUFFIX = ".cache"
+_PATH_SHOWN_MAX_BYTES = 250  # for one line of srun
+
+
+class Directories(Struct, frozen=True):
+    """A swarm's directories on this node.
+
+    ``own`` has the socket and the log. ``kept``: the cache outlasts the job. ``in_memory``: it is
+    on a tmpfs. ``shared`` is the job's membership in the node's cache of ``--share``.
+    """
+
+    own: Path
+    cache: Path
+    kept: bool
+    in_memory: bool
+    shared: NodeCache | None = None
+
+    @property
+    def durability(self) -> Durability:
+        """What the cache must survive. One that only this job has is new, and never used again."""
+        outlives_job = self.kept or self.shared is not None
+        return Durability.LASTING if outlives_job else Durability.TRANSIENT
+
+    def chosen(self, interface: str = "", better: str = "") -> Chosen:
+        """The report that names the cache's place, its free space and the network."""
+        disk = os.statvfs(base := self.cache.parents[1])
+        shown = bytes(base)[:_PATH_SHOWN_MAX_BYTES].decode(errors="replace")
+        return Chosen(shown, disk.f_bavail * disk.f_frsize, interface, better)
+
+
+def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    """The places for the cache, best first."""
+    usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
+    usable = places.best_first(usable, keep=plan.options.keep_cache)
+    if plan.shares_cache:  # the first job's copies may have left another disk with more room
+        usable.sort(key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
+    return [*_chosen(plan, environ), *usable]
+
+
+def make_directories(
+    plan: Plan,
+    parents: Sequence[places.Place],
+    bases: Sequence[places.Place],
+    is_needed: IsNeeded,
+    stack: ExitStack,
+) -> Directories:
+    """Create the socket's directory in one of ``parents``, and the cache's in one of ``bases``.
+
+    ``stack`` removes them. Raises DirectoryUnusable, OSError.
+    """
+    made = _temporary(parents, plan.name, "", stack)
+    if made is None:
+        raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+    _, own = made
+
+    # Memory is charged to the job that has filled it, so each job must have its own.
+    if plan.shares_cache and bases and not bases[0].in_memory:
+        with suppress(OSError, DirectoryUnusable):
+            if shared := _shared(plan, own, bases[0], stack):
+                return shared
+
+    if plan.options.keep_cache and bases:
+        kept = _kept(bases[0], plan.name, is_needed, stack)
+        if kept is not None:
+            return Directories(own, kept / "files", kept=True, in_memory=bases[0].in_memory)
+
+    made = _temporary(bases, plan.name, _CACHE_SUFFIX, stack)
+    if made is None:
+        raise DirectoryUnusable(
+            "found no local disk for the cache", remedy="name one with --cache-dir"
+        )
+    base, _ = made
+
+    (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
+    files = stable_directory(base.path, _CACHE_SUFFIX, plan.name, stack) / "files"
+    return Directories(own, files, kept=False, in_memory=base.in_memory)
+
+
+def _shared_name(plan: Plan) -> str:
+    return f"{swarm_prefix(os.geteuid())}shared{_checksum(plan)}{_CACHE_SUFFIX}"
+
+
+def _checksum(plan: Plan, host: str = "") -> str:
+    """A key that is the same for the jobs that can use each other's daemon."""
+    swarm = ascii((PROTOCOL, plan.meeting_root, plan.options.share, plan.editable, host))
+    return f"{zlib.crc32(swarm.encode()):08x}{plan.options.encrypt:d}"
+
+
+def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Directories | None:
+    """Join the node's cache of the job's ``--share`` name. Raises DirectoryUnusable, OSError."""
+    key = _checksum(plan, os.uname().nodename)  # other nodes may see the base too
+    for kept in (True, False) if plan.options.keep_cache else (False,):
+        path = base.path / (places.kept_name() if kept else _shared_name(plan))
+        if (cache := NodeCache(path, key, plan.name, kept=kept)).join(stack):
+            if plan.options.keep_cache:
+                _warn_unless_kept(base, taken=kept)
+            (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
+            (own / SWARM_SOCKET_NAME).symlink_to(path / SWARM_SOCKET_NAME)
+            return Directories(own, path / "files", kept, False, cache)
+    return None
+
+
+def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
+    """The place that ``--cache-dir`` or ``run.cache_dir`` names, if it is usable; else no place."""
+    option = plan.options.cache_dir
+    if not (path := os.fsdecode(option) if option else _from_settings(environ)):
+        return []
+    place = places.examine(path, plan.job, environ, make=True)
+    if place.problem:
+        origin = "--cache-dir" if option else "run.cache_dir"
+        send_problem(f"ignoring {origin} {place.path}: {place.problem}")
+        return []
+    return [place]
+
+
+def _from_settings(environ: Mapping[str, str]) -> str:
+    """``run.cache_dir``, or empty."""
+    try:
+        setting = run_setting("cache_dir", environ)
+        if setting:
+            return os.path.join("/", expand_path(setting, environ, os.geteuid()))
+    except ConfigError:
+        pass  # the server reports it
+    except ValueError as error:
+        send_problem(f"ignoring run.cache_dir: expected {error}")
+    return ""
+
+
+def _temporary(
+    parents: Iterable[places.Place], swarm: str, suffix: str, stack: ExitStack
+) -> tuple[places.Place, Path] | None:
+    """Create a directory in the first parent that is this node's alone. Returns (parent, path)."""
+    for parent in parents:
+        path = parent.path / (swarm + suffix)
+        try:
+            temporary_directory(path, swarm, stack)
+        except FileExistsError:
+            send_problem(f"not using {parent.path}, which other nodes of this job share")
+            continue
+        return parent, path
+    return None
+
+
+def temporary_directory(path: Path, swarm: str, stack: ExitStack) -> None:
+    """Create and lock a directory, which ``stack`` removes. Raises DirectoryUnusable, OSError."""
+    path.mkdir(0o700)
+    _lock(path, stack)
+    stack.callback(lambda: remove_tree(path, clean_up_pulse()))
+    set_owner(path, swarm)
+
+
+def stable_directory(parent: Path, suffix: str, swarm: str, stack: ExitStack) -> Path:
+    """``temporary_directory`` with the first stable name that is free."""
+    numbers = itertools.count()
+    while True:
+        path = parent / f"{swarm_prefix(os.geteuid())}stable{next(numbers)}{suffix}"
+        with suppress(FileExistsError):
+            temporary_directory(path, swarm, stack)
+            return path
+
+
+def _kept(base: places.Place, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> Path | None:
+    """Take the directory of ``--keep-cache``. None, with a warning, if another job uses it."""
+    path = base.path / places.kept_name()
+    _warn_unless_kept(base, taken=(taken := _take_over(path, swarm, is_needed, stack)))
+    return path if taken else None
+
+
+def _warn_unless_kept(base: places.Place, *, taken: bool) -> None:
+    if not taken:
+        path = base.path / places.kept_name()
+        send_problem(f"another job uses {path}, so this job's cache is not kept")
+    elif base.per_job:
+        send_problem(
+            f"the cache is not kept if the scheduler removes {base.path} with the job:"
+            " name a lasting directory with --cache-dir"
+        )
+
+
+def _take_over(path: Path, swarm: str, is_needed: IsNeeded, stack: ExitStack) -> bool:
+    """Own a lasting directory until ``stack`` ends. False if another job uses it."""
+    with ExitStack() as held:
+        try:
+            fd = _lock(path, held)
+        except BlockingIOError:
+            return False
+        if is_reserved(fd, is_needed):
+            return False
+        clear_owner(path)
+        with suppress(OSError):  # on a full disk, the daemon must still start and evict
+            set_owner(path, swarm)
+        held.callback(clear_owner, path)
+        stack.enter_context(held.pop_all())
+        return True
+
+
+def _lock(path: Path, stack: ExitStack) -> int:
+    fd = open_own_directory(path, "--cache-dir")
+    stack.callback(os.close, fd)
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    return fd

@@ -1,0 +1,93 @@
+"""Gives each input of a job one path that is valid on all its nodes.
+
+Nodes keep their copies in different places, or have none. So each node has a directory of symbolic
+links with the same name, in each of ``SWARMS_DIRS`` that it can write. A link first leads to the
+original, and is replaced atomically when the copy is complete.
+
+    DIRECTORY/DATA-SUM  ->  the directory that contains the copy of /nfs/corpus/train
+    DIRECTORY/DATA-SUM/train        is what the job gets
+
+So the path ends in the original's name, and its last part is no link, which ``find``, ``du`` and
+``tar`` would not follow. If the copy has another name, the link leads to a directory that has a
+second link. An unpacked archive is always such a case, so its path ends in a slash.
+
+Later jobs reuse the name of DIRECTORY. SUM is a checksum of the original's path, so a path that a
+job has stored leads to the same input in a later job, or nowhere.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import zlib
+from collections.abc import Mapping, Sequence
+
+from swarmcache.protocol.run import Input, Kind
+
+# Leads to the node's cache, or else to the directory of links itself; see ``handover.binds``.
+CACHE_LINK = b".swarmcache-cache"
+
+
+def path_for_job(directory: bytes, each: Input) -> bytes:
+    """The path of an input, given a node's directory of links."""
+    is_directory = each.kind is Kind.DATA and each.path.endswith((b"/", b"/.", b"/.."))
+    slash = is_directory or each.kind is Kind.ARCHIVE
+    return os.path.join(directory, _link_name(each), _last_part(each)) + b"/" * slash
+
+
+def point_at_originals(directory: bytes, inputs: Sequence[Input]) -> None:
+    """Create a directory's first links, which lead to the originals. Raises OSError."""
+    point_at_cache(directory, b".")
+    for each in inputs:
+        if each.name and each.original is not None:
+            _point(directory, each, each.original)
+    _update_hub_cache(directory, inputs, {})
+
+
+def point_at_cache(directory: bytes, cache: bytes) -> None:
+    """Atomically make ``CACHE_LINK`` lead to ``cache``. Raises OSError."""
+    link = os.path.join(directory, CACHE_LINK)
+    os.symlink(cache, link + b".new")
+    os.rename(link + b".new", link)
+
+
+def point_at_copy(
+    directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes], index: int
+) -> None:
+    """Turn the link of the input with this index to its copy.
+
+    ``copies``: all that this node has so far, by the index of their input. Raises OSError.
+    """
+    if inputs[index].name:
+        _point(directory, inputs[index], copies[index])
+    if inputs[index].pinned:
+        _update_hub_cache(directory, inputs, copies)
+
+
+def _update_hub_cache(
+    directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes]
+) -> None:
+    if any(each.pinned for each in inputs):
+        from swarmcache.run.hub import update_cache
+
+        update_cache(directory, inputs, copies)
+
+
+def _point(directory: bytes, each: Input, target: bytes) -> None:
+    """Make the path of an input lead to ``target``, without looking at it. Raises OSError."""
+    parent, last = os.path.split(target.rstrip(b"/"))
+    private_directory = tempfile.mkdtemp(prefix=b".", dir=directory)
+    if last != _last_part(each):
+        os.symlink(target, os.path.join(private_directory, _last_part(each)))
+        parent = private_directory
+    os.symlink(parent, private_directory + b".new")
+    os.rename(private_directory + b".new", os.path.join(directory, _link_name(each)))
+
+
+def _link_name(each: Input) -> bytes:
+    source = each.kind.encode() + os.path.normpath(each.path)
+    return b"%s-%08x" % (each.name.encode(), zlib.crc32(source))
+
+
+def _last_part(each: Input) -> bytes:
+    return os.path.basename(os.path.normpath(each.path)) or b"root"

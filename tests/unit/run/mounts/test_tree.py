@@ -1,0 +1,76 @@
+"""Judging a directory's ordinary files together gives the mounts that judging each would."""
+
+import os
+import random
+
+import pytest
+
+from swarmcache.core.directories import snapshot
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.core.run.mount_policy import Project
+from swarmcache.core.run.mounts import choose
+from swarmcache.protocol.run import Options
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.mounts.tree import Job, Tree
+
+ROOT = b"/nfs/project"
+FILES = b"-a a b c.log d.out db db-wal LOCK lock.mdb x.lck x.lock .git pyvenv.cfg z".split()
+DIRECTORIES = b"a.d data site-packages tool".split()
+
+
+class TreeOfSingleVerdicts(Tree):
+    """The reference: it judges each entry by itself, and searches the whole snapshot."""
+
+    def _add_ordinary_files(self, parent, entries, project):
+        return entries
+
+    def _entries_around(self, directories):
+        return self.entries()
+
+
+def random_entries(rng, copy, start=b""):
+    """Yield the entries of a random tree, and create its copy."""
+    for name in rng.sample(FILES, rng.randrange(len(FILES))):
+        if rng.random() < 0.1:
+            os.symlink(b"a", copy + b"/" + start + name)
+            yield Entry(start + name, Kind.SYMLINK, target=b"a")
+        else:
+            os.mknod(copy + b"/" + start + name)
+            mode = rng.choice([0o644] * 9 + [0o600])
+            yield Entry(start + name, Kind.FILE, rng.randrange(2), mode=mode)
+
+    for name in rng.sample(DIRECTORIES, rng.randrange(4 - start.count(b"/"))):
+        os.mkdir(copy + b"/" + start + name)
+        yield Entry(start + name, Kind.DIRECTORY)
+        yield from random_entries(rng, copy, start + name + b"/")
+
+
+def plan(kind, copy, entries, options, project):
+    job = Job(Exclusions(options), lambda _: False, lambda: None)
+    tree = kind(ROOT, copy, Snapshot(encode_snapshot(entries)), job)
+    tree.judge(project)
+    choose(tree.top, 30, tree.packages())
+
+    wholes = [directory for directory in tree.top.visible() if directory.whole]
+    mounts = [*tree.single_mounts(), *tree.whole_mounts(wholes)]
+    for mount in mounts:
+        mount.originals.sort()
+    in_packages = list(tree.entries_of_open_packages())
+    return tree.top, mounts, in_packages, set(tree._private_files), job.exclusions.unmatched()
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_ordinary_files_get_the_verdicts_that_each_would_get_alone(tmp_path, monkeypatch, seed):
+    monkeypatch.setattr(snapshot, "SEGMENT_ENTRIES_MEAN", 8)
+    rng, copy = random.Random(seed), bytes(tmp_path)
+    entries = sorted(random_entries(rng, copy), key=lambda entry: entry.name)
+
+    def some_paths(share):
+        return {ROOT + b"/" + entry.name for entry in entries if rng.random() < share}
+
+    options = Options([], None, False, None)
+    options.exclude, options.logs = rng.choice([[], [b"*.log"]]), list(some_paths(0.05))
+    project = rng.choice([Project(), Project(some_paths(0.3), some_paths(0.3))])
+
+    expected = plan(TreeOfSingleVerdicts, copy, entries, options, project)
+    assert plan(Tree, copy, entries, options, project) == expected
