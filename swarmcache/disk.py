@@ -5,7 +5,7 @@ of them. ``storage/placement.py`` chooses which, and ``storage/disk_set.py`` han
 
 This module does not decide what to fetch or evict. It is thread-safe. Any call that touches a disk
 may hang with it, so make such calls in worker threads, however quick they normally are. Each
-passes the disk's *gate* (``storage/fs/disk_gate.py``), which refuses calls while the disk hangs.
+passes the disk's *gate* (``fs/disk_gate.py``), which refuses calls while the disk hangs.
 """
 
 from __future__ import annotations
@@ -25,6 +25,10 @@ from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, NoSpace
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.durability import Durability
+from swarmcache.fs.process_scan import FileId
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import DiskStatus, Evictions, ReplicaPlace
 from swarmcache.runtime.executor import BulkheadPool
 from swarmcache.storage import directory_catalog as catalog
@@ -34,10 +38,6 @@ from swarmcache.storage.directories import single_files
 from swarmcache.storage.disk_set import OPEN_S, REOPEN_ATTEMPTS_MAX, DiskSet, wait_until_open
 from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.fs.process_scan import FileId
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.layout.cache_places import check_places
 from swarmcache.storage.layout.chunk_sources import ChunkSource

@@ -64,6 +64,7 @@ from swarmcache.daemon.transfers.router import TransferRouter
 from swarmcache.daemon.upkeep.announce import ANNOUNCE_AGAIN_S, ANNOUNCED_AT_ONCE, Announcer
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import Cache, UserLimits, together
+from swarmcache.fs.durability import Durability
 from swarmcache.net.buffer_pool import unmap_free_buffers
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.http import serving_on
@@ -77,7 +78,6 @@ from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
 from swarmcache.runtime.heap import trim_heap, use_one_arena
 from swarmcache.runtime.worker_count import worker_count
-from swarmcache.storage.fs.durability import Durability
 
 if TYPE_CHECKING:
     from swarmcache.daemon.site_list.driver import SiteList

@@ -28,12 +28,12 @@ from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, choose_chunk_s
 from swarmcache.client.daemon_client import Client
 from swarmcache.config import load
 from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
+from swarmcache.records.manifest_files import encode_manifest
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.layout.manifest_files import encode_manifest
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 
 FILES = 1_000_000

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from msgspec import Struct
 
 from swarmcache.base.libc import libc
-from swarmcache.storage.fs.disk_calls import SharedFile
+from swarmcache.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
 _GROUPS_USUAL_MAX = 64

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from swarmcache.core.copy_modes import CopyModes
-from swarmcache.storage.fs.durability import Durability
+from swarmcache.fs.durability import Durability
 from swarmcache.storage.meeting_place import MeetingPlace
 
 

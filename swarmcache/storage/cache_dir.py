@@ -43,7 +43,12 @@ from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
 from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
+from swarmcache.fs.disk_calls import SharedFile, Stamp, disk_errors
+from swarmcache.fs.disk_gate import DiskGate
+from swarmcache.fs.durability import Durability
+from swarmcache.fs.user_tree import User, UserTree
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
+from swarmcache.records.table import CopyTable
 from swarmcache.storage.cache_listing import CacheListing
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
@@ -55,16 +60,11 @@ from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.eviction.postponed import finish_removals
 from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.eviction_log import EvictionLog
-from swarmcache.storage.fs.disk_calls import SharedFile, Stamp, disk_errors
-from swarmcache.storage.fs.disk_gate import DiskGate
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.partial_store import PartialStore
-from swarmcache.storage.records.table import CopyTable
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from swarmcache.core.directories.snapshot import is_synthetic
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.eviction.evictor import Evictor
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Entry, Surveyed
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 

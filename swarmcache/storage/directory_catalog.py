@@ -18,15 +18,15 @@ from blake3 import blake3
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import DiskFailed
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.records.record import CachedDirectory, LargeFile, Record, Scope
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_listing import Forgotten, forget_among
 from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.eviction.victims import in_slices
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Surveyed
-from swarmcache.storage.records.record import CachedDirectory, LargeFile, Record, Scope
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 from swarmcache.core.disk_choice import Offer, order_offers
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import DiskFailed, NoSpace
-from swarmcache.storage.fs.disk_gate import DiskGate
+from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.storage.space import Demand
 
 

@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarmcache.errors import DiskFailed, DiskHangs, LocalError
+from swarmcache.fs.in_use import OpenFiles
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.eviction_hooks import EvictionHooks
-from swarmcache.storage.fs.in_use import OpenFiles
 
 log = logging.getLogger("swarmcache.disk")  # the public name, by which admins may filter
 

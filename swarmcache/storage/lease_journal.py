@@ -30,8 +30,8 @@ from urllib.parse import quote, unquote
 
 from swarmcache.base.clock import boot_uuid, now_s
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there
-from swarmcache.storage.fs.own_directory import open_own_directory
+from swarmcache.fs.disk_calls import disk_errors, unlink_if_there
+from swarmcache.fs.own_directory import open_own_directory
 
 log = logging.getLogger(__name__)
 

@@ -22,6 +22,22 @@ from swarmcache.base.units import rounded_size
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.errors import LocalError, NoSpace, ReasonCode
+from swarmcache.fs.disk_calls import (
+    OPEN_CREATE,
+    SharedFile,
+    Stamp,
+    disk_errors,
+    reserve,
+    write_all,
+    write_file,
+)
+from swarmcache.fs.sparse import SparseWriter
+from swarmcache.fs.user_tree import User
+from swarmcache.records.manifest_files import (
+    SUFFIX,
+    encode_header,
+    encode_manifest,
+)
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.downloads.commit import commit
@@ -32,23 +48,7 @@ from swarmcache.storage.downloads.partial import (
 )
 from swarmcache.storage.downloads.partial_files import JOURNAL_SUFFIX
 from swarmcache.storage.eviction.evictor import Evictor
-from swarmcache.storage.fs.disk_calls import (
-    OPEN_CREATE,
-    SharedFile,
-    Stamp,
-    disk_errors,
-    reserve,
-    write_all,
-    write_file,
-)
-from swarmcache.storage.fs.sparse import SparseWriter
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.layout.manifest_files import (
-    SUFFIX,
-    encode_header,
-    encode_manifest,
-)
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,

@@ -8,11 +8,11 @@ from functools import partial
 
 from swarmcache.core.site_list.events import PinnedCopy
 from swarmcache.core.site_list.owners import FROM_SERVER, OWNER_MIN
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directory_catalog import Selected
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.records.record import CachedDirectory, Scope
 
 
 class SitePins:

@@ -21,7 +21,8 @@ from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.shares import Shares
 from swarmcache.errors import NoSpace, ReasonCode
-from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.storage.index.cache_index import CacheIndex
 
 # Headroom under both limits for scratch files and the index's write-ahead log, which grows a little
@@ -32,8 +33,6 @@ UNCOUNTED_MAX_BYTES = 8 << 20
 # KiB on ext4, 2.4 KiB on XFS. Small files have a share of a pack instead of the second inode; see
 # manifest_files.PACKED_MAX_BYTES.
 OVERHEAD_BYTES = 4096
-# Counted against ``max_usage`` for each copy: the file, its manifest and one directory.
-INODES_PER_COPY = 3
 # Headroom above ``min_free`` for scratch files and the directories of further users' links.
 UNCOUNTED_INODES = 16
 OBJECT_DIRECTORIES = 256

@@ -17,11 +17,11 @@ from contextlib import contextmanager, suppress
 
 from swarmcache.base.views import HANDOVER_S, LOCK_SUFFIX, behind_view, view_of
 from swarmcache.errors import CacheDirUnusable
+from swarmcache.fs.process_scan import scan_processes
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.process_scan import scan_processes
-from swarmcache.storage.fs.user_tree import User
 
 _LOCK_FILE_MAX_BYTES = 4096
 

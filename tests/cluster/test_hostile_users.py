@@ -22,7 +22,7 @@ from swarmcache.client.connection.local_socket import (
 )
 from swarmcache.client.files.messages import get_line
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
-from swarmcache.storage.fs.user_tree import ACL_NAME, User, acl_for
+from swarmcache.fs.user_tree import ACL_NAME, User, acl_for
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import (
@@ -57,8 +57,8 @@ IN_A_CONTAINER = f"""
 import ctypes, json, os, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache import Client
-from swarmcache.client.connection import local_socket
-local_socket.SYSTEM_SOCKET, socket, file = sys.argv[1:]
+from swarmcache.base import socket_owners
+socket_owners.SYSTEM_SOCKET, socket, file = sys.argv[1:]
 os.setgroups([])
 assert ctypes.CDLL(None).unshare(0x10000000) == 0  # CLONE_NEWUSER
 print("unshared", flush=True)
@@ -558,7 +558,7 @@ from pathlib import Path
 import pytest
 from swarmcache.storage.cache_dir import Removal
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.storage.fs.user_tree import User
+from swarmcache.fs.user_tree import User
 from tests.support.disk_helpers import ME, a_file, object_of, open_cache, publish
 
 libc = ctypes.CDLL(None, use_errno=True)

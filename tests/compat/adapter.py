@@ -58,6 +58,7 @@ from swarmcache.core.gossip.records import (
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.daemon.cluster.rejection_file import RejectionFile
+from swarmcache.fs.user_tree import User
 from swarmcache.net.chunk_connections import Connection
 from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.protocol import directories as trees
@@ -97,7 +98,6 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode_answer
 from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.lease_journal import LeaseJournal
 from swarmcache.storage.meeting_place import MeetingPlace
 

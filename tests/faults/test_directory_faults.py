@@ -17,9 +17,9 @@ import pytest
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
+from swarmcache.fs import disk_calls
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.directories.lifetime import trash
-from swarmcache.storage.fs import disk_calls
 from tests.faults import test_power_cuts
 from tests.faults.test_disk_faults import ALL_FAULTS
 from tests.faults.test_power_cuts import SEED, STATES

@@ -18,8 +18,8 @@ import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import CacheDirUnusable
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.crash_states import Disk, Mark, Record, Recorder, State, in_order, loose

@@ -12,9 +12,9 @@ from contextlib import closing
 from pathlib import Path
 
 from swarmcache.core.directories.snapshot import decode_segment
+from swarmcache.records.manifest_files import is_pack
+from swarmcache.records.record_files import DIRECTORY, read_records
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.layout.manifest_files import is_pack
-from swarmcache.storage.records.record_files import DIRECTORY, read_records
 
 _JOURNAL, _MANIFEST = ".chunks", ".manifest"
 

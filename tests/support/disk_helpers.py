@@ -19,9 +19,9 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
 from swarmcache.errors import CacheDirUnusable, NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from testbed import fork_server
 

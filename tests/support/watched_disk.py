@@ -24,7 +24,7 @@ from types import ModuleType
 from typing import Any, Protocol
 
 from swarmcache.base import confined
-from swarmcache.storage.fs import disk_calls
+from swarmcache.fs import disk_calls
 
 # The functions of ``os`` that make system calls. ``close`` is omitted because it cannot fail on the
 # local file systems that hold a cache.

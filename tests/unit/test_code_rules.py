@@ -38,6 +38,7 @@ HIT_MODULES = {
     "base.console",
     "base.lazy_imports",
     "base.locations",
+    "base.socket_owners",
 }
 HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
 

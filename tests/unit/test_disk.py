@@ -24,9 +24,9 @@ from swarmcache.errors import (
     LocalError,
     NoSpace,
 )
+from swarmcache.fs.disk_calls import reserve
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs.disk_calls import reserve
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES

@@ -13,7 +13,6 @@ from __future__ import annotations
 import errno
 import os
 import select
-import stat
 import sys
 import time
 
@@ -24,7 +23,6 @@ from _socket import (
     MSG_PEEK,
     SCM_RIGHTS,
     SHUT_RDWR,
-    SO_PEERCRED,
     SO_SNDTIMEO,
     SOCK_STREAM,
     SOL_SOCKET,
@@ -38,13 +36,13 @@ from swarmcache.base.locations import (
     CONFIG_FILE_MAX_BYTES,
     STANDBY_NAME,
     SWARMS_DIRS,
-    SYSTEM_SOCKET,
     default_socket_candidates,
     find_config_file,
     is_swarm_socket,
     sockets_meant_by,
     swarm_sockets,
 )
+from swarmcache.base.socket_owners import check_directory, check_owner, uid_behind
 from swarmcache.client.calls.threads import listen_for_daemon
 from swarmcache.errors import (
     BadMessage,
@@ -74,7 +72,6 @@ IDLE_MAX = 2
 REPLY_MAX_BYTES = 64 * 1024
 STATUS_MAX_BYTES = 256 * 1024 * 1024  # a few kB for each of 10,000 nodes
 RECEIVE_BYTES = 64 * 1024
-OVERFLOW_UID = "/proc/sys/kernel/overflowuid"
 
 _CACHED_STARTS = b'{"answer":"cached","path":"'
 _PROGRESS_STARTS = b'{"answer":"progress"'
@@ -138,7 +135,7 @@ class Connection:
             self.daemon_uid = uid_behind(self._socket)
         except OSError as error:
             raise DaemonUnavailable(f"{name}: {reason_of(error)}") from error
-        _check_owner(f"the daemon at {name}", self.daemon_uid, path, os.geteuid())
+        check_owner(f"the daemon at {name}", self.daemon_uid, path, os.geteuid())
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -229,50 +226,6 @@ class Connection:
     def receive_line(self, max_bytes: int, silence_max_s: float = SILENCE_MAX_S) -> bytes:
         """Wait for one line. Raises DaemonUnavailable, BadMessage."""
         return next(self.lines(max_bytes, silence_max_s))
-
-
-def uid_behind(sock: socket) -> int:
-    """Return the uid of a UNIX socket's peer or, if it is listening, of its creator.
-
-    Raises OSError.
-    """
-    return process_behind(sock)[1]
-
-
-def process_behind(sock: socket) -> tuple[int, int]:
-    """Like ``uid_behind``, but return (pid, uid). The pid is 0 outside this PID namespace."""
-    credentials = sock.getsockopt(SOL_SOCKET, SO_PEERCRED, 3 * _INT_BYTES)
-    pid, uid, _ = memoryview(credentials).cast("i")
-    return pid, uid
-
-
-def check_directory(path: bytes, directory: os.stat_result, client_uid: int) -> None:
-    """Raise DaemonUnavailable if another user could replace the socket in this directory."""
-    what = f"the directory of {os.fsdecode(path)}"
-    _check_owner(what, directory.st_uid, path, client_uid)
-    if directory.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise DaemonUnavailable(f"{what} may be written by others")
-
-
-def _check_owner(what: str, uid: int, path: bytes, client_uid: int) -> None:
-    if uid not in (0, client_uid) and not _is_unmapped_root(uid, path):
-        raise DaemonUnavailable(f"{what} belongs to user {uid}, who is neither you nor root")
-
-
-def _is_unmapped_root(uid: int, path: bytes) -> bool:
-    """Whether ``uid`` is the host's root, seen from a user namespace that does not map it.
-
-    All unmapped users appear as the overflow uid, so the path decides: only root can listen on the
-    system socket.
-    """
-    if path != os.fsencode(SYSTEM_SOCKET):
-        return False
-    try:
-        with open("/proc/self/uid_map", "rb") as known, open(OVERFLOW_UID, "rb") as unknown:
-            root_known = any(line.split()[1] == b"0" for line in known)
-            return not root_known and uid == int(unknown.read())
-    except OSError:  # no /proc
-        return False
 
 
 class Connections:

@@ -50,7 +50,7 @@ from swarmcache.errors import (
     CopyFailed,
     SourceUnreadable,
 )
-from swarmcache.storage.fs.disk_calls import unlink_if_there
+from swarmcache.fs.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
 _ZEROS = bytes(PIECE_BYTES)

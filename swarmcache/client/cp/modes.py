@@ -1,7 +1,7 @@
 """The mode that ``cp`` gives to the result: that of the source or, in a cache, of its original.
 
 The modes in a cache may differ from the originals'. Its directories are sticky and admit one user
-(see ``storage/fs/user_tree.py``), and a permanent daemon's files are readable by all.
+(see ``fs/user_tree.py``), and a permanent daemon's files are readable by all.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from swarmcache.base.views import behind_view
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from swarmcache.storage.records.reader import RecordReader
+    from swarmcache.records.reader import RecordReader
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
@@ -72,7 +72,7 @@ class Modes:
     def _is_of_job(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has written a file in this user's directory of a cache."""
         with IMPORTING:
-            from swarmcache.storage.records.reader import RecordReader
+            from swarmcache.records.reader import RecordReader
 
         with suppress(OSError):
             if top not in self._readers:

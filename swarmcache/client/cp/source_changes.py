@@ -71,7 +71,7 @@ def may_be_marker(path: bytes, status: os.stat_result) -> bool:
 def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
     """Give a save that was pausing while its file was read the time to write again."""
     with IMPORTING:  # 7 ms, which the copy of a single file is spared
-        from swarmcache.storage.fs.in_use import may_be_written
+        from swarmcache.fs.in_use import may_be_written
 
     now_s = time.time()
     wait_s = 0.0

@@ -30,7 +30,7 @@ from blake3 import blake3
 from swarmcache.base.clock import boot_uuid
 from swarmcache.base.confined import open_within, status_within
 from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.storage.fs.disk_calls import (
+from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     unlink_if_there,
 )

@@ -22,7 +22,7 @@ from contextlib import suppress
 
 from swarmcache.base.libc import libc
 from swarmcache.client.calls.names import nfs_options
-from swarmcache.storage.fs.disk_calls import write_all
+from swarmcache.fs.disk_calls import write_all
 
 WINDOW_S = 0.25  # half of a lease's safety margin, because a server may slow down
 WINDOW_MIN_BYTES = 512 * 1024

@@ -225,7 +225,7 @@ def _replace(path: bytes, temporary: bytes) -> None:
         os.rename(temporary, path)
     except (IsADirectoryError, NotADirectoryError):
         with IMPORTING:
-            from swarmcache.storage.fs.disk_calls import exchange
+            from swarmcache.fs.disk_calls import exchange
 
         exchange((temporary, _AT_FDCWD), (path, _AT_FDCWD))
         remove(temporary)
@@ -254,7 +254,7 @@ def _derive(path: bytes, entry: Derived, mode: int) -> None:
 
 def _reflink(from_fd: int, to_fd: int) -> bool:
     with IMPORTING:
-        from swarmcache.storage.fs.disk_calls import clone
+        from swarmcache.fs.disk_calls import clone
 
     with suppress(OSError):  # ZFS refuses a file that it has not written out yet
         return clone(to_fd, from_fd)

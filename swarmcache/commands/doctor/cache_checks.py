@@ -37,16 +37,16 @@ from swarmcache.errors import (
     CacheDirUnusable,
     LocalError,
 )
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY, reserve
+from swarmcache.fs.in_use import UseCheck
+from swarmcache.fs.own_directory import check_ours
+from swarmcache.fs.user_tree import ACL_NAME, acl_for
 from swarmcache.protocol.status import Document
+from swarmcache.records.record_files import RecordFiles, read_records
 from swarmcache.storage.downloads.partial_files import PARTIAL_AGE_MAX_S
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, reserve
-from swarmcache.storage.fs.in_use import UseCheck
-from swarmcache.storage.fs.own_directory import check_ours
-from swarmcache.storage.fs.user_tree import ACL_NAME, acl_for
 from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.cache_root import open_cache_root
-from swarmcache.storage.records.charges import Charges
-from swarmcache.storage.records.record_files import RecordFiles, read_records
+from swarmcache.storage.ledgers.charges import Charges
 
 _VERSION_ID = re.compile("[0-9a-f]{64}")
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator
 
 from swarmcache.base.confined import open_within
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 # Each level uses a file descriptor (default limit 1,024) and a Python stack frame (limit 1,000).
 DEPTH_MAX = 256

@@ -14,7 +14,7 @@ import os
 
 from swarmcache.base.clock import boot_id
 from swarmcache.core.gossip.records import EPOCH_MAX
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 PEERS_MAX = 64
 BYTES_MAX = 64 << 10

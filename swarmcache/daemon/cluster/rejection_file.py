@@ -17,8 +17,8 @@ from contextlib import ExitStack, suppress
 
 from swarmcache.config import Config
 from swarmcache.errors import NoThread
+from swarmcache.fs.disk_calls import OPEN_CREATE, OPEN_DIRECTORY, OPEN_READ
 from swarmcache.runtime.executor import BulkheadPool
-from swarmcache.storage.fs.disk_calls import OPEN_CREATE, OPEN_DIRECTORY, OPEN_READ
 
 log = logging.getLogger(__name__)
 

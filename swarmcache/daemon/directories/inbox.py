@@ -12,9 +12,9 @@ import weakref
 from swarmcache.core.directories.pack_groups import READ_MAX_BYTES
 from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT
 from swarmcache.errors import SourceFailed
+from swarmcache.fs.disk_calls import punch_hole
 from swarmcache.runtime.buffers import new_shared_memory, own_buffer
 from swarmcache.runtime.worker_count import worker_count
-from swarmcache.storage.fs.disk_calls import punch_hole
 
 INBOX_BYTES = PACKS_IN_FLIGHT * READ_MAX_BYTES
 # So many free places keep their pages, and one more for each file worker. The others give theirs

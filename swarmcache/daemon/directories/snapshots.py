@@ -26,8 +26,8 @@ from swarmcache.core.node.events import (
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.errors import LocalError, NotCached
+from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.protocol.control import SnapshotId
-from swarmcache.storage.fs.disk_calls import disk_errors
 
 log = logging.getLogger(__name__)
 

@@ -22,11 +22,11 @@ from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit
 from swarmcache.disk import Cache, User
 from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
+from swarmcache.fs.disk_calls import SharedFile
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
+from swarmcache.records.record import CachedDirectory
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.fs.disk_calls import SharedFile
-from swarmcache.storage.records.record import CachedDirectory
 
 log = logging.getLogger(__name__)
 

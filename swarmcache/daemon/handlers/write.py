@@ -55,6 +55,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
+from swarmcache.fs.disk_calls import SharedFile
 from swarmcache.protocol.local import (
     NoSlot,
     OfferReplica,
@@ -63,7 +64,6 @@ from swarmcache.protocol.local import (
     WriteSlot,
 )
 from swarmcache.runtime.server_stat import server_stat
-from swarmcache.storage.fs.disk_calls import SharedFile
 
 HANG_CHECK_S = 1.0  # how often the reading of a copy is checked for a hang
 # The timeout of one read of the copy, which should be on this node. Other requests for the file

@@ -26,11 +26,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.base.clock import now_s
-from swarmcache.client.connection.local_socket import process_behind
+from swarmcache.base.socket_owners import process_behind
 from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.daemon.local.user_names import UserNames
 from swarmcache.errors import BadMessage, LocalError, NoThread
+from swarmcache.fs.own_directory import checked_path
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
     LOCATIONS_FILES_MAX,
@@ -42,8 +44,6 @@ from swarmcache.protocol.local import (
     encode_answer,
 )
 from swarmcache.runtime.executor import BulkheadPool
-from swarmcache.storage.fs.own_directory import checked_path
-from swarmcache.storage.fs.user_tree import User
 
 log = logging.getLogger(__name__)
 

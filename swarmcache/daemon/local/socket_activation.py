@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.client.connection.local_socket import uid_behind
+from swarmcache.base.socket_owners import uid_behind
 from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.errors import LocalError
 

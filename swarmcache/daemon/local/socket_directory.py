@@ -10,7 +10,7 @@ import shlex
 import stat
 from pathlib import Path
 
-from swarmcache.client.connection.local_socket import check_directory
+from swarmcache.base.socket_owners import check_directory
 from swarmcache.errors import DaemonUnavailable, DirectoryUnusable
 
 

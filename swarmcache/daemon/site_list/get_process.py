@@ -1,4 +1,4 @@
-"""Starts ``getter.py``, and turns its output into events."""
+"""Starts ``commands/site_list_getter.py``, and turns its output into events."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmcache.core.site_list import events as ev
 from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.errors import ReasonCode
 
-GETTER = "swarmcache.daemon.site_list.getter"
+GETTER = "swarmcache.commands.site_list_getter"
 
 
 class GetProcess:

@@ -1,7 +1,7 @@
-"""What ``getter.py`` tells the daemon, as one line of JSON each.
+"""What ``commands/site_list_getter.py`` tells the daemon, as one line of JSON each.
 
-After an upgrade of the package, a running daemon starts the new release's getter. So fields and
-arguments may be added, but not changed.
+After an upgrade of the package, a running daemon starts the new release's getter. So its module
+must keep its name, and fields and arguments may be added, but not changed.
 """
 
 from __future__ import annotations

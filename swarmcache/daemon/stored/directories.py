@@ -12,11 +12,11 @@ from msgspec import UNSET, structs
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import POSTPONED, Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.records.record import Scope
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles
 from swarmcache.storage.eviction.postponed import postpone_removal
-from swarmcache.storage.records.record import Scope
 
 CORRUPT = "a file stored with it is corrupt or missing; the next get of the directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"

@@ -12,7 +12,7 @@ from contextlib import closing
 
 from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest, chunk_digests
 from swarmcache.disk import Cache, Partial
-from swarmcache.storage.fs.disk_calls import disk_errors
+from swarmcache.fs.disk_calls import disk_errors
 
 # A file that changes often has many outdated copies. The newest are the most likely to match.
 PREDECESSORS_MAX = 2

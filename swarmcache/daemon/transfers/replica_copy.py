@@ -22,8 +22,8 @@ from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.sources.examiner import same_version
 from swarmcache.disk import Cache, Partial, User
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
+from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.storage.downloads.partial import READ_SIZE_BYTES, digest_range
-from swarmcache.storage.fs.disk_calls import disk_errors
 
 
 class Waits:

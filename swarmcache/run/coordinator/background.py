@@ -19,7 +19,7 @@ from pathlib import Path
 from swarmcache.base.console import report
 from swarmcache.base.locations import NO_JOB, job_of, jobs_of, swarm_owner, swarm_prefix
 from swarmcache.base.procfs import read_process
-from swarmcache.client.connection.local_socket import uid_behind
+from swarmcache.base.socket_owners import uid_behind
 from swarmcache.errors import LocalError
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.job_processes import processes_of_job

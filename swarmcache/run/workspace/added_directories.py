@@ -14,9 +14,9 @@ from contextlib import closing, suppress
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.views import view_of
 from swarmcache.protocol.run import Kind
+from swarmcache.records.reader import RecordReader
 from swarmcache.run.workspace.added_files import Copy
 from swarmcache.run.workspace.walking import is_disposable
-from swarmcache.storage.records.reader import RecordReader
 
 
 def added_directories(copies: Iterable[Copy], on_progress: Callable[[], object]) -> list[bytes]:

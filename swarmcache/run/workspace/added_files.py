@@ -26,10 +26,10 @@ from swarmcache.base.surroundings import REQUESTED, Surroundings
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.protocol.run import Input, Kind
+from swarmcache.records.reader import RecordReader
 from swarmcache.run.inputs import HUB_CACHE
 from swarmcache.run.workspace.marks import add_marks, mark_of, read_marks
 from swarmcache.run.workspace.walking import CACHE_TAG, Sift, walk
-from swarmcache.storage.records.reader import RecordReader
 
 _LAG_NS = 2 * 10**9  # by which times in whole seconds may lag behind the clock
 _PROGRESS_ENTRIES = 32  # under a second even if each costs a seek

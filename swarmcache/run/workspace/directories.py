@@ -28,6 +28,8 @@ from msgspec import Struct
 from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.errors import ConfigError, DirectoryUnusable
+from swarmcache.fs.durability import Durability
+from swarmcache.fs.own_directory import open_own_directory
 from swarmcache.protocol.run import PROTOCOL, Chosen, Plan
 from swarmcache.run.reports import clean_up_pulse, send_problem
 from swarmcache.run.workspace import places
@@ -36,8 +38,6 @@ from swarmcache.run.workspace.node_cache import NodeCache
 from swarmcache.run.workspace.owners import IsNeeded, clear_owner, is_reserved, set_owner
 from swarmcache.run.workspace.removal import remove_tree
 from swarmcache.run.workspace.settings import run_setting
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.fs.own_directory import open_own_directory
 
 _CACHE_SUFFIX = ".cache"
 _PATH_SHOWN_MAX_BYTES = 250  # for one line of srun

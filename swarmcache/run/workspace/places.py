@@ -15,7 +15,7 @@ from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, scheduler_and_id
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
-from swarmcache.storage.fs.own_directory import checked_path
+from swarmcache.fs.own_directory import checked_path
 
 _DEFAULTS = ("/tmp", "/var/tmp")  # noqa: S108 (the owner of each directory in them is checked)
 # Where sites offer scratch space, and whether it always ends with the job. The order breaks a tie.

@@ -16,7 +16,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32

@@ -22,13 +22,13 @@ from weakref import WeakKeyDictionary
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import DiskFailed, LocalError
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.editor import rescued_path
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import is_writable
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.records.charges import entry_bytes
-from swarmcache.storage.records.record import CachedDirectory, Scope
+from swarmcache.storage.ledgers.charges import entry_bytes
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from swarmcache.base.locations import ASIDE_PREFIX
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import Record
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import Record
 
 # A path lookup that was within a directory when that was replaced goes on in the old one, so the
 # old one stays this long. It takes microseconds, unless its process is waiting for a CPU.

@@ -18,6 +18,8 @@ from blake3 import blake3
 from swarmcache.base.paths import is_within, parent_of
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.core.provenance import has_mtime, is_stored_time
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import LargeFile, Listing, Record
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import Census
 from swarmcache.storage.directories.user_files import (
@@ -25,9 +27,7 @@ from swarmcache.storage.directories.user_files import (
     is_directory,
     is_writable,
 )
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.owners import ScanView
-from swarmcache.storage.records.record import LargeFile, Listing, Record
+from swarmcache.storage.ledgers.owners import ScanView
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
 TIME_STEP_NS = 2 * 10**9

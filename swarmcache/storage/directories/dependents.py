@@ -13,10 +13,10 @@ from weakref import WeakKeyDictionary
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Kind
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import CachedDirectory, Listing
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import CachedDirectory, Listing
 
 # The cached results of ``_links_of``.
 _links: WeakKeyDictionary[Listing, dict[tuple[Kind, bytes], list[bytes]]] = WeakKeyDictionary()

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
+from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.disk_order import Forecaster
 from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.eviction_log import EvictionLog
-from swarmcache.storage.fs.disk_gate import DiskGate
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.space import Demand, Reservation, SpaceAccount

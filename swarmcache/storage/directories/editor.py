@@ -21,14 +21,14 @@ from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.fs.disk_calls import Stamp, disk_errors, unlink_if_there
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.records.object_files import object_name
+from swarmcache.records.record import Record
 from swarmcache.storage.directories.asides import Asides
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
-from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, unlink_if_there
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.layout.object_files import object_name
-from swarmcache.storage.records.record import Record
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.replicas.user_links import Seen, UserLinks
 

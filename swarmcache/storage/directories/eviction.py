@@ -18,12 +18,12 @@ from functools import partial
 
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
+from swarmcache.records.record import CachedDirectory, Record, Scope, copies_for
 from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.records.record import CachedDirectory, Record, Scope, copies_for
 
 log = logging.getLogger(__name__)
 

@@ -26,6 +26,8 @@ from weakref import WeakKeyDictionary
 
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.ghost_keys import extraction_key
@@ -33,8 +35,6 @@ from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.disk_order import eviction_order
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import CachedDirectory, Record, Scope
 
 EXTRACTIONS_ROOT = b"/.swarmcache-private"
 NAME_MAX_BYTES = 255

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from blake3 import blake3
 
-from swarmcache.storage.records.record import Record, Scope
+from swarmcache.records.record import Record, Scope
 
 
 def ghost_keys(record: Record) -> list[bytes]:

@@ -11,11 +11,11 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarmcache.base.paths import is_below, is_within, with_ancestors
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.process_scan import mounts_of, scan_mounts
+from swarmcache.records.record import CachedDirectory
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import is_directory
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.process_scan import mounts_of, scan_mounts
-from swarmcache.storage.records.record import CachedDirectory
 
 
 class MountedCopy(NamedTuple):

@@ -14,11 +14,11 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion, Manifest
 from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory, packed_among
+from swarmcache.records.record import CachedDirectory
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.spare_replicas import SpareReplicas
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.layout.chunk_sources import ChunkSource, MemorySource
-from swarmcache.storage.records.record import CachedDirectory
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 

@@ -27,25 +27,25 @@ from swarmcache.base.paths import is_within
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.directories.editor import TreeEditor
-from swarmcache.storage.directories.lifetime.protection import Protection
-from swarmcache.storage.directories.lifetime.removal import remove_copy, remove_plain_files
-from swarmcache.storage.directories.lifetime.trash import Trash
-from swarmcache.storage.directories.packs import Packs
-from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.chunk_sources import ChunkSource
-from swarmcache.storage.records.charges import Charges
-from swarmcache.storage.records.owners import Owners
-from swarmcache.storage.records.record import (
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import (
     CachedDirectory,
     Listing,
     Record,
     Scope,
     copies_for,
 )
-from swarmcache.storage.records.record_files import RecordFiles
+from swarmcache.records.record_files import RecordFiles
+from swarmcache.storage.directories.editor import TreeEditor
+from swarmcache.storage.directories.lifetime.protection import Protection
+from swarmcache.storage.directories.lifetime.removal import remove_copy, remove_plain_files
+from swarmcache.storage.directories.lifetime.trash import Trash
+from swarmcache.storage.directories.packs import Packs
+from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.ledgers.charges import Charges
+from swarmcache.storage.ledgers.owners import Owners
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 # A time of last use is written to the disk when it differs by this much.

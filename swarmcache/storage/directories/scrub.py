@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable
 from enum import Enum
 
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import is_of_single_request
-from swarmcache.storage.records.record import CachedDirectory, Scope
 
 
 class Verdict(Enum):

@@ -16,14 +16,14 @@ from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.dependents import redirect_links, redirect_twins
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.records.owners import outdated
-from swarmcache.storage.records.record import CachedDirectory, Scope
+from swarmcache.storage.ledgers.owners import outdated
 from swarmcache.storage.replicas.user_links import Seen
 
 

@@ -19,6 +19,13 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
 from swarmcache.errors import DiskFailed, NoSpace, SourceChanged
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import (
+    CachedDirectory,
+    Record,
+    Scope,
+    directory_id,
+)
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.building.site_files import SiteFiles, is_site_copy
@@ -28,14 +35,7 @@ from swarmcache.storage.directories.registry import LargeFileHolds, Registry
 from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.disk_order import eviction_order
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.owners import ScanView
-from swarmcache.storage.records.record import (
-    CachedDirectory,
-    Record,
-    Scope,
-    directory_id,
-)
+from swarmcache.storage.ledgers.owners import ScanView
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 

@@ -17,10 +17,10 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.records.owners import ScanView, outdated
-from swarmcache.storage.records.record import CachedDirectory, Record, Scope
+from swarmcache.storage.ledgers.owners import ScanView, outdated
 
 
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:

@@ -27,14 +27,14 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import Entry, PackedFile
 from swarmcache.core.provenance import has_mtime
-from swarmcache.runtime.file_workers.operations import FILE, create, read_copies
-from swarmcache.runtime.file_workers.pool import file_workers
-from swarmcache.storage.fs.disk_calls import (
+from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
     unlink_if_there,
 )
-from swarmcache.storage.fs.user_tree import User, UserTree
+from swarmcache.fs.user_tree import User, UserTree
+from swarmcache.runtime.file_workers.operations import FILE, create, read_copies
+from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.layout.cache_root import CacheRoot
 
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC

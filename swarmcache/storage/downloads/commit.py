@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from swarmcache.errors import LocalError
+from swarmcache.fs.user_tree import User
+from swarmcache.records.manifest_files import SUFFIX
+from swarmcache.records.object_files import ObjectFiles
 from swarmcache.storage.downloads.partial_files import PartialFiles
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.layout.manifest_files import SUFFIX
-from swarmcache.storage.layout.object_files import ObjectFiles
 from swarmcache.storage.space import Reservation
 
 

@@ -17,14 +17,14 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
+from swarmcache.fs.disk_calls import Stamp, disk_errors, write_all, write_file
+from swarmcache.fs.user_tree import User, UserTree
+from swarmcache.records.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
+from swarmcache.records.object_files import ObjectFiles, object_name
 from swarmcache.storage.downloads.commit import commit
 from swarmcache.storage.downloads.partial_files import PartialFiles
-from swarmcache.storage.fs.disk_calls import Stamp, disk_errors, write_all, write_file
-from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
-from swarmcache.storage.layout.object_files import ObjectFiles, object_name
 from swarmcache.storage.space import Reservation
 
 log = logging.getLogger(__name__)
@@ -107,9 +107,7 @@ class FileBatch:
                     ):
                         for user in users:
                             self._link(replicas, user)
-                        self._index.settle_all(
-                            [(each.version_id, self._objects.restamp(each)) for each in replicas]
-                        )
+                        self._index.settle_all(list(map(self._restamped, replicas)))
             except BaseException:
                 self._partials.remove_written([file.version_id for file in files])
                 raise
@@ -159,6 +157,10 @@ class FileBatch:
             last_used_s=now_s,
             verified_s=now_s,
         )
+
+    def _restamped(self, replica: Replica) -> tuple[bytes, Stamp]:
+        stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
+        return replica.version_id, stamp
 
     def _link(self, replicas: Sequence[Replica], user: User) -> None:
         objects = {replica.path: object_name(replica.version_id) for replica in replicas}

@@ -19,9 +19,9 @@ from swarmcache.core.groups import (
     layout_of_files,
     own_digests_at,
 )
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.member_buffers import MemberBuffers
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.layout.chunk_sources import BufferedSource, ChunkSource
 
 

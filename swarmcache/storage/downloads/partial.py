@@ -24,11 +24,11 @@ from blake3 import blake3
 
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest, split_digests
 from swarmcache.errors import LocalError
-from swarmcache.storage.fs.disk_calls import SharedFile, clone, disk_errors, is_full, write_all
-from swarmcache.storage.fs.disk_gate import DiskGate
-from swarmcache.storage.fs.sparse import SparseWriter
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.manifest_files import decode_header, encode_header
+from swarmcache.fs.disk_calls import SharedFile, clone, disk_errors, is_full, write_all
+from swarmcache.fs.disk_gate import DiskGate
+from swarmcache.fs.sparse import SparseWriter
+from swarmcache.fs.user_tree import User
+from swarmcache.records.manifest_files import decode_header, encode_header
 
 _RECORD = struct.Struct(f"<I{DIGEST_BYTES}s")
 JOURNAL_MAGIC = b"swcJrnl1"

@@ -14,14 +14,7 @@ from contextlib import contextmanager, suppress
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.errors import DiskFailed, LocalError
-from swarmcache.storage.downloads.partial import (
-    JOURNAL_MAGIC,
-    Partial,
-    decode_journal,
-    encode_record,
-    journal_size_bytes,
-)
-from swarmcache.storage.fs.disk_calls import (
+from swarmcache.fs.disk_calls import (
     OPEN_CREATE,
     OPEN_READ,
     Stamp,
@@ -29,17 +22,24 @@ from swarmcache.storage.fs.disk_calls import (
     unlink_if_there,
     write_file,
 )
-from swarmcache.storage.fs.disk_gate import DiskGate
-from swarmcache.storage.fs.user_tree import User, UserTree
-from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.layout.manifest_files import (
+from swarmcache.fs.disk_gate import DiskGate
+from swarmcache.fs.user_tree import User, UserTree
+from swarmcache.records.manifest_files import (
     SUFFIX,
     decode_header,
     encode_header,
     is_packed,
     manifest_size_bytes,
 )
-from swarmcache.storage.layout.object_files import VERSION_ID_NAME
+from swarmcache.records.object_files import VERSION_ID_NAME
+from swarmcache.storage.downloads.partial import (
+    JOURNAL_MAGIC,
+    Partial,
+    decode_journal,
+    encode_record,
+    journal_size_bytes,
+)
+from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.space import (
     Reservation,
     SpaceAccount,

@@ -27,6 +27,7 @@ from itertools import islice
 from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
+from swarmcache.records.record import copies_for
 from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
@@ -35,7 +36,6 @@ from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.eviction.victims import Kept, Search, in_slices
 from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.records.record import copies_for
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import Demand, Measure
 

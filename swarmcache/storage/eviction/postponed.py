@@ -10,10 +10,10 @@ import math
 import time
 from collections.abc import Iterable
 
+from swarmcache.records.record import CachedDirectory, PostponedRemoval
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.evictor import Evictor
-from swarmcache.storage.records.record import CachedDirectory, PostponedRemoval
 
 
 def postpone_removal(

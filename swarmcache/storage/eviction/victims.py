@@ -24,10 +24,10 @@ from swarmcache.base.units import rounded_size
 from swarmcache.core.eviction import Candidate, choose_victims
 from swarmcache.core.shares import Shares, choose_fairly
 from swarmcache.errors import NoSpace
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.eviction_hooks import CountElsewhere
-from swarmcache.storage.fs.in_use import FILES_MAX
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import Measure
 

@@ -21,9 +21,9 @@ from typing import Any
 
 from blake3 import blake3
 
-from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.fs.user_tree import User
+from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.durability import Durability
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.index.database import Database
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
 from swarmcache.storage.index.steady_clock import ClockReading

@@ -11,8 +11,8 @@ from typing import Any
 from urllib.parse import quote
 
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.durability import Durability
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.durability import Durability
 from swarmcache.storage.index import schema
 
 _DAMAGE_MARK = ".damaged"

@@ -16,8 +16,8 @@ import os
 from dataclasses import dataclass
 from enum import IntEnum
 
-from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.fs.user_tree import User
+from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
 
 USERS_MAX = 16  # users listed per file; each of their paths has up to 4 kB
 

@@ -1,1 +1,1 @@
-"""The fixed directories of a cache directory, and the files of its replicas."""
+"""The fixed directories of a cache directory, and the open files of its replicas."""

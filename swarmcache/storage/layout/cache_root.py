@@ -26,7 +26,7 @@ from contextlib import ExitStack, suppress
 from swarmcache.base.confined import status_within
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.errors import CacheDirUnusable, DiskFailed, LocalError
-from swarmcache.storage.fs.disk_calls import (
+from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     OPEN_READ,
     Stamp,
@@ -35,8 +35,8 @@ from swarmcache.storage.fs.disk_calls import (
     prepare_to_read_past_cache,
     read_past_cache,
 )
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.fs.own_directory import check_ours, checked_path
+from swarmcache.fs.durability import Durability
+from swarmcache.fs.own_directory import check_ours, checked_path
 
 log = logging.getLogger(__name__)
 

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from swarmcache.chunks import ChunkLayout
-from swarmcache.storage.fs.disk_calls import SharedFile
-from swarmcache.storage.layout.object_files import ObjectFiles
+from swarmcache.fs.disk_calls import SharedFile
+from swarmcache.records.object_files import ObjectFiles
 
 REPLICAS_MAX = 64  # the default limit is 1024 file descriptors
 

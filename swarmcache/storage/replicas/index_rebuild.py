@@ -20,17 +20,17 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from swarmcache.chunks import sparse_data_bytes
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, OPEN_READ, Stamp, disk_errors
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.layout.manifest_files import (
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY, OPEN_READ, Stamp, disk_errors
+from swarmcache.fs.user_tree import User
+from swarmcache.records.manifest_files import (
     MANIFEST_MAGIC,
     SUFFIX,
     decode_header,
     is_pack,
     manifest_in,
 )
-from swarmcache.storage.layout.object_files import VERSION_ID_NAME, object_name, read_if_sound
+from swarmcache.records.object_files import VERSION_ID_NAME, object_name, read_if_sound
+from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 log = logging.getLogger(__name__)

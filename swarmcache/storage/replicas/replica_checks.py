@@ -18,9 +18,9 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 from swarmcache.errors import LocalError
-from swarmcache.storage.fs.disk_calls import Stamp, disk_errors
+from swarmcache.fs.disk_calls import Stamp, disk_errors
+from swarmcache.records.object_files import object_name
 from swarmcache.storage.index.rows import Trust
-from swarmcache.storage.layout.object_files import object_name
 from swarmcache.storage.replicas.index_rebuild import SLICE_FILES
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 

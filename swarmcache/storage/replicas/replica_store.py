@@ -22,17 +22,17 @@ from dataclasses import dataclass
 
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.fs.disk_calls import LastUsesLock, Stamp, disk_errors
+from swarmcache.fs.in_use import UseCheck, may_be_written
+from swarmcache.fs.user_tree import User, UserTree
+from swarmcache.records.object_files import ObjectFiles, object_name
+from swarmcache.records.table import CopyTable
 from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.eviction_hooks import EvictionHooks
-from swarmcache.storage.fs.disk_calls import LastUsesLock, Stamp, disk_errors
-from swarmcache.storage.fs.in_use import UseCheck, may_be_written
-from swarmcache.storage.fs.user_tree import User, UserTree
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.layout.chunk_sources import OpenReplicas
-from swarmcache.storage.layout.object_files import ObjectFiles, object_name
-from swarmcache.storage.records.table import CopyTable
 from swarmcache.storage.replicas.own_reads import OwnReads
 from swarmcache.storage.replicas.uses import Uses
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from swarmcache.chunks import FileVersion
-from swarmcache.storage.fs.user_tree import User
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
@@ -100,7 +100,7 @@ class UserLinks:
 
     def _settle(self, replica: Replica, linked: Sequence[User] = ()) -> None:
         """Record the ctime after a change of links. Raises LocalError if more than that changed."""
-        stamp = self._objects.restamp(replica)
+        stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
         trust = max(replica.trust, Trust.WRITTEN)
         self._index.settle(replica.version_id, stamp, trust, linked)
 

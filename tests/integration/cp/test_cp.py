@@ -30,8 +30,8 @@ from swarmcache.client.cp.temp_files import new_name
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
 from swarmcache.errors import UsageError
+from swarmcache.fs.user_tree import acl_for
 from swarmcache.protocol.local import Answer, End, OfferReplica, Slot, WriteSlot
-from swarmcache.storage.fs.user_tree import acl_for
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.hanging_disks import served_directory

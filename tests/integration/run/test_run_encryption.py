@@ -9,6 +9,7 @@ import pytest
 
 from swarmcache.commands.run.main import prepare_run
 from swarmcache.protocol.run import Options
+from swarmcache.run.coordinator import main
 from swarmcache.run.running_daemon import refusal
 from tests.support.local_daemons import LocalDaemons
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir, Removal
-from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index import cache_index
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Trust

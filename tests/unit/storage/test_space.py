@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import NoSpace
-from swarmcache.storage.fs import disk_calls, sparse
+from swarmcache.fs import disk_calls, sparse
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES, Demand
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

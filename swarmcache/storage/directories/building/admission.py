@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 from swarmcache.chunks import FileVersion
+from swarmcache.records.record import Record, copies_for
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.records.record import Record, copies_for
 from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 

@@ -5,7 +5,7 @@ a changed file is replaced atomically. The steps are
 
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
 2. admit: reserve the room, or raise NoSpace;
-3. start: claim the names (``records/owners.py``), and mark the copy incomplete;
+3. start: claim the names (``ledgers/owners.py``), and mark the copy incomplete;
 4. unpack the packs, while the client gets the large files as replicas (``writer.py``). A file that
    a site copy has becomes a link to that (``site_files.py``);
 5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
@@ -34,6 +34,15 @@ from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
 from swarmcache.errors import LocalError, SourceChanged
+from swarmcache.fs.disk_calls import clone
+from swarmcache.records.object_files import INODES_PER_COPY
+from swarmcache.records.record import (
+    CachedDirectory,
+    LargeFile,
+    Listing,
+    Record,
+    Scope,
+)
 from swarmcache.storage.directories.building.admission import Allowance, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.site_files import SiteFiles
@@ -46,17 +55,9 @@ from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import clone
 from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.records.charges import Sharer
-from swarmcache.storage.records.record import (
-    CachedDirectory,
-    LargeFile,
-    Listing,
-    Record,
-    Scope,
-)
-from swarmcache.storage.space import INODES_PER_COPY, Demand
+from swarmcache.storage.ledgers.charges import Sharer
+from swarmcache.storage.space import Demand
 
 # The earlier snapshots that an unfinished copy remembers: one for each attempt of a request.
 SUPERSEDED_MAX = 5

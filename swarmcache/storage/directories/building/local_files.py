@@ -29,12 +29,12 @@ from swarmcache.core.directories.snapshot import (
     Segment,
 )
 from swarmcache.errors import LocalError
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import Record, Scope
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.building.other_copies import OtherCopy
 from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import Record, Scope
 
 _DOING = "read cached files"
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from blake3 import blake3
 
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.records.record import Listing, Record
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.records.record import Listing, Record
 
 
 @dataclass(frozen=True, eq=False)

@@ -25,16 +25,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.core.provenance import is_stored_time
 from swarmcache.errors import CacheDirUnusable, LocalError
-from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
-from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
-from swarmcache.storage.directories.mounted import CacheMounts
-from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.surplus import owner_of
-from swarmcache.storage.directories.user_files import UserFiles, is_writable
-from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.records.charges import entry_bytes
-from swarmcache.storage.records.owners import ScanView, outdated
-from swarmcache.storage.records.record import (
+from swarmcache.records.record import (
     CachedDirectory,
     LargeFile,
     Listing,
@@ -42,6 +33,15 @@ from swarmcache.storage.records.record import (
     Scope,
     is_lock_file,
 )
+from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
+from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
+from swarmcache.storage.directories.mounted import CacheMounts
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.surplus import owner_of
+from swarmcache.storage.directories.user_files import UserFiles, is_writable
+from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.ledgers.charges import entry_bytes
+from swarmcache.storage.ledgers.owners import ScanView, outdated
 
 # The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
 MANIFEST_SHARE = 8192

@@ -17,10 +17,10 @@ from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.site import SITE_UID, is_shareable, may_share
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Segment
+from swarmcache.records.record import Record, Scope
 from swarmcache.storage.directories.building.other_copies import OtherCopy
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.records.charges import entry_bytes
-from swarmcache.storage.records.record import Record, Scope
+from swarmcache.storage.ledgers.charges import entry_bytes
 
 _TOKEN_BYTES = 8
 

@@ -22,6 +22,8 @@ from swarmcache.core.directories.plan import Clearing
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import Entry, Kind, PackedFile
 from swarmcache.errors import LocalError
+from swarmcache.fs.disk_calls import write_all
+from swarmcache.records.record import Listing, Record, Scope
 from swarmcache.storage.directories.building.site_files import SiteFile
 from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
 from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
@@ -29,9 +31,7 @@ from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import make_parents
 from swarmcache.storage.directories.surplus import owner_of
 from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
-from swarmcache.storage.fs.disk_calls import write_all
-from swarmcache.storage.records.owners import ScanView, outdated
-from swarmcache.storage.records.record import Listing, Record, Scope
+from swarmcache.storage.ledgers.owners import ScanView, outdated
 
 
 class Writer:

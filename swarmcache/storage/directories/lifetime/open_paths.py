@@ -12,7 +12,7 @@ import re
 from collections.abc import Set
 
 from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.storage.fs.process_scan import FileSystem, mounts_of, scan_processes
+from swarmcache.fs.process_scan import FileSystem, mounts_of, scan_processes
 
 # After a path in a text, these make it the start of another name: "data" is not in "data2".
 _CONTINUES = re.compile(rb"[\w\x80-\xff]|[.-]+\w")

@@ -27,18 +27,18 @@ from weakref import WeakKeyDictionary
 from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.in_use import FILES_MAX
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.layers import LINKING_DIRECTORIES
-from swarmcache.storage.directories.lifetime.open_paths import UsedPaths, paths_in_use
-from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.in_use import FILES_MAX
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import (
+from swarmcache.records.record import (
     CachedDirectory,
     Listing,
     Scope,
     directory_id,
 )
+from swarmcache.storage.directories.lifetime.open_paths import UsedPaths, paths_in_use
+from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 Look = dict["Protection", UsedPaths]  # the scans of /proc that several calls share, by disk

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
+from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.asides import aside_path
 from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
-from swarmcache.storage.records.record import CachedDirectory, Record, Scope
 
 
 def remove_copy(

@@ -18,11 +18,11 @@ from itertools import islice
 
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.errors import NoSpace
+from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import Record, Scope, copies_for
+from swarmcache.records.record_files import RecordFiles
 from swarmcache.storage.directories.user_files import UserFiles
-from swarmcache.storage.fs.disk_calls import disk_errors
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import Record, Scope, copies_for
-from swarmcache.storage.records.record_files import RecordFiles
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import Measure
 

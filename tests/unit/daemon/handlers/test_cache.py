@@ -31,6 +31,7 @@ from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.stored import selection
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Cache, Entry, User
+from swarmcache.fs.disk_calls import Stamp
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.local import (
     AboutCache,
@@ -50,7 +51,6 @@ from swarmcache.protocol.local import (
 )
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.index.cache_index import LISTED_ROWS
 from swarmcache.storage.index.rows import Replica, Trust
 from tests.support.daemon_context import a_context

@@ -22,9 +22,9 @@ from swarmcache.core.node.events import NodeEvent, ReplicasRecovered
 from swarmcache.daemon.upkeep import scrub as scrubbing
 from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.disk import Cache
+from swarmcache.fs import quiet_read
+from swarmcache.fs.quiet_read import PIECE_BYTES, digest_quietly, open_quietly
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs import quiet_read
-from swarmcache.storage.fs.quiet_read import PIECE_BYTES, digest_quietly, open_quietly
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

@@ -9,9 +9,9 @@ import pytest
 
 from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace
+from swarmcache.records.record_files import RecordFiles
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.directories.lifetime import trash
-from swarmcache.storage.records.record_files import RecordFiles
 from swarmcache.storage.space import UserLimits
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import (

@@ -20,10 +20,10 @@ from swarmcache.client.files.link_names import replace_link
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.daemon.upkeep import scrub
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
+from swarmcache.fs import disk_calls
 from swarmcache.storage.directories import asides
 from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.scrub import scrub_stalest
-from swarmcache.storage.fs import disk_calls
 from testbed.box import wait_until
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import (

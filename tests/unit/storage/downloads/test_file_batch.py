@@ -11,10 +11,10 @@ import pytest
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
 from swarmcache.disk import Cache
 from swarmcache.errors import CacheDirUnusable, DiskHangs, LocalError, NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.runtime.executor import ThreadPool, current_call
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.downloads.file_batch import SLICE_FILES
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound

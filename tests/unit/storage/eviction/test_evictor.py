@@ -18,9 +18,9 @@ import pytest
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.fs import disk_calls
 from swarmcache.storage import partial_store
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs import disk_calls
 from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex
 from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES

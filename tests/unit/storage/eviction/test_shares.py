@@ -16,9 +16,9 @@ import pytest
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.disk import Cache, User, UserLimits
 from swarmcache.errors import NoSpace, ReasonCode
+from swarmcache.fs.disk_calls import Stamp
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.fs.disk_calls import Stamp
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from swarmcache.errors import LocalError
+from swarmcache.fs import durability
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.fs import durability
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Trust
 from tests.support.disk_helpers import (

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.errors import LocalError
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir, Removal
-from swarmcache.storage.fs.user_tree import User
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from tests.support.disk_helpers import (

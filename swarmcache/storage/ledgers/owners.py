@@ -24,8 +24,8 @@ from swarmcache.core.directories.recency import (
     owner_among,
 )
 from swarmcache.errors import SourceChanged
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import Listing, Record, Scope
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import Listing, Record, Scope
 
 
 class Owners:

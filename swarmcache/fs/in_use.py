@@ -31,8 +31,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.procfs import mount_id_of, read_mountinfo
-from swarmcache.storage.fs.disk_calls import is_full, unlink_if_there
-from swarmcache.storage.fs.process_scan import FileId, FileSystem, Scan, scan_processes
+from swarmcache.fs.disk_calls import is_full, unlink_if_there
+from swarmcache.fs.process_scan import FileId, FileSystem, Scan, scan_processes
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """The process that gets one listed path, as an ordinary client of the daemon that has started it.
 
-    python -m swarmcache.daemon.site_list.getter SOCKET PATH MAX_STALE_S [--from-server]
+    python -m swarmcache.commands.site_list_getter SOCKET PATH MAX_STALE_S [--from-server]
 
 It is a process because only a signal ends a wait for a hung mount, and because a scan would compete
 for the daemon's GIL. It prints an ``Update`` per line, and exits when its stdin is closed.

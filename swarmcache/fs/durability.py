@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from enum import Enum
 
-from swarmcache.storage.fs.disk_calls import sync_file_system
+from swarmcache.fs.disk_calls import sync_file_system
 
 
 class Durability(Enum):

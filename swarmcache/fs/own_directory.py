@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 
 def open_own_directory(directory: Path, setting: str) -> int:

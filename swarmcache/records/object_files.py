@@ -19,12 +19,13 @@ from contextlib import ExitStack, suppress
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.core.copy_modes import CopyModes, source_mode
 from swarmcache.errors import LocalError
-from swarmcache.storage.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
-from swarmcache.storage.fs.process_scan import FileId
-from swarmcache.storage.fs.quiet_read import digest_quietly, open_quietly
-from swarmcache.storage.index.rows import Replica
-from swarmcache.storage.layout.manifest_files import SUFFIX, decode_manifest, manifest_in
+from swarmcache.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
+from swarmcache.fs.process_scan import FileId
+from swarmcache.fs.quiet_read import digest_quietly, open_quietly
+from swarmcache.records.manifest_files import SUFFIX, decode_manifest, manifest_in
 
+# Counted against ``max_usage`` for each copy: the file, its manifest and one directory.
+INODES_PER_COPY = 3
 VERSION_ID_NAME = re.compile("[0-9a-f]{64}")
 _KEEP = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -64,12 +65,15 @@ class ObjectFiles:
         status = self.status(version_id)
         return None if status is None else Stamp.of(status)
 
-    def restamp(self, replica: Replica) -> Stamp:
-        """The stamp after a change of links. Raises LocalError if more than the ctime changed."""
-        stamp = self.stamp(replica.version_id)
-        if stamp is None or not stamp.same_but_for_ctime(replica.stamp):
+    def restamp(self, version_id: bytes, former: Stamp, path: bytes) -> Stamp:
+        """The stamp after a change of links. Raises LocalError if more than the ctime changed.
+
+        ``path``: the source, for that error's message.
+        """
+        stamp = self.stamp(version_id)
+        if stamp is None or not stamp.same_but_for_ctime(former):
             raise LocalError(
-                f"the copy of {os.fsdecode(replica.path)} was modified while it was being linked"
+                f"the copy of {os.fsdecode(path)} was modified while it was being linked"
             )
         return stamp
 

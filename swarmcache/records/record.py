@@ -22,8 +22,8 @@ from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
 from swarmcache.errors import BadMessage
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.space import INODES_PER_COPY
+from swarmcache.fs.user_tree import User
+from swarmcache.records.object_files import INODES_PER_COPY
 
 DECODED_SEGMENTS_MAX = 16
 _COMPILED_GLOBS_MAX = 256  # one set for each copy that is being built or checked

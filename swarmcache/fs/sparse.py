@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from swarmcache.errors import NoSpace
-from swarmcache.storage.fs.disk_calls import punch_hole
+from swarmcache.fs.disk_calls import punch_hole
 
 # Charged for each run of data: its entry in the extent tree (ext4 12 bytes, XFS 16), half full.
 EXTENT_BYTES = 32

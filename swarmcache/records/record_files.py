@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from swarmcache.storage.fs.disk_calls import disk_errors, unlink_if_there, write_all
-from swarmcache.storage.fs.durability import Durability
-from swarmcache.storage.records.record import Listing, Record
+from swarmcache.fs.disk_calls import disk_errors, unlink_if_there, write_all
+from swarmcache.fs.durability import Durability
+from swarmcache.records.record import Listing, Record
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.storage.fs import in_use
-from swarmcache.storage.fs.in_use import OpenFiles, UseCheck, file_system_of
-from swarmcache.storage.fs.process_scan import FileSystem
+from swarmcache.fs import in_use
+from swarmcache.fs.in_use import OpenFiles, UseCheck, file_system_of
+from swarmcache.fs.process_scan import FileSystem
 from testbed.box import SFTP_SERVER, require, wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.loop_disks import loop_disk

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from swarmcache.base.confined import UNREACHABLE, open_within, status_within
 from swarmcache.errors import CacheDirUnusable, LocalError
-from swarmcache.storage.fs.disk_calls import (
+from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     Stamp,
     disk_errors,

@@ -20,7 +20,7 @@ from swarmcache.base.paths import is_within
 from swarmcache.core.directories.loans import Ledger
 from swarmcache.core.directories.overlaps import NOTHING, Overlaps, Size
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.storage.records.record import Listing, Record, Scope
+from swarmcache.records.record import Listing, Record, Scope
 
 INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
 

@@ -12,9 +12,9 @@ from swarmcache.base import clock
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.core.provenance import Provenance, State, provenance_of
-from swarmcache.storage.fs.disk_calls import Stamp
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.records.record import CachedDirectory, Listing, Record
+from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
+from swarmcache.records.record import CachedDirectory, Listing, Record
 
 
 class CopyTable:

@@ -17,12 +17,12 @@ from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import LocalError
-from swarmcache.storage.fs.disk_calls import OPEN_DIRECTORY, Stamp
-from swarmcache.storage.fs.user_tree import User
-from swarmcache.storage.layout.object_files import VERSION_ID_NAME, ObjectFiles
-from swarmcache.storage.records.record import CachedDirectory
-from swarmcache.storage.records.record_files import RecordFiles, read_records
-from swarmcache.storage.records.table import CopyTable
+from swarmcache.fs.disk_calls import OPEN_DIRECTORY, Stamp
+from swarmcache.fs.user_tree import User
+from swarmcache.records.object_files import VERSION_ID_NAME, ObjectFiles
+from swarmcache.records.record import CachedDirectory
+from swarmcache.records.record_files import RecordFiles, read_records
+from swarmcache.records.table import CopyTable
 
 
 class RecordReader:

@@ -1,1 +1,0 @@
-"""What is known about each cached directory: its snapshot, its claims and its charge."""
