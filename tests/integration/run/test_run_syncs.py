@@ -52,7 +52,8 @@ def syncs(tmp_path):
 
     def of_job(*options):
         words = [*options, "--data=D=data", "--", sys.executable, "-c", JOB]
-        done = run(tmp_path, *words, LD_PRELOAD=str(spy), SYNC_LOG=str(log))
+        state = str(tmp_path / "state")  # without a meeting place, a job shares nothing
+        done = run(tmp_path, *words, LD_PRELOAD=str(spy), SYNC_LOG=str(log), XDG_STATE_HOME=state)
         assert done.returncode == 0, done.stderr
         return [line for line in log.read_text().splitlines() if f" {tmp_path}/cache" in line]
 
