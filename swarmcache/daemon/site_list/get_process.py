@@ -14,6 +14,7 @@ import msgspec
 from swarmcache.core.site_list import events as ev
 from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.errors import ReasonCode
+from swarmcache.runtime.interpreter import python_command
 
 GETTER = "swarmcache.commands.site_list_getter"
 
@@ -65,7 +66,7 @@ class GetProcess:
         """Run the process until it has exited, and return its result."""
         last = Update()
         with subprocess.Popen(
-            [sys.executable, "-P", "-m", GETTER, *self._arguments],
+            [*python_command(), "-P", "-m", GETTER, *self._arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},

@@ -22,6 +22,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.runtime.buffers import shared_place
 from swarmcache.runtime.file_workers import worker
 from swarmcache.runtime.file_workers.operations import perform
+from swarmcache.runtime.interpreter import python_command
 from swarmcache.runtime.worker_count import worker_count
 
 if TYPE_CHECKING:
@@ -40,9 +41,6 @@ Gate = Callable[[], float]
 Outcome = tuple[list[Any], int]  # see ``perform``
 
 _NO_BUFFER = memoryview(b"")
-# Early releases of Python 3.11 hold the GIL until a child's ``exec`` has ended. The interpreter may
-# be on a slow file server, and the shell is not.
-_SHELL = ("/bin/sh", "-c", 'exec "$0" "$@"')
 _PROGRAM = (
     "import sys; sys.path.append(sys.argv[1]);"
     "from swarmcache.runtime.file_workers.worker import main; main([*map(int, sys.argv[2:])])"
@@ -254,7 +252,7 @@ def _start(count: int, stack: ExitStack) -> _Lanes:
             fds.append(until_started.enter_context(theirs).fileno())
 
         process = subprocess.Popen(
-            [*_SHELL, sys.executable, "-ISB", "-c", _PROGRAM, _INSTALLATION, *map(str, fds)],
+            [*python_command(), "-ISB", "-c", _PROGRAM, _INSTALLATION, *map(str, fds)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,  # a hung worker must not keep a job's pipe open
             stderr=subprocess.DEVNULL,
