@@ -1,4 +1,4 @@
-# `make docs` builds the manual into build/site. The navigation follows docs/README.md.
+# `make docs` builds the manual into build/site.
 site_name: swarmcache
 site_description: A peer-to-peer file cache for compute clusters
 site_dir: build/site
@@ -17,7 +17,12 @@ validation:
 theme:
   name: material
   font: false # web fonts would come from another host
-  features: [content.code.copy, navigation.footer, navigation.sections, search.highlight]
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -28,6 +33,73 @@ theme:
 extra_css: [site.css]
 
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight: { pygments_lang_class: true } # for site.css
   - pymdownx.superfences
   - toc: { permalink: true }
+
+# Four of these pages are not in docs/; see OUTSIDE in docs/mkdocs_hooks.py.
+nav:
+  - Manual:
+      - Home: README.md
+      - Start:
+          - Requirements, GPUs and MPI: start/requirements.md
+          - Installation: start/install.md
+          - Your first job: start/tutorial.md
+          - When it helps: start/when-it-helps.md
+      - Guides:
+          - Training: guides/training.md
+          - uv, pixi and conda: guides/environments.md
+          - Arrays and sweeps: guides/arrays.md
+          - submitit and Ray: guides/launchers.md
+          - Genomics and Snakemake: guides/genomics.md
+          - Containers: guides/containers.md
+          - Where output goes: guides/output.md
+          - Job scripts with get: guides/scripts.md
+          - Troubleshooting: guides/troubleshooting.md
+      - Administration:
+          - Set up a cluster: administration/setup.md
+          - Datasets and software for all users: administration/site-copies.md
+          - Disk space: administration/disk-space.md
+          - Secret and encryption: administration/encryption.md
+          - Monitoring: administration/monitoring.md
+          - Schedulers: administration/schedulers.md
+          - Upgrading: administration/upgrading.md
+          - CacheManager: administration/cachemanager.md
+      - Concepts:
+          - How it works: concepts/how-it-works.md
+          - When an original changes: concepts/freshness.md
+          - Slow file servers: concepts/slow-servers.md
+          - Threat model: concepts/threat-model.md
+          - Performance: concepts/performance.md
+      - Reference:
+          - Commands: reference/commands.md
+          - Settings: reference/settings.md
+          - run: reference/run.md
+          - run --mount: reference/mounts.md
+          - run --share: reference/sharing.md
+          - get: reference/get.md
+          - cp: reference/cp.md
+          - Directories: reference/directories.md
+          - Environments: reference/environments.md
+          - Archives: reference/archives.md
+          - What differs for a job: reference/differences.md
+          - Hugging Face: reference/hugging-face.md
+          - Python API: reference/python-api.md
+          - Metrics: reference/metrics.md
+          - File systems: reference/file-systems.md
+          - Changelog: reference/changelog.md
+  - Contributing:
+      - How to contribute: internals/contributing.md
+      - Compatibility tests: internals/compatibility.md
+      - Internals:
+          - Architecture: internals/architecture.md
+          - Torrents: internals/swarm.md
+          - Leases and failover: internals/leases-and-failover.md
+          - Storage: internals/storage.md
+          - Snapshots and packs: internals/directories.md
+          - The code archive: internals/code-archive.md
+          - Gossip: internals/gossip.md
+          - Protocols: internals/protocols.md
+          - Security: internals/security.md
+          - Simulator: internals/simulator.md
+          - Measurements: internals/measurements.md

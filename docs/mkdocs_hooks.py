@@ -16,23 +16,23 @@ OUTSIDE = {
 }
 SOURCES = {place: source for source, place in OUTSIDE.items()}
 LINK = re.compile(r"\[([^][]+)\]\(([\w./-]+\.md)")
+# A search lists these pages after those that tell how to use swarmcache.
+RANKED_LOW = ("internals/", "reference/changelog.md")
 
 
 def place_of(source):
     return OUTSIDE.get(source.resolve()) or os.path.relpath(source, DOCS)
 
 
-def on_config(config):
-    """Take the navigation from the headings and links of the index page."""
-    config.nav = [{"Overview": "README.md"}]
-    for section in (DOCS / "README.md").read_text("utf-8").split("\n## ")[1:]:
-        pages = [{title: place_of(DOCS / path)} for title, path in LINK.findall(section)]
-        config.nav.append({section.partition("\n")[0]: pages})
-
-
 def on_files(files, config):
     for source, place in OUTSIDE.items():
         files.append(File.generated(config, place, abs_src_path=str(source)))
+
+
+def on_page_content(html, page, **_):
+    if page.file.src_uri.startswith(RANKED_LOW):
+        page.meta["search"] = {"boost": 0.01}
+    return html
 
 
 def on_page_markdown(markdown, page, **_):
