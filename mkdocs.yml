@@ -93,7 +93,7 @@ nav:
       - Compatibility tests: internals/compatibility.md
       - Internals:
           - Architecture: internals/architecture.md
-          - Torrents: internals/swarm.md
+          - Torrents: internals/torrents.md
           - Leases and failover: internals/leases-and-failover.md
           - Storage: internals/storage.md
           - Snapshots and packs: internals/directories.md

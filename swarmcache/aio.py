@@ -359,20 +359,20 @@ async def _in_thread(
     calls that have no timeout, the function gets a thread of its own.
     """
     loop = asyncio.get_running_loop()
-    # The first to take ``unclaimed`` runs the function: the pool, or the extra thread.
-    caller, unclaimed = Call(supervises=True), threading.Lock()
+    # The first to take ``untaken`` runs the function: the pool, or the extra thread.
+    caller, untaken = Call(supervises=True), threading.Lock()
 
     def run() -> Result:
         return caller.run_here(function, time_left_s(end_s))
 
-    def run_unless_claimed() -> Any:
-        return run() if unclaimed.acquire(blocking=False) else None
+    def run_unless_taken() -> Any:
+        return run() if untaken.acquire(blocking=False) else None
 
-    running: asyncio.Future[Result] = loop.run_in_executor(pool, run_unless_claimed)
+    running: asyncio.Future[Result] = loop.run_in_executor(pool, run_unless_taken)
     try:
         if end_s is not None and end_s < float("inf"):
             await asyncio.wait([running], timeout=max(0.0, end_s - time.monotonic()) + CLEANUP_S)
-            if not running.done() and unclaimed.acquire(blocking=False):
+            if not running.done() and untaken.acquire(blocking=False):
                 running.cancel()
                 thread = ThreadPoolExecutor(1, thread_name_prefix="swarmcache")
                 running = loop.run_in_executor(thread, run)

@@ -25,7 +25,7 @@ CHUNK_SIZE_MIN_BYTES = 256 * 1024
 CHUNK_SIZE_MAX_BYTES = 16 * 1024 * 1024
 CHUNK_SIZE_STEP_BYTES = 128 * 1024
 # A pipeline of M chunks over N nodes needs M + log2(N) steps instead of M (Mundinger, Weber, Weiss,
-# J. Scheduling 2008). That is 2.1 % more with 10,000 nodes; a swarm of that size loses about 70
+# J. Scheduling 2008). That is 2.1 % more with 10,000 nodes; a torrent of that size loses about 70
 # steps in practice.
 CHUNKS_WANTED = 640
 # Timestamp resolution. Most file systems use the writing kernel's tick, 100 Hz or more; some have

@@ -2,7 +2,7 @@
 
 | module | contents |
 | --- | --- |
-| ``core/tracker/`` | the state machine: leases, swarms and the replica index |
+| ``core/tracker/`` | the state machine: leases, torrents and the replica index |
 | ``net/tracker_server.py`` | its I/O driver, which a daemon also runs as acting tracker |
 | ``dashboard/`` | the web page at the metrics address |
 | ``storage/lease_journal.py`` | the journal of outstanding leases |

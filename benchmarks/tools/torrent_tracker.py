@@ -8,17 +8,17 @@ from collections import defaultdict
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from urllib.parse import parse_qs, urlsplit
 
-_swarms: defaultdict[str, set[bytes]] = defaultdict(set)
+_torrents: defaultdict[str, set[bytes]] = defaultdict(set)
 
 
 class _Announce(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         """Register the caller, and reply with all other peers of its torrent."""
         query = parse_qs(urlsplit(self.path).query, encoding="latin-1")
-        swarm = _swarms[query["info_hash"][0]]
+        torrent = _torrents[query["info_hash"][0]]
         caller = socket.inet_aton(self.client_address[0]) + int(query["port"][0]).to_bytes(2)
-        swarm.add(caller)
-        peers = b"".join(swarm - {caller})
+        torrent.add(caller)
+        peers = b"".join(torrent - {caller})
         body = b"d8:intervali1e5:peers%d:%se" % (len(peers), peers)
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))

@@ -35,7 +35,7 @@ from simulations.model.writers import Writer
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import AnswerHolders, HoldersWanted
 from swarmcache.core.node.fetching import ABANDON_S
-from swarmcache.core.node.swarming.neighbours import LINGER_S
+from swarmcache.core.node.torrenting.partners import LINGER_S
 
 # The time allowed for recovery. The backoffs after a failed dial and after a failed peer are at
 # most 30 s each.

@@ -18,9 +18,9 @@ from simulations.model.clients import Clients
 from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
-from swarmcache.core.node.swarming.download import HEDGES_MIN, Download
-from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
-from swarmcache.core.node.swarming.upload_slots import WAITING_MAX
+from swarmcache.core.node.torrenting.download import HEDGES_MIN, Download
+from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
+from swarmcache.core.node.torrenting.upload_slots import WAITING_MAX
 from swarmcache.protocol.control import SLOW_READ_S
 
 WATCH_S = 0.5
@@ -38,9 +38,9 @@ STUCK_MAX_S = 12.0
 
 @dataclass(frozen=True, slots=True)
 class Announced:
-    """A node's chunks of one file version at the last poll, and its connection to one neighbour.
+    """A node's chunks of one file version at the last poll, and its connection to one partner.
 
-    ``receiver`` is the neighbour's own download. A restarted download is sent everything again.
+    ``receiver`` is the partner's own download. A restarted download is sent everything again.
     """
 
     link: int
@@ -150,7 +150,7 @@ class Watch:
         return now_s >= min(since_s, default=now_s) + SLOW_READ_S
 
     def _check_announcements(self) -> None:
-        """Neighbours know of, or hold, every chunk that a node held at the last poll.
+        """Partners know of, or hold, every chunk that a node held at the last poll.
 
         This holds only if no node denies its chunks and all use one chunk size
         (``expect_announcements``).
@@ -314,8 +314,8 @@ class Watch:
         for server in status["file_servers"]:
             used, waiting = server["slots_used"], server["waiting"]
             self.require("no slot left", not used, f"{used} slots were leaked")
-            self.require("nobody waits for a slot", not waiting, "a swarm waits for a slot")
-        swarms = status["swarms"]
-        self.require("no swarm left", not swarms, f"{len(swarms)} swarms are left over")
+            self.require("nobody waits for a slot", not waiting, "a torrent waits for a slot")
+        torrents = status["swarms"]
+        self.require("no torrent left", not torrents, f"{len(torrents)} torrents are left over")
         left = len(host.journal)
         self.require("journal", not left, f"{left} leases are left in the journal")

@@ -14,7 +14,7 @@ from simulations.engine.event_queue import Engine
 # Seconds for each kind of work; docs/internals/simulator.md says where they come from.
 COSTS_S = {
     "messages": 100e-6,  # at the sender and at the receiver
-    "requests": 500e-6,  # for a run, at the client and at the server
+    "requests": 500e-6,  # for a span, at the client and at the server
     "connections": 3e-3,  # at both ends
     "files": 60e-6,  # to unpack one
 }

@@ -62,13 +62,13 @@ class _Download:
         """The client's tasks for a range: the chunks and the files of each."""
         if not isinstance(self.version, PackGroup):
             return deque([(range(1), self.segments[0])])
-        spans = self.version.layout.spans(effect.first, effect.count)
+        fragments = self.version.layout.fragments(effect.first, effect.count)
         return deque(
             (
                 range(read[0].chunks.start, read[-1].chunks.stop),
                 segment_of_read(self.segments, read),
             )
-            for read in reads_of(self.segments, spans)
+            for read in reads_of(self.segments, fragments)
         )
 
 

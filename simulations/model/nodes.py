@@ -22,7 +22,7 @@ from simulations.model.settings import POLICIES, ClusterSettings
 from swarmcache.chunks import FileVersion
 from swarmcache.core.failover import Election
 from swarmcache.core.node.state import NodeState
-from swarmcache.core.node.swarming.upload_slots import UploadSlots
+from swarmcache.core.node.torrenting.upload_slots import UploadSlots
 from swarmcache.protocol.control import NodeAddress
 
 

@@ -19,7 +19,7 @@ from swarmcache.core.failover import NodeUnreachable
 from swarmcache.core.sharing import (
     ASK_S,
     VACANT,
-    ClaimTerm,
+    BidForTerm,
     Leaving,
     PlaceFailed,
     ReadTerm,
@@ -69,7 +69,7 @@ class MeetingPlace:
         number = next(number for since_s, number in reversed(self._highest) if since_s <= as_of_s)
         return (yield from self._read(max(number, number_min)))
 
-    def claim(self, term: Term) -> Visit:
+    def bid(self, term: Term) -> Visit:
         yield from (None, None)  # open and create
         if term.number in self.terms:
             return (yield from self._list_and_read(term.number))
@@ -120,8 +120,8 @@ class SharingDriver(FailoverDriver):
         match effect:
             case ReadTerm():
                 self._operate((node, node.incarnation, self.place.latest()))
-            case ClaimTerm():
-                self._operate((node, node.incarnation, self.place.claim(effect.term)))
+            case BidForTerm():
+                self._operate((node, node.incarnation, self.place.bid(effect.term)))
             case WarnAlone() | WarnReplaced():
                 self.warnings.append(effect)
             case _:

@@ -38,7 +38,7 @@ from swarmcache.core.node.events import (
     UploadSlotFree,
     WriteFailed,
 )
-from swarmcache.core.node.swarming.upload_slots import Upload, idle_after_s
+from swarmcache.core.node.torrenting.upload_slots import Upload, idle_after_s
 
 
 class Transfer(Flow):
@@ -117,7 +117,7 @@ class Transfer(Flow):
 
 
 class Fetch(Transfer):
-    """The transfer of a run of chunks. ``digests`` are those of the data being sent."""
+    """The transfer of a span. ``digests`` are those of the data being sent."""
 
     __slots__ = ("digests", "effect")
 

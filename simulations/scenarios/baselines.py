@@ -6,8 +6,8 @@ or hashing, and every node always knows what the others hold.
 * ``cp``: every node reads the whole file.
 * ``whole files``: whole-file copies under slots, as RWTH's CacheManager (swarmcache's predecessor)
   makes them by default. Its ssh checks of the source, 0.2 s or more per copy, are omitted.
-* ``random swarm``: random chunks from random neighbours, as in BitTorrent with the file server as
-  the seed and a neighbour of every node. Choking, tit for tat and sub-pieces are omitted.
+* ``random swarm``: random chunks from random partners, as in BitTorrent with the file server as
+  the seed and a partner of every node. Choking, tit for tat and sub-pieces are omitted.
 * ``tree``: a pipelined binary tree rooted at the file server. ``chain``: the same with one child.
   Both need all nodes in advance and tolerate no failure.
 """
@@ -59,7 +59,7 @@ class Host:
     asked: int = 0
     flights: int = 0
     free_slots: int = 0
-    neighbours: list[Host] = field(default_factory=list)
+    partners: list[Host] = field(default_factory=list)
 
 
 class Copy(Flow):
@@ -189,21 +189,21 @@ def whole_files(world: World) -> None:
         world.engine.at(0.0, ask, node)
 
 
-def random_swarm(world: World) -> None:
-    """Uses swarmcache's limits on requests in flight, neighbours, uploads and file server slots."""
+def random_torrent(world: World) -> None:
+    """Uses swarmcache's limits on requests in flight, partners, uploads and file server slots."""
     settings, rng, server = world.settings, world.rng, world.server
     server.free_slots = settings.slots_max
-    server.neighbours = list(world.nodes)
+    server.partners = list(world.nodes)
     for node in world.nodes:
         node.free_slots = settings.uploads_max
     for first, second in _pairs(len(world.nodes), settings.peers_max, rng):
-        world.nodes[first].neighbours.append(world.nodes[second])
-        world.nodes[second].neighbours.append(world.nodes[first])
+        world.nodes[first].partners.append(world.nodes[second])
+        world.nodes[second].partners.append(world.nodes[first])
 
     def fill(node: Host) -> None:
         while node.flights < settings.uploads_max:
             lacking = world.full & ~node.asked
-            sources = [each for each in node.neighbours if each.free_slots and each.held & lacking]
+            sources = [each for each in node.partners if each.free_slots and each.held & lacking]
             if server.free_slots and lacking:
                 sources.append(server)
             if not sources:
@@ -211,12 +211,12 @@ def random_swarm(world: World) -> None:
             fetch(rng.choice(sources), node)
 
     def offer(source: Host) -> None:
-        count = len(source.neighbours)
+        count = len(source.partners)
         start = rng.randrange(count) if count and source.free_slots else 0
         for number in range(start, start + count):
             if not source.free_slots:
                 return
-            node = source.neighbours[number % count]
+            node = source.partners[number % count]
             if node.flights < settings.uploads_max and source.held & ~node.asked:
                 fetch(source, node)
 
@@ -242,9 +242,9 @@ def random_swarm(world: World) -> None:
         world.engine.at(0.0, fill, node)
 
 
-def _pairs(count: int, neighbours: int, rng: Random) -> list[tuple[int, int]]:
-    """A random neighbour graph in which each node picks half of ``neighbours``."""
-    wanted = min(max(neighbours // 2, 1), count - 1)
+def _pairs(count: int, partners: int, rng: Random) -> list[tuple[int, int]]:
+    """A random partner graph in which each node picks half of ``partners``."""
+    wanted = min(max(partners // 2, 1), count - 1)
     pairs: dict[tuple[int, int], None] = {}
     for first in range(count):
         for drawn in rng.sample(range(count - 1), wanted):
@@ -257,7 +257,7 @@ def tree(world: World, children: int = TREE_CHILDREN) -> None:
     """Each host forwards the chunks in file order to its fixed children."""
     hosts = [world.server, *world.nodes]
     for number, host in enumerate(hosts):
-        host.neighbours = hosts[number * children + 1 : (number + 1) * children + 1]
+        host.partners = hosts[number * children + 1 : (number + 1) * children + 1]
 
     def send(source: Host, destination: Host, chunk: int) -> None:
         destination.flights = 1
@@ -271,12 +271,12 @@ def tree(world: World, children: int = TREE_CHILDREN) -> None:
             world.has_all(node)
         elif copy.source.held >> following & 1:
             send(copy.source, node, following)
-        for child in node.neighbours:
+        for child in node.partners:
             # A busy child gets this chunk after the earlier ones.
             if not child.flights and child.held.bit_count() == copy.chunk:
                 send(node, child, copy.chunk)
 
-    for child in world.server.neighbours:
+    for child in world.server.partners:
         send(world.server, child, 0)
 
 
@@ -288,7 +288,7 @@ def chain(world: World) -> None:
 METHODS: dict[str, Callable[[World], None]] = {
     "cp": cp,
     "whole files": whole_files,
-    "random swarm": random_swarm,
+    "random swarm": random_torrent,
     "tree": tree,
     "chain": chain,
 }

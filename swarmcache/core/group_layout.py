@@ -28,7 +28,7 @@ def part_count(member_bytes: int, group_bytes: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class Fragment:
     """The bytes of one member that lie in some consecutive ``chunks``.
 
     ``start_bytes`` counts from the start of the member. ``whole``: they are all of its bytes.
@@ -108,22 +108,24 @@ class GroupLayout(ChunkLayout):
         """The mask of the chunks in which a member ends."""
         return mask_of(self.chunk_at(end - 1) for end in self.offsets[1:])
 
-    def spans(self, first: int, count: int = 1) -> list[Span]:
+    def fragments(self, first: int, count: int = 1) -> list[Fragment]:
         """The bytes of ``count`` chunks from ``first`` on, member by member."""
-        spans = []
+        fragments = []
         for member in self.members(first, count):
             start = max(self.offsets[member], self.starts[first])
             end = min(self.offsets[member + 1], self.starts[first + count])
             chunks = range(self.chunk_at(start), self.chunk_at(end - 1) + 1)
             whole = end - start == self.member_bytes(member)
-            spans.append(Span(member, chunks, start - self.offsets[member], end - start, whole))
-        return spans
+            fragments.append(
+                Fragment(member, chunks, start - self.offsets[member], end - start, whole)
+            )
+        return fragments
 
-    def cut(self, span: Span) -> dict[int, slice]:
-        """Where each chunk of a span lies in that span's bytes."""
-        origin = self.offsets[span.member] + span.start_bytes
+    def cut(self, fragment: Fragment) -> dict[int, slice]:
+        """Where each chunk of a fragment lies in that fragment's bytes."""
+        origin = self.offsets[fragment.member] + fragment.start_bytes
         places = {}
-        for chunk in span.chunks:
+        for chunk in fragment.chunks:
             start = max(self.starts[chunk] - origin, 0)
-            places[chunk] = slice(start, min(self.starts[chunk + 1] - origin, span.size_bytes))
+            places[chunk] = slice(start, min(self.starts[chunk + 1] - origin, fragment.size_bytes))
         return places

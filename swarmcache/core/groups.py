@@ -1,6 +1,6 @@
-"""Groups: the files or the packs of one request, swarmed as a single file version.
+"""Groups: the files or the packs of one request, exchanged as a single file version.
 
-A swarm, a lease, a partial file and a transaction cost several milliseconds, whatever the size of
+A torrent, a lease, a partial file and a transaction cost several milliseconds, whatever the size of
 the file. The members of a group share them. Each member is stored in its usual form as soon as its
 chunks (``group_layout.py``) have arrived. So a group needs no partial file, and any node that holds
 its members can serve it.
@@ -26,7 +26,7 @@ from swarmcache.chunks import (
     ChunkLayout,
     FileVersion,
 )
-from swarmcache.core.group_layout import GroupLayout, Span, part_count
+from swarmcache.core.group_layout import Fragment, GroupLayout, part_count
 
 _ID_PREFIX = b"group 1\0"
 _SPLIT_ID_PREFIX = b"split group 1\0"
@@ -96,14 +96,16 @@ def own_digests_at(own_digests: bytes, place: slice) -> bytes:
     return own_digests[first * DIGEST_BYTES : end * DIGEST_BYTES]
 
 
-def digests_of_files(layout: GroupLayout, spans: Iterable[tuple[Span, bytes]]) -> dict[int, bytes]:
-    """The digests of a group's chunks, given their spans in order, each with its own digests.
+def digests_of_files(
+    layout: GroupLayout, fragments: Iterable[tuple[Fragment, bytes]]
+) -> dict[int, bytes]:
+    """The digests of a group's chunks, given their fragments in order, each with its own digests.
 
     One pass of hashing thus verifies the chunks and yields the files' manifests.
     """
     own_by_chunk: dict[int, bytes] = defaultdict(bytes)
-    for span, own_digests in spans:
-        for chunk, place in layout.cut(span).items():
+    for fragment, own_digests in fragments:
+        for chunk, place in layout.cut(fragment).items():
             own_by_chunk[chunk] += own_digests_at(own_digests, place)
     return {chunk: blake3(own).digest() for chunk, own in own_by_chunk.items()}
 

@@ -6,8 +6,8 @@ numbered *terms*, each with the address of its tracker. Only one node can create
 highest is never removed, so the file server decides every election.
 
 * A node reads the latest term and connects to its tracker. If that refuses the connection, or stays
-  silent for ``PATIENCE_S``, the node claims the next term. The claim tells it who has won.
-* A reading of the place may be stale. That is harmless: it leads to a claim, which no cache
+  silent for ``PATIENCE_S``, the node bids for the next term. The bid tells it who has won.
+* A reading of the place may be stale. That is harmless: it leads to a bid, which no cache
   answers.
 * A job's other nodes ask one of them, the *delegate*, and visit the place only if it is lost.
 * A new tracker grants nothing until its predecessor's leases have expired and the members have
@@ -122,7 +122,7 @@ class ReadTerm(Struct):
     """A visit: read the latest term. Ends in ``TermSeen`` or ``PlaceFailed``, however late."""
 
 
-class ClaimTerm(Struct):
+class BidForTerm(Struct):
     """A visit: create this term unless its number exists. Ends like ``ReadTerm``.
 
     If the term was created, the result is the highest one, and all lower ones are removed.
@@ -145,7 +145,7 @@ class WarnReplaced(Struct):
 
 SharingEffect: TypeAlias = (
     ReadTerm
-    | ClaimTerm
+    | BidForTerm
     | WarnAlone
     | WarnReplaced
     | AskNode
@@ -166,13 +166,13 @@ class Role(Enum):
 
 
 class Visit(Struct):
-    """A pending ``ReadTerm``, or a ``ClaimTerm`` with the time for which its winner must not grant.
+    """A pending ``ReadTerm``, or a ``BidForTerm`` with how long its winner must not grant.
 
     ``silent``: the tracker that it replaces without proof of its end.
     """
 
     began_s: float
-    claim: Term | None = None
+    bid: Term | None = None
     hold_s: float = LEASE_S
     silent: str = ""
     waited_s: float = 0.0
@@ -260,31 +260,31 @@ class Sharing:
     def answer(self, node: str, now_s: float) -> StandsIn:
         """The reply to a query. ``able``: this node may have won a term without knowing it yet."""
         by = self.node if self.standing_in else self.session or ""
-        return StandsIn(by, able=self._visit is not None and self._visit.claim is not None)
+        return StandsIn(by, able=self._visit is not None and self._visit.bid is not None)
 
     # --- the meeting place ------------------------------------------------------------------------
 
     def _on_term(self, term: Term, now_s: float, effects: list[SharingEffect]) -> None:
-        """Act on the latest term: become its tracker, connect to its tracker, or claim a term."""
+        """Act on the latest term: become its tracker, connect to its tracker, or bid for a term."""
         visit, self._visit = self._visit, None
         assert visit is not None, "a term without a visit"
         self._term = term
         if term.tracker == self.node:
-            self._take_office(visit if visit.claim == term else Visit(now_s), now_s, effects)
+            self._take_office(visit if visit.bid == term else Visit(now_s), now_s, effects)
         elif term.tracker == VACANT:
-            self._claim(Visit(now_s, Term(term.number + 1, self.node), hold_s=0.0), effects)
+            self._bid(Visit(now_s, Term(term.number + 1, self.node), hold_s=0.0), effects)
         elif term.tracker is not None:
             if term.tracker != self._tried:
                 self._begin_trying(term.tracker, now_s)
             self._ask_or_read(term.tracker, now_s, effects)
-        elif visit.claim is None:
-            # To claim the same number harms no tracker, and it refreshes the caches.
-            self._claim(Visit(now_s, Term(term.number, self.node)), effects)
+        elif visit.bid is None:
+            # To bid for the same number harms no tracker, and it refreshes the caches.
+            self._bid(Visit(now_s, Term(term.number, self.node)), effects)
         else:
             self._on_hidden_term(now_s, effects)
 
     def _on_hidden_term(self, now_s: float, effects: list[SharingEffect]) -> None:
-        """Retry a term that is unreadable even after a claim, and finally go on alone."""
+        """Retry a term that is unreadable even after a bid, and finally go on alone."""
         if self._tried is not None:
             self._begin_trying(None, now_s)
         if self._is_out_of_patience(now_s):
@@ -293,10 +293,10 @@ class Sharing:
         else:
             self._retry(None, now_s)
 
-    def _claim(self, visit: Visit, effects: list[SharingEffect]) -> None:
-        assert visit.claim is not None
+    def _bid(self, visit: Visit, effects: list[SharingEffect]) -> None:
+        assert visit.bid is not None
         self._visit = visit
-        effects.append(ClaimTerm(visit.claim))
+        effects.append(BidForTerm(visit.bid))
 
     def _without_place(self, reason: str, effects: list[SharingEffect]) -> None:
         """Become the tracker of this job alone, unless this node is a tracker already."""
@@ -359,7 +359,7 @@ class Sharing:
         self._end("its job has ended", effects)
         self._running = False
         if latest and idle and now_s >= self._grants_from_s:
-            effects.append(ClaimTerm(Term(self._term.number + 1, VACANT)))
+            effects.append(BidForTerm(Term(self._term.number + 1, VACANT)))
 
     # --- finding the tracker ----------------------------------------------------------------------
 
@@ -396,7 +396,7 @@ class Sharing:
     def _on_no_tracker(
         self, node: str, now_s: float, effects: list[SharingEffect], *, gone: bool
     ) -> None:
-        """A query has found no tracker: retry, do without the delegate, or claim the next term.
+        """A query has found no tracker: retry, do without the delegate, or bid for the next term.
 
         ``gone``: the node is certainly no tracker, as opposed to being silent.
         """
@@ -413,7 +413,7 @@ class Sharing:
             visit = Visit(now_s, Term(self._term.number + 1, self.node))
             if not gone:  # other members may have just begun another query
                 visit.hold_s, visit.silent = LEASE_S + ASK_S + RETRY_MAX_S, node
-            self._claim(visit, effects)
+            self._bid(visit, effects)
 
     def _begin_trying(self, node: str | None, now_s: float) -> None:
         self._tried, self._failures, self._trying_since_s = node, 0, now_s

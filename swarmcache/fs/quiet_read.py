@@ -102,16 +102,16 @@ def _absent_pages(fd: int, offset_bytes: int, length_bytes: int) -> list[tuple[i
     Uses mincore, because a read with RWF_NOWAIT starts read-ahead of the missing pages.
     """
     begin = offset_bytes - offset_bytes % mmap.PAGESIZE
-    span = offset_bytes + length_bytes - begin
-    address = _mmap(None, span, mmap.PROT_READ, mmap.MAP_SHARED, fd, begin)
+    mapped_bytes = offset_bytes + length_bytes - begin
+    address = _mmap(None, mapped_bytes, mmap.PROT_READ, mmap.MAP_SHARED, fd, begin)
     if address == _MAP_FAILED:
         raise last_error()
     try:
-        pages = ctypes.create_string_buffer(-(-span // mmap.PAGESIZE))
-        if _mincore(address, span, pages) != 0:
+        pages = ctypes.create_string_buffer(-(-mapped_bytes // mmap.PAGESIZE))
+        if _mincore(address, mapped_bytes, pages) != 0:
             raise last_error()
     finally:
-        _munmap(address, span)
+        _munmap(address, mapped_bytes)
 
     runs: list[tuple[int, int]] = []
     for page, state in enumerate(pages.raw):

@@ -3,7 +3,7 @@
 The requests of a *stream* are pipelined on one connection: each is sent immediately, and a thread
 receives the responses in order, then hashes and writes them. With enough cores a stream has several
 threads, so that one receives while the others hash and write. Only a thread needs a buffer; a
-pipelined response waits in the socket. ``core/node/swarming/streams.py`` decides how long a
+pipelined response waits in the socket. ``core/node/torrenting/streams.py`` decides how long a
 pipeline is.
 
 Invariant: ``ChunkFetcher`` passes data to ``write`` only if it has the expected digest.
@@ -25,7 +25,7 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from swarmcache.chunks import SmallFile
-from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
+from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.errors import (
     ChunkAbsent,
     ChunkCorrupt,

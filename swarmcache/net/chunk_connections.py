@@ -13,7 +13,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from swarmcache.chunks import DIGEST_BYTES, split_digests
-from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
+from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.errors import NoThread, PeerUnavailable
 from swarmcache.net.dns import Lookups
 from swarmcache.net.encrypted_data import receive_encrypted

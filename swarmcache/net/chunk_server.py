@@ -2,11 +2,11 @@
 
 A bounded number of threads call ``sendfile``, or read and encrypt. Idle and unauthenticated
 connections stay in the event loop, so they cannot occupy a thread.
-``core/node/swarming/upload_slots.py`` decides which requests are served, queued or refused.
+``core/node/torrenting/upload_slots.py`` decides which requests are served, queued or refused.
 
 Invariant: a connection has one owner at a time, the event loop or one thread.
 
-A *run* is a range of consecutive chunks in one request. A peer that is refused for lack of an
+A *span* is a range of consecutive chunks in one request. A peer that is refused for lack of an
 upload slot is *choked*, until it is told of a free one.
 """
 
@@ -30,8 +30,8 @@ from typing import Protocol
 
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
-from swarmcache.core.node.swarming.download import DEADLINE_RATE_BYTES_PER_S
-from swarmcache.core.node.swarming.upload_slots import Upload, UploadSlots, idle_after_s
+from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
+from swarmcache.core.node.torrenting.upload_slots import Upload, UploadSlots, idle_after_s
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
@@ -54,7 +54,7 @@ from swarmcache.protocol.data import (
     IDLE_SERVER_S,
     KIND_CHUNK,
     KIND_FILES,
-    KIND_RUN,
+    KIND_SPAN,
     OK,
     REQUEST,
     REQUEST_BYTES,
@@ -122,7 +122,7 @@ class _OpenSource:
         self._version_id = b""
         self._until_s = 0.0
 
-    def with_run(self, request: ChunkRequest) -> ChunkSource | None:
+    def with_span(self, request: ChunkRequest) -> ChunkSource | None:
         """The file, if it has all requested chunks. Valid until the next call."""
         now_s, source, version_id = time.monotonic(), self._source, request.version_id
         chunks = range(request.chunk, request.chunk + request.count)
@@ -192,10 +192,10 @@ class _Inbound:
             kind, version_id, number, held_chunks = REQUEST.unpack(self.keys.open(frame))
             if kind == KIND_CHUNK:
                 return ChunkRequest(version_id, number, held_chunks)
-            if kind == KIND_RUN:
-                run = ChunkRequest.of_run(version_id, number, held_chunks)
-                if run.count:
-                    return run
+            if kind == KIND_SPAN:
+                span = ChunkRequest.of_span(version_id, number, held_chunks)
+                if span.count:
+                    return span
             if kind != KIND_FILES or not 0 < number <= FILES_MAX:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)
@@ -507,7 +507,7 @@ class ChunkServer:
 
     def _answer(self, connection: _Inbound, file: _OpenSource, request: ChunkRequest) -> None:
         try:
-            source = file.with_run(request)
+            source = file.with_span(request)
         except (OSError, SwarmcacheError) as error:
             _log.warning("cannot serve %s: %s", request.version_id.hex(), error)
             connection.send_header(ERROR, 0, 0)
@@ -515,9 +515,9 @@ class ChunkServer:
         if source is None:
             connection.send_header(ABSENT, 0, 0)
         else:
-            self._send_run(connection, source, request)
+            self._send_span(connection, source, request)
 
-    def _send_run(self, connection: _Inbound, source: ChunkSource, request: ChunkRequest) -> None:
+    def _send_span(self, connection: _Inbound, source: ChunkSource, request: ChunkRequest) -> None:
         version_id, length = (
             request.version_id,
             source.layout.run_bytes(request.chunk, request.count),

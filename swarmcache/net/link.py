@@ -206,7 +206,7 @@ class Link:
 def client_session() -> aiohttp.ClientSession:
     """Create the session for ``connect``. The caller must close it.
 
-    It has no connection limit: each swarm adds up to ``peers_max`` neighbours, and aiohttp's
+    It has no connection limit: each torrent adds up to ``peers_max`` partners, and aiohttp's
     default would block the 101st. It refuses redirects, which come before authentication: any
     process can bind the port of a stopped daemon and redirect it to a local server that trusts
     root's requests.

@@ -1,6 +1,6 @@
 """RPC between nodes: a short exchange of control messages over a connection of its own.
 
-Nodes that share no swarm therefore keep no connection, and an RPC never queues behind swarm
+Nodes that share no torrent therefore keep no connection, and an RPC never queues behind torrent
 messages. Each kind of RPC has a purpose, which is also its HTTP route.
 """
 

@@ -10,8 +10,8 @@ Chunk bit masks are little-endian bytes (``chunks.mask_to_bytes``).
 A message has at most ``MESSAGE_MAX_BYTES``, and a ``Have`` at most ``HAVE_CHUNKS_MAX`` chunks;
 senders split longer ones.
 
-Here a *swarm* is the nodes that hold or download one file version (a torrent), and a node's
-*neighbours* are those with which it exchanges chunks. A *run* is a range of consecutive chunks in
+Here a *torrent* is the nodes that hold or download one file version, and a node's
+*partners* are those with which it exchanges chunks. A *span* is a range of consecutive chunks in
 one request. A *split* group is read from the file server in parts that are smaller than its files
 or packs.
 """
@@ -68,7 +68,7 @@ VersionId = Annotated[bytes, Meta(min_length=32, max_length=32)]
 PathDigests = Annotated[
     list[Annotated[bytes, Meta(min_length=32, max_length=32)]], Meta(max_length=DIGESTS_MAX)
 ]
-# Differs from the length of a version id, because both are claims in the same slot ledger.
+# Differs from the length of a version id, because both are tickets in the same slot ledger.
 WRITE_ID_BYTES = 16
 WriteId = Annotated[bytes, Meta(min_length=WRITE_ID_BYTES, max_length=WRITE_ID_BYTES)]
 NodeId = Annotated[str, Meta(min_length=1, max_length=255)]
@@ -338,14 +338,14 @@ class Replicas(Message, tag="replicas"):
 class RangeRead(Message, tag="range_read"):
     """The leased range was read and hashed, and is being served. Ends the lease.
 
-    ``run_bytes``: the shortest run that is worth a request on the node's link, if several chunks.
+    ``span_bytes``: the shortest span that is worth a request on the node's link, if several chunks.
     """
 
     lease_id: Count
     version_id: VersionId
     read_bytes: Count
     elapsed_s: float
-    run_bytes: Count | msgspec.UnsetType = msgspec.UNSET
+    span_bytes: Count | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="run_bytes")
 
 
 class RangeFailed(Message, tag="range_failed"):
@@ -413,9 +413,9 @@ class Holding(Message, tag="holding"):
 
 
 class Missing(Message, tag="missing", omit_defaults=True):
-    """The download has stalled, and no responsive neighbour has these chunks.
+    """The download has stalled, and no responsive partner has these chunks.
 
-    ``unreachable``: neighbours that the node cannot reach. It asks to read their chunks under a
+    ``unreachable``: partners that the node cannot reach. It asks to read their chunks under a
     lease.
     """
 
@@ -524,17 +524,17 @@ class Registered(Message, tag="registered"):
 
 
 class Joined(Message, tag="joined"):
-    """The node is in the swarm, whose chunks have this size."""
+    """The node is in the torrent, whose chunks have this size."""
 
     version_id: VersionId
     chunk_size_bytes: Positive
 
 
 class Peers(Message, tag="peers"):
-    """Neighbours to exchange chunks of this version with. Both sides of a pair are notified.
+    """Partners to exchange chunks of this version with. Both sides of a pair are notified.
 
-    ``chunk_size_bytes`` is the swarm's, or 0 if unspecified. A holder whose replica has another
-    chunk size leaves the swarm.
+    ``chunk_size_bytes`` is the torrent's, or 0 if unspecified. A holder whose replica has another
+    chunk size leaves the torrent.
     """
 
     version_id: VersionId
@@ -563,12 +563,13 @@ class WriteLease(Message, tag="write_lease"):
 class Renewed(Message, tag="renewed"):
     """Reply to ``Heartbeat``. All leases of the node now end at ``until_s`` on its clock.
 
-    ``waiting``: the node's swarms that wait for a slot or whose ``Join`` is queued. ``turns_over``:
-    writes whose time slice has ended; the node must release their leases and request new ones.
-    ``seeds`` and ``time_s`` are as in ``Registered``; only some replies have seeds. ``period_s``:
-    the tracker of a large cluster asks for this time between heartbeats that renew no lease.
-    ``slow``: the node's swarms that wait for a slow or hung file server. ``plain_nodes``: as in
-    ``Registered``. ``rejected``: likewise, but sent only when it has changed.
+    ``waiting``: the node's torrents that wait for a slot or whose ``Join`` is queued.
+    ``turns_over``: writes whose time slice has ended; the node must release their leases and
+    request new ones. ``seeds`` and ``time_s`` are as in ``Registered``; only some replies have
+    seeds. ``period_s``: the tracker of a large cluster asks for this time between heartbeats that
+    renew no lease. ``slow``: the node's torrents that wait for a slow or hung file server.
+    ``plain_nodes``: as in ``Registered``. ``rejected``: likewise, but sent only when it has
+    changed.
     """
 
     until_s: float
@@ -702,7 +703,7 @@ class StandsIn(Message, tag="stands_in"):
 
 class Have(Message, tag="have", omit_defaults=True):
     """The sender has these chunks. ``digests`` has 32 bytes for each, in the same order. An empty
-    ``Have`` announces that the sender is in the swarm.
+    ``Have`` announces that the sender is in the torrent.
 
     * ``complete``: the sender has all chunks, and omits those that the receiver has.
     * ``chunk_size_bytes``: the sender's chunk size, or 0. A chunk's length does not identify it,
@@ -712,7 +713,7 @@ class Have(Message, tag="have", omit_defaults=True):
       one.
     * ``first``: the sender restarts its announcements and may have lost chunks that it announced
       before. (It sends no ``Gone`` to peers that sent one.)
-    * ``runs``: the sender's data port serves several chunks in one request.
+    * ``spans``: the sender's data port serves several chunks in one request.
     * ``unchoke``: the sender has refused a request of the receiver, and now has a free upload slot.
     """
 
@@ -724,12 +725,12 @@ class Have(Message, tag="have", omit_defaults=True):
     coming: Annotated[list[Count], Meta(max_length=HAVE_CHUNKS_MAX)] | None = None
     again: bool = False
     first: bool = False
-    runs: bool = False
+    spans: bool = msgspec.field(default=False, name="runs")
     unchoke: bool = False
 
 
 class Gone(Message, tag="gone"):
-    """The sender has left the swarm of this file version and serves nothing of it."""
+    """The sender has left the torrent of this file version and serves nothing of it."""
 
     version_id: VersionId
 

@@ -15,7 +15,7 @@ absent) before the concatenated contents::
     request   as above, then the version ids, 32 B each
     response  as above, but with MAC 16 B and the digests, 32 B each, before the ``length`` bytes
 
-Kind 3 requests a run of chunks, and is sent only to a node that has announced ``Have.runs``. The
+Kind 3 requests a span of chunks, and is sent only to a node that has announced ``Have.spans``. The
 response has all of them or none::
 
     request   MAC 16 B, kind u8, version id 32 B, first chunk u32, chunks held u24, count u8
@@ -45,7 +45,7 @@ assert IDLE_CLIENT_S < IDLE_SERVER_S, "requests would race with the close"
 FILES_MAX = 1024  # small files per request
 FILES_BYTES_MAX = CHUNK_SIZE_MAX_BYTES  # their total size; both ends hold it in memory
 
-KIND_CHUNK, KIND_FILES, KIND_RUN = 1, 2, 3
+KIND_CHUNK, KIND_FILES, KIND_SPAN = 1, 2, 3
 _HELD_MAX = (1 << 24) - 1
 OK, ABSENT, BUSY, ERROR = 0, 1, 2, 3
 ABSENT_FILE = bytes(DIGEST_BYTES)
@@ -68,7 +68,7 @@ class ChunkRequest:
     count: int = 1
 
     @classmethod
-    def of_run(cls, version_id: bytes, chunk: int, held_and_count: int) -> ChunkRequest:
+    def of_span(cls, version_id: bytes, chunk: int, held_and_count: int) -> ChunkRequest:
         """Decode a request of kind 3, whose last field has the count in its lowest byte."""
         return cls(version_id, chunk, *divmod(held_and_count, 256))
 
@@ -76,7 +76,7 @@ class ChunkRequest:
         if self.count == 1:
             return REQUEST.pack(KIND_CHUNK, self.version_id, self.chunk, self.held_chunks)
         held_and_count = min(self.held_chunks, _HELD_MAX) * 256 + self.count
-        return REQUEST.pack(KIND_RUN, self.version_id, self.chunk, held_and_count)
+        return REQUEST.pack(KIND_SPAN, self.version_id, self.chunk, held_and_count)
 
 
 @dataclass(frozen=True, slots=True)

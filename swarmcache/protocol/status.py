@@ -217,7 +217,7 @@ class FileServer(TypedDict):
     leases: list[Lease]
 
 
-class Swarm(TypedDict):
+class Torrent(TypedDict):
     """The nodes that exchange one file version. ``complete`` of the ``members`` have all of it."""
 
     version_id: str
@@ -319,7 +319,7 @@ class Cluster(TypedDict):
     nodes: list[ConnectedNode]
     lost: list[LostNode]
     file_servers: list[FileServer]
-    swarms: list[Swarm]
+    swarms: list[Torrent]
     corrupt: list[CorruptNode]
     turned_away: list[RejectedNode]
     site: list[SitePath]

@@ -169,7 +169,7 @@ class Record(Struct, omit_defaults=True):
         checksum = self.checksums.get(index)
         return self.pack_digests.get(index, checksum) if checksum else None
 
-    def without_claims(self) -> Record:
+    def without_written_files(self) -> Record:
         """A copy of the record that does not claim that any file is written.
 
         It stays true after a crash, whichever files have reached the disk.

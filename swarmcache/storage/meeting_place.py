@@ -80,7 +80,7 @@ class MeetingPlace:
         with _private_directory(self.path) as directory:
             return _read(max(_numbers(directory), default=0), directory)
 
-    def claim(self, term: Term) -> Term:
+    def bid(self, term: Term) -> Term:
         """Try to create a term, and return the latest one: ``term`` itself if this bid has won.
 
         Once the term exists, all but the highest are removed.

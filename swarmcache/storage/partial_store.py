@@ -136,10 +136,10 @@ class PartialStore:
             refusal = error
         self._evictor.recount()
         with self._eviction_lock:
-            self.account.claim = claim = demand()
+            self.account.evicting_for = wanted = demand()
             try:
-                self._keep_user_limit(claim)
-                self._free_space(claim, refusal)
+                self._keep_user_limit(wanted)
+                self._free_space(wanted, refusal)
                 return attempt()
             except NoSpace as reason:
                 if reason.reason_code == ReasonCode.USER_LIMIT:
@@ -147,14 +147,14 @@ class PartialStore:
 
                 # Combine the first refusal with the reason why eviction did not help.
                 if refusal.reason_code == ReasonCode.USER_LIMIT:
-                    refusal = NoSpace(f"not enough free space: {os.fsdecode(claim.version.path)}")
+                    refusal = NoSpace(f"not enough free space: {os.fsdecode(wanted.version.path)}")
                 reserved_bytes = self.account.reserved_bytes()
                 size = rounded_size(reserved_bytes)
                 fetched = f"{size} are reserved for files that are being fetched, "
                 why = f"{fetched if reserved_bytes else ''}{reason.problem}"
                 raise NoSpace(f"{refusal.problem}: {why}", remedy=refusal.remedy) from reason
             finally:
-                self.account.claim = None
+                self.account.evicting_for = None
 
     def _extend(self, version: FileVersion, layout: ChunkLayout, data_bytes: int) -> None:
         """Raise the reservation of an open sparse file. Raises NoSpace, LocalError."""
@@ -209,9 +209,9 @@ class PartialStore:
         with self.account.lock, disk_errors(f"begin {name}"), ExitStack() as stack:
             self._files.require_disk()
             assert version_id not in self._files.open, "begun twice at once"
-            claims, journal_end = self._files.resumable(name, version, layout)
+            listed, journal_end = self._files.resumable(name, version, layout)
             if journal_end == 0 or not self._files.make_writable(name):
-                claims, journal_end = {}, 0
+                listed, journal_end = {}, 0
                 self._files.remove(version_id)
                 self.account.check(demand())
                 stack.callback(self._files.remove, version_id)
@@ -230,7 +230,7 @@ class PartialStore:
                 journal_end = len(header)
             os.ftruncate(journal_fd, journal_end)
 
-            partial = Partial(self, version, layout, file, journal_fd, journal_end, claims, sparse)
+            partial = Partial(self, version, layout, file, journal_fd, journal_end, listed, sparse)
             self._files.open[version_id] = partial
             if (user := demand().user) and not is_of_a_directory(version):
                 self.account.requesters[version_id] = user
@@ -382,7 +382,7 @@ class PartialStore:
         shortfalls = (self.account.missing_bytes, self.account.missing_files)
         within_limits = all(shortfall(demand)[0] <= 0 for shortfall in shortfalls)
         # Only ENOSPC from the disk has a cause. A refusal by the account may have been for the
-        # user's limit, or for another request's claim that has ended since.
+        # user's limit, or for another request's demand that has ended since.
         if within_limits and refusal.__cause__ is not None:
             self._evict(demand, demand.size_bytes, self.account.missing_bytes(demand)[1])
 

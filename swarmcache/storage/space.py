@@ -145,7 +145,7 @@ class SpaceAccount:
         # The data that a partial file may come to hold; 0 where the disk has allocated all of it.
         self.unallocated: dict[bytes, int] = {}
         self.batches: dict[Reservation, tuple[int, int]] = {}  # bytes and files still to come
-        self.claim: Demand | None = None  # the demand that the current eviction is for
+        self.evicting_for: Demand | None = None  # the demand that the current eviction is for
         # What each cached directory takes besides its replicas: user, number of copies, bytes.
         self.directory_usage: Callable[[], list[tuple[str, int, int]]] = list
         self.listed_replicas: Callable[[], set[bytes]] = set  # those that the site list pins
@@ -183,12 +183,12 @@ class SpaceAccount:
     def excess_bytes(self) -> int:
         """The excess over the limits; 0 during an eviction. Raises LocalError."""
         with self.lock, disk_errors("query free space"):
-            return 0 if self.claim else max(0, -min(self._rooms_bytes()))
+            return 0 if self.evicting_for else max(0, -min(self._rooms_bytes()))
 
     def excess_files(self) -> int:
         """About how many replicas must go to keep the limits on inodes. Raises LocalError."""
         with self.lock, disk_errors("query free inodes"):
-            missing = 0 if self.claim else max(0, -min(self._rooms_inodes()))
+            missing = 0 if self.evicting_for else max(0, -min(self._rooms_inodes()))
         return -(-missing // INODES_PER_COPY)
 
     def _replicas(self) -> tuple[int, int]:
@@ -201,10 +201,10 @@ class SpaceAccount:
         disk = os.fstatvfs(self._fd)
         return 0, (disk.f_blocks - disk.f_bfree) * disk.f_frsize
 
-    def _claim_of_other(self, version: FileVersion | None) -> Demand | None:
+    def _other_demand(self, version: FileVersion | None) -> Demand | None:
         """The demand that an eviction is freeing space for, unless it is for ``version`` itself."""
-        claim = self.claim
-        return None if claim is None or claim.version == version else claim
+        other = self.evicting_for
+        return None if other is None or other.version == version else other
 
     def _count_with(self, replicas: int) -> int:
         """The number of replicas, partial files and files to come in batches."""
@@ -221,9 +221,9 @@ class SpaceAccount:
         taken_bytes += self.reserved_bytes() + UNCOUNTED_MAX_BYTES
         taken_bytes += (self._count_with(count) + 1) * OVERHEAD_BYTES
         free_bytes = disk.f_bavail * disk.f_frsize - unallocated - UNCOUNTED_MAX_BYTES
-        if claim := self._claim_of_other(for_version):
-            taken_bytes += claim.size_bytes + OVERHEAD_BYTES
-            free_bytes -= claim.size_bytes
+        if other := self._other_demand(for_version):
+            taken_bytes += other.size_bytes + OVERHEAD_BYTES
+            free_bytes -= other.size_bytes
         return (
             self.limits.max_usage(capacity_bytes) - taken_bytes,
             free_bytes - self.limits.min_free(capacity_bytes),
@@ -231,8 +231,8 @@ class SpaceAccount:
 
     def _rooms_inodes(self, demand: Demand | None = None) -> tuple[int, int]:
         """The inodes left under ``max_usage`` and above ``min_free`` once ``demand`` is met."""
-        claim = self._claim_of_other(demand.version if demand else None)
-        demands = [wanted for wanted in (demand, claim) if wanted is not None]
+        other = self._other_demand(demand.version if demand else None)
+        demands = [wanted for wanted in (demand, other) if wanted is not None]
         copies = self._count_with(self._replicas()[0]) + sum(wanted.files for wanted in demands)
         reserved = sum(wanted.inodes for wanted in demands)
         reserved += sum(batch.inodes for batch in list(self.batches))
@@ -356,9 +356,9 @@ class SpaceAccount:
             return 0
         with self.lock:
             taken_bytes = self.charges()[demand.user] + demand.charged_bytes
-            claim = self._claim_of_other(demand.version)
-        if claim is not None and claim.user == demand.user:
-            taken_bytes += claim.charged_bytes
+            other = self._other_demand(demand.version)
+        if other is not None and other.user == demand.user:
+            taken_bytes += other.charged_bytes
 
         if taken_bytes > max_bytes:  # only then, because it takes a scan
             exempt = self.exempt_replicas(demand.user)

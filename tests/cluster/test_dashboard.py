@@ -50,7 +50,7 @@ def browser(chromium):
     return chromium
 
 
-def test_the_page_follows_a_swarm_a_fallback_a_killed_node_and_a_lost_tracker(browser, tmp_path):
+def test_the_page_follows_a_torrent_a_fallback_a_killed_node_and_a_lost_tracker(browser, tmp_path):
     source = tmp_path / SECRET_NAME
     source.write_bytes(os.urandom(64 << 20))
     with ThreadPoolExecutor() as threads, LocalDaemons(tmp_path) as local:

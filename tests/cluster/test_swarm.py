@@ -312,7 +312,7 @@ def test_a_peer_that_sends_corrupt_chunks_is_detected_and_avoided(
         assert warning in table.stdout
     (corrupt,) = swarm.status(corrupt_peer)["cluster"]["corrupt"]
     assert corrupt["node"] == swarm.node_id(corrupt_peer)
-    assert corrupt["reports"] >= 3  # one per node and swarm that met the corrupt peer
+    assert corrupt["reports"] >= 3  # one per node and torrent that met the corrupt peer
 
     uploaded_bytes = swarm.status(corrupt_peer)["node"]["uploaded_bytes"]
     swarm.assert_all_cached(swarm.get_everywhere(second), second)
@@ -427,7 +427,7 @@ def test_chunks_held_only_by_a_partitioned_node_are_read_again(make_swarm: MakeS
 # --- tracker failures -----------------------------------------------------------------------------
 
 
-def test_a_tracker_restart_during_a_swarm_only_delays_it(
+def test_a_tracker_restart_during_a_torrent_only_delays_it(
     make_swarm: MakeSwarm,
 ) -> None:
     # The pause would use up most of the default stall timeout on a busy machine.
@@ -474,7 +474,7 @@ def test_a_node_alone_without_a_tracker_prints_the_original_path_in_time(
 
 
 @pytest.mark.parametrize("change", ["replaced", "replaced by a longer one", "appended to"])
-def test_a_source_that_changes_in_mid_swarm_gives_no_mixed_and_no_stale_bytes(
+def test_a_source_that_changes_in_mid_torrent_gives_no_mixed_and_no_stale_bytes(
     make_swarm: MakeSwarm, change: str
 ) -> None:
     swarm = make_swarm(3, file_server_mbit=SLOW_MBIT)

@@ -139,7 +139,7 @@ def open_rejection_file(directory, config):
 
 def vacate_term(root, name, number):
     """Leave a meeting place as the last job of a shared swarm does."""
-    MeetingPlace(str(root), name).claim(Term(number, VACANT))
+    MeetingPlace(str(root), name).bid(Term(number, VACANT))
 
 
 def slurm_epilog(sockets):
@@ -239,7 +239,9 @@ def group_of(contents, split=False):
     group = Group.of(groupable(list(contents)), split=split)
     layout = group.layout
     own = [chunk_digests(MEMBER_CHUNK_BYTES, contents[member]) for member in group.members]
-    digests = digests_of_files(layout, zip(layout.spans(0, layout.chunk_count), own, strict=True))
+    digests = digests_of_files(
+        layout, zip(layout.fragments(0, layout.chunk_count), own, strict=True)
+    )
     return {
         "id": group.version_id,
         "chunk_size_bytes": layout.chunk_size_bytes,

@@ -37,7 +37,7 @@ from simulations.model.writers import Writer
 from simulations.scenarios import disturbed
 from simulations.scenarios.workloads import copy_storm
 from swarmcache.core.node.events import AnswerSlot
-from swarmcache.core.node.swarming.download import Download
+from swarmcache.core.node.torrenting.download import Download
 from tests.support.found_plans import FOUND
 
 REPOSITORY = Path(__file__).parents[2]
@@ -58,7 +58,9 @@ def test_a_regression_plan_passes(what: str) -> None:
 @pytest.mark.slow
 def test_an_announcement_from_before_both_downloads_restarted_is_ignored() -> None:
     """Identified by its seed, because it needs 64 faults."""
-    bug = PlantedBug("it counts", "core.node.swarms:Swarms.receive_have", "message.first", "False")
+    bug = PlantedBug(
+        "it counts", "core.node.torrents:Torrents.receive_have", "message.first", "False"
+    )
 
     plan = draw(9327)
     faults = tuple(fault for fault in plan.faults if fault.kind not in (*DISK_TRAPS, DISK_EVENT))
@@ -79,7 +81,7 @@ def test_a_wait_for_a_slot_between_two_polls_restarts_the_stall_timeout() -> Non
 def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
     """Identified by its seed, because it depends on the timing of many jobs."""
     bug = PlantedBug(
-        "it waits", "core.node.swarming.download:Download._ask", "if peer.error:", "if False:"
+        "it waits", "core.node.torrenting.download:Download._ask", "if peer.error:", "if False:"
     )
 
     assert run_seed(700333).failure is None

@@ -21,14 +21,14 @@ from simulations.scenarios.catalogue import SCENARIOS
 
 # The most important state machines; compiling all modules takes a minute.
 SOME_MODULES = (
-    "swarmcache/core/node/swarming/chunk_picker.py",
+    "swarmcache/core/node/torrenting/chunk_picker.py",
     "swarmcache/chunks.py",
     "swarmcache/core/group_layout.py",  # these two have subclasses of its classes
     "swarmcache/core/groups.py",
-    "swarmcache/core/node/swarming/download.py",
+    "swarmcache/core/node/torrenting/download.py",
     "swarmcache/core/timers.py",
-    "swarmcache/core/node/swarming/upload_slots.py",
-    "swarmcache/core/node/swarming/rack_view.py",
+    "swarmcache/core/node/torrenting/upload_slots.py",
+    "swarmcache/core/node/torrenting/rack_view.py",
 )
 
 

@@ -174,7 +174,7 @@ def test_a_tree_has_two_children_everywhere_and_a_chain_one() -> None:
     assert chains.last_node_s == pytest.approx(chunk_s * (64 + 11))
 
 
-def test_a_random_swarm_reads_some_chunks_twice_and_never_with_more_than_the_slots() -> None:
+def test_a_random_torrent_reads_some_chunks_twice_and_never_with_more_than_the_slots() -> None:
     result = run("random swarm", slots_max=3)
 
     assert 16 * MIB < result.server_bytes < 3 * 16 * MIB

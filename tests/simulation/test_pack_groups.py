@@ -10,10 +10,10 @@ from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.core.directories import pack_queue
 from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import downloads
-from swarmcache.core.node.swarming import open_members
+from swarmcache.core.node.torrenting import open_members
 from swarmcache.core.tracker.grants import PACK_LEASES_PER_NODE_MAX
 from swarmcache.core.tracker.replicas import TrackerReplicas
-from tests.simulation.test_swarm import MIB, Site
+from tests.simulation.test_torrents import MIB, Site
 
 PACKS = 12
 PACK_BYTES = MIB
@@ -47,22 +47,22 @@ class Directory(Site):
         return self.read_bytes / PACK_BYTES
 
     @property
-    def swarms(self):
-        """The number of packs in each swarm so far."""
+    def torrents(self):
+        """The number of packs in each torrent so far."""
         versions = map(self.cluster.versions.get, self.model.builds.packs)
         return sorted(
             len(version.members) if isinstance(version, PackGroup) else 1 for version in versions
         )
 
 
-def test_a_crowd_and_a_late_node_share_one_swarm():
+def test_a_crowd_and_a_late_node_share_one_torrent():
     site = Directory(4, rate=5e6)
     site.get(*site.nodes[:3])
     site.run_until(lambda: site.packs_read > PACKS - 3)
 
     site.finish(site.nodes[3])
 
-    assert (site.swarms, site.packs_read) == ([PACKS], PACKS)
+    assert (site.torrents, site.packs_read) == ([PACKS], PACKS)
 
 
 def test_the_first_node_of_a_crowd_does_not_take_all_slots():
@@ -104,13 +104,13 @@ def test_a_lone_node_uses_several_slots():
     assert site.cluster.file_server.readers_peak == PACK_LEASES_PER_NODE_MAX
 
 
-def test_a_large_directory_is_a_few_swarms_in_turn(monkeypatch):
+def test_a_large_directory_is_a_few_torrents_in_turn(monkeypatch):
     monkeypatch.setattr(pack_queue, "PAGE_SEGMENTS", 5)
     site = Directory(2)
 
     site.finish(*site.nodes)
 
-    assert (site.swarms, site.packs_read) == ([2, 5, 5], PACKS)
+    assert (site.torrents, site.packs_read) == ([2, 5, 5], PACKS)
 
 
 def test_an_idle_node_with_an_older_version_seeds_the_unchanged_packs():
@@ -120,7 +120,7 @@ def test_an_idle_node_with_an_older_version_seeds_the_unchanged_packs():
 
     site.finish(*site.nodes[1:])
 
-    assert (site.swarms, site.packs_read) == ([1, PACKS - 1, PACKS], PACKS + 1)
+    assert (site.torrents, site.packs_read) == ([1, PACKS - 1, PACKS], PACKS + 1)
 
 
 def test_two_versions_at_the_same_time_read_their_common_packs_once():
@@ -156,14 +156,14 @@ def test_a_group_that_loses_its_seed_reads_only_what_no_node_has(lost_packs):
     assert site.packs_read <= PACKS + lost_packs
 
 
-def test_without_a_tracker_that_forms_groups_each_pack_is_a_swarm():
+def test_without_a_tracker_that_forms_groups_each_pack_is_a_torrent():
     site = Directory(2)
     for node in site.nodes:
         node.machine.session.has_pack_groups = False
 
     site.finish(*site.nodes)
 
-    assert (site.swarms, site.packs_read) == ([1] * PACKS, PACKS)
+    assert (site.torrents, site.packs_read) == ([1] * PACKS, PACKS)
 
 
 def test_a_node_that_unpacks_slowly_stops_reading_and_frees_its_slots(monkeypatch):
@@ -187,7 +187,7 @@ def test_a_crowd_finishes_with_memory_for_one_pack(monkeypatch, excess_bytes):
 
     site.finish(*site.nodes)
 
-    assert (site.swarms == [PACKS]) == (excess_bytes > 0)
+    assert (site.torrents == [PACKS]) == (excess_bytes > 0)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -368,7 +368,7 @@ def test_no_more_nodes_read_than_there_are_slots(slots_max: int) -> None:
 
 
 def test_late_announcements_do_not_delay_a_file_of_few_chunks() -> None:
-    """No node reads the whole file, and none waits long for its neighbours' announcements."""
+    """No node reads the whole file, and none waits long for its partners' announcements."""
     result = flash_crowd(ClusterSettings(nodes=8, seed=1), 4 * MiB)
 
     assert result.last_node_s < 3 * result.bound_s

@@ -8,7 +8,7 @@ from simulations.campaign.planted_bugs import PlantedBug, planted
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.faults import Fault, Faults
 from tests.simulation.test_pack_groups import Directory
-from tests.simulation.test_swarm import MIB, Site
+from tests.simulation.test_torrents import MIB, Site
 
 pytestmark = pytest.mark.slow
 

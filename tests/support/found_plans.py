@@ -10,7 +10,7 @@ from simulations.model.faults import Fault
 from simulations.model.settings import ClusterSettings
 
 FOUND = {
-    "the tracker crashed looking up a lost node among the readers of its other swarms": Plan(
+    "the tracker crashed looking up a lost node among the readers of its other torrents": Plan(
         seed=356,
         theme="processes",
         settings=ClusterSettings(
@@ -93,7 +93,7 @@ FOUND = {
         faults=(),
         mixed_chunk_sizes=True,
     ),
-    "a node that dropped an unreachable neighbour was never reintroduced to it": Plan(
+    "a node that dropped an unreachable partner was never reintroduced to it": Plan(
         seed=20312,
         theme="cuts",
         settings=ClusterSettings(
@@ -253,7 +253,7 @@ FOUND = {
             Copy(at_s=4.216368, node=1, user="ada", size_bytes=394936),
         ),
     ),
-    "neighbours announced nothing to a node that had lost its complete replica": Plan(
+    "partners announced nothing to a node that had lost its complete replica": Plan(
         seed=301903,
         theme="disks",
         settings=ClusterSettings(
@@ -426,7 +426,7 @@ FOUND = {
         mixed_chunk_sizes=True,
         small_files=4,
     ),
-    "a restarted download missed a neighbour's earlier announcements": Plan(
+    "a restarted download missed a partner's earlier announcements": Plan(
         seed=531046,
         theme="disks",
         settings=ClusterSettings(
@@ -592,7 +592,7 @@ FOUND = {
             Copy(at_s=3.219998, node=2, user="eve", size_bytes=11128138),
         ),
     ),
-    "in a sparse swarm a node whose only neighbour was the reader got the original": Plan(
+    "in a sparse torrent a node whose only partner was the reader got the original": Plan(
         seed=11,
         theme="cuts",
         settings=ClusterSettings(
@@ -703,7 +703,7 @@ FOUND = {
             Fault(at_s=3.944799, kind="node lost", other=5, duration_s=0.124404, amount=0.091871),
         ),
     ),
-    "after three nodes died only neighbours were searched, and the file was reread": Plan(
+    "after three nodes died only partners were searched, and the file was reread": Plan(
         seed=657466,
         theme="ends of nodes",
         settings=ClusterSettings(
@@ -771,7 +771,7 @@ FOUND = {
             Fault(at_s=7.890703, kind="node lost", duration_s=5.274312, amount=0.701086),
         ),
     ),
-    "a neighbour introduced during a batch stayed connected for ever": Plan(
+    "a partner introduced during a batch stayed connected for ever": Plan(
         seed=706055,
         theme="cuts",
         settings=ClusterSettings(

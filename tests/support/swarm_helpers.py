@@ -172,7 +172,7 @@ class Swarm:
         wait_until(idle, PATIENCE_S, f"durable copies and no uploads on {node.name}")
 
     def wait_for_reader(self) -> Reader:
-        """Wait until all nodes are in one swarm and one has read part of its leased range.
+        """Wait until all nodes are in one torrent and one has read part of its leased range.
 
         The file server must be slow, so that the node is still reading when this returns.
         """
@@ -181,9 +181,9 @@ class Swarm:
             seen_from,
             lambda status: (
                 [len(self.box.nodes)]
-                == [swarm["members"] for swarm in (status["cluster"] or {}).get("swarms", [])]
+                == [torrent["members"] for torrent in (status["cluster"] or {}).get("swarms", [])]
             ),
-            "one swarm with all nodes in it",
+            "one torrent with all nodes in it",
         )
         hosts = {self.node_id(node): node for node in self.box.nodes}
 

@@ -69,8 +69,8 @@ class Lock:
     def _break(self, content: bytes, attempt: int) -> None:
         """Remove a stale lock that still has this content.
 
-        Only the waiter that creates a claim file may do so, or a second one would remove the lock
-        of the next holder. The claim stays for late waiters. If its owner dies here, the next
+        Only the waiter that creates a marker file may do so, or a second one would remove the lock
+        of the next holder. The marker stays for late waiters. If its owner dies here, the next
         ``attempt`` uses another name.
         """
         with suppress(OSError):

@@ -369,7 +369,7 @@ DOWNLOAD_COLUMNS = (
     Column("from file server", optional=True),
     Column("waiting for", left=True, optional=True),
 )
-SWARM_COLUMNS = (
+TORRENT_COLUMNS = (
     Column("transfer in the cluster", left=True),
     Column("size"),
     Column("read"),
@@ -391,7 +391,7 @@ def _file_server_row(server: Fields, names: Mapping[str, str]) -> Row:
     return Row(cells)
 
 
-def _transfers(node: Fields, swarms: Sequence[Fields], limits: Limits) -> Iterator[Line]:
+def _transfers(node: Fields, torrents: Sequence[Fields], limits: Limits) -> Iterator[Line]:
     """The tables of this node's downloads and of the cluster's transfers.
 
     A directory has one row among the downloads, and its parts have none in either table.
@@ -405,8 +405,8 @@ def _transfers(node: Fields, swarms: Sequence[Fields], limits: Limits) -> Iterat
         _download_row(it.get("path") or it.get("version_id", "")[:ID_DIGITS], it) for it in files
     ]
     yield from limits.table(DOWNLOAD_COLUMNS, rows)
-    rows = [_swarm_row(each, paths) for each in swarms if each.get("version_id") not in parts]
-    yield from limits.table(SWARM_COLUMNS, rows)
+    rows = [_torrent_row(each, paths) for each in torrents if each.get("version_id") not in parts]
+    yield from limits.table(TORRENT_COLUMNS, rows)
 
 
 def _directory_name(directory: Fields) -> str:
@@ -425,15 +425,15 @@ def _download_row(name: str, download: Fields) -> Row:
     return Row(cells)
 
 
-def _swarm_row(swarm: Fields, paths: Mapping[str, str]) -> Row:
-    version_id, chunks = swarm.get("version_id", ""), swarm.get("chunk_count", 0)
-    read = chunks - swarm.get("unread_chunks", 0) - swarm.get("leased_chunks", 0)
+def _torrent_row(torrent: Fields, paths: Mapping[str, str]) -> Row:
+    version_id, chunks = torrent.get("version_id", ""), torrent.get("chunk_count", 0)
+    read = chunks - torrent.get("unread_chunks", 0) - torrent.get("leased_chunks", 0)
     cells = [
         paths.get(version_id) or version_id[:ID_DIGITS],
-        *_sizes(swarm, "size_bytes"),
+        *_sizes(torrent, "size_bytes"),
         _percent(max(read, 0), chunks),
-        f"{swarm.get('complete', 0)}/{swarm.get('members', 0)}",
-        "a slot" if swarm.get("waiting") else None,
+        f"{torrent.get('complete', 0)}/{torrent.get('members', 0)}",
+        "a slot" if torrent.get("waiting") else None,
     ]
     return Row(cells)
 

@@ -72,13 +72,13 @@ class SiteRow(Struct):
 
 
 class Transfer(Struct):
-    """One swarm.
+    """One torrent.
 
     * ``number``: identifies the transfer on the page.
     * ``nodes``: its members, with the ``complete`` ones and the ``unreported`` ones, whose progress
       the tracker does not know.
     * ``percents``: the known progress of each member, in descending order; quantiles in a large
-      swarm. ``done_percent``: its mean.
+      torrent. ``done_percent``: its mean.
     """
 
     number: int

@@ -71,7 +71,7 @@ class Overview:
             warnings=current_warnings(view, nodes, file_servers, site, recent, now_s, at_s),
             file_servers=file_servers,
             transfers=self._transfers.describe(view),
-            transfer_count=len(view.swarms),
+            transfer_count=len(view.torrents),
             nodes=nodes,
             site=[_site_row(name, path) for name, path in site.items()],
         )
@@ -86,7 +86,7 @@ class Overview:
                 condition = NodeCondition.MOUNT_HANGS
             elif node.disk_full:
                 condition = NodeCondition.DISK_FULL
-            elif node.leases or view.swarms.of(node.address.node):
+            elif node.leases or view.torrents.of(node.address.node):
                 condition = NodeCondition.TRANSFERRING
             else:
                 condition = NodeCondition.IDLE

@@ -7,7 +7,7 @@ from itertools import count
 
 from swarmcache.base.file_servers import metric_label
 from swarmcache.core.dashboard.document import Transfer
-from swarmcache.core.tracker.swarms import Swarm
+from swarmcache.core.tracker.torrents import Torrent
 from swarmcache.core.tracker.view import TrackerView
 
 TRANSFERS_MAX = 6  # each costs a pass over its members
@@ -23,46 +23,46 @@ class Transfers:
 
     def describe(self, view: TrackerView) -> list[Transfer]:
         """The transfers that move the most bytes, in the order in which they were first shown."""
-        self._numbers = {key: n for key, n in self._numbers.items() if view.swarms.get(key)}
+        self._numbers = {key: n for key, n in self._numbers.items() if view.torrents.get(key)}
         transfers = []
-        for swarm in heapq.nlargest(TRANSFERS_MAX, view.swarms, key=_volume_bytes):
-            if swarm.version_id not in self._numbers:
-                self._numbers[swarm.version_id] = next(self._next_number)
-            transfers.append(_describe(self._numbers[swarm.version_id], swarm, view))
+        for torrent in heapq.nlargest(TRANSFERS_MAX, view.torrents, key=_volume_bytes):
+            if torrent.version_id not in self._numbers:
+                self._numbers[torrent.version_id] = next(self._next_number)
+            transfers.append(_describe(self._numbers[torrent.version_id], torrent, view))
         return sorted(transfers, key=lambda transfer: transfer.number)
 
 
-def _volume_bytes(swarm: Swarm) -> int:
-    return swarm.layout.size_bytes * len(swarm.members)
+def _volume_bytes(torrent: Torrent) -> int:
+    return torrent.layout.size_bytes * len(torrent.members)
 
 
-def _describe(number: int, swarm: Swarm, view: TrackerView) -> Transfer:
-    nodes, version_id = view.nodes, swarm.version_id
+def _describe(number: int, torrent: Torrent, view: TrackerView) -> Transfer:
+    nodes, version_id = view.nodes, torrent.version_id
     reported = (
         100 if member.complete else nodes[name].percent_of(version_id)
-        for name, member in swarm.members.items()
+        for name, member in torrent.members.items()
     )
     percents = sorted([percent for percent in reported if percent is not None], reverse=True)
     return Transfer(
         number=number,
-        file_server=metric_label(swarm.file_server),
-        size_bytes=swarm.layout.size_bytes,
-        waits_for_slot=_waits_for_slot(swarm, view),
-        nodes=len(swarm.members),
-        complete=len(swarm.members) - swarm.downloading,
-        unreported=len(swarm.members) - len(percents),
+        file_server=metric_label(torrent.file_server),
+        size_bytes=torrent.layout.size_bytes,
+        waits_for_slot=_waits_for_slot(torrent, view),
+        nodes=len(torrent.members),
+        complete=len(torrent.members) - torrent.downloading,
+        unreported=len(torrent.members) - len(percents),
         percents=_quantiles(percents),
         done_percent=sum(percents) // len(percents) if percents else None,
     )
 
 
-def _waits_for_slot(swarm: Swarm, view: TrackerView) -> bool:
+def _waits_for_slot(torrent: Torrent, view: TrackerView) -> bool:
     """Whether it needs a slot, and other transfers hold them all."""
-    if not swarm.needs_slot:
+    if not torrent.needs_slot:
         return False
-    ledger = view.servers[swarm.file_server].ledger
+    ledger = view.servers[torrent.file_server].ledger
     return not ledger.free and all(
-        lease.claim != swarm.version_id for lease in ledger.leases.values()
+        lease.ticket != torrent.version_id for lease in ledger.leases.values()
     )
 
 

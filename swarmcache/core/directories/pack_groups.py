@@ -1,4 +1,4 @@
-"""Groups of packs, in which the small files of a directory travel as one swarm.
+"""Groups of packs, in which the small files of a directory travel as one torrent.
 
 Packs that no node has are read from the file server as a split group, whose parts end between two
 files. Packs that a node has are the chunks of their group, since it knows only their whole digests.
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, FileVersion
 from swarmcache.core.directories.snapshot import Entry, Segment
-from swarmcache.core.group_layout import GroupLayout, Span, part_count
+from swarmcache.core.group_layout import Fragment, GroupLayout, part_count
 from swarmcache.core.groups import PackGroup
 
 READ_MAX_BYTES = CHUNK_SIZE_MAX_BYTES  # see ``reads_of``
@@ -34,32 +34,33 @@ def pack_group(
     return PackGroup.of(packs, GroupLayout.of(packs_bytes, chunks_bytes), split=split)
 
 
-def reads_of(segments: Sequence[Segment], spans: Sequence[Span]) -> list[list[Span]]:
-    """Divide the spans of a leased range into *reads*: what a client is asked for at a time.
+def reads_of(segments: Sequence[Segment], fragments: Sequence[Fragment]) -> list[list[Fragment]]:
+    """Divide the fragments of a leased range into *reads*: what a client is asked for at a time.
 
-    Python's cost is per read, so one has several spans if their files are few and fit one buffer.
+    Python's cost is per read, so one has several fragments if their files are few and fit one
+    buffer.
     """
-    reads: list[list[Span]] = []
+    reads: list[list[Fragment]] = []
     entries = size_bytes = 0
-    for span in spans:
-        entries += segments[span.member].pack_files
-        size_bytes += span.size_bytes
+    for fragment in fragments:
+        entries += segments[fragment.member].pack_files
+        size_bytes += fragment.size_bytes
         if not reads or entries > READ_FILES_MAX or size_bytes > READ_MAX_BYTES:
             reads.append([])
-            entries, size_bytes = segments[span.member].pack_files, span.size_bytes
-        reads[-1].append(span)
+            entries, size_bytes = segments[fragment.member].pack_files, fragment.size_bytes
+        reads[-1].append(fragment)
     return reads
 
 
-def segment_of_read(segments: Sequence[Segment], read: Sequence[Span]) -> Segment:
-    """A segment of only those files that lie in the spans of a read."""
+def segment_of_read(segments: Sequence[Segment], read: Sequence[Fragment]) -> Segment:
+    """A segment of only those files that lie in the fragments of a read."""
     if len(read) == 1 and read[0].whole:
         return segments[read[0].member]
 
     entries: list[Entry] = []
-    for span in read:
-        offsets = range(span.start_bytes, span.start_bytes + span.size_bytes)
-        files = segments[span.member].packed_files()
+    for fragment in read:
+        offsets = range(fragment.start_bytes, fragment.start_bytes + fragment.size_bytes)
+        files = segments[fragment.member].packed_files()
         entries += [entry for offset, entry in files if entry.size_bytes and offset in offsets]
     return Segment.of(entries)
 

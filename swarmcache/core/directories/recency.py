@@ -1,12 +1,12 @@
 """Decides which request may change a name that several copies, or single files, share.
 
-A *claim* says what a scan saw below a root, between the start of the scan and the arrival of its
+A *sighting* says what a scan saw below a root, between the start of the scan and the arrival of its
 snapshot. A *mark* says only that something at or below a path was current at some time. The owner
 of a name is whichever of them is latest. Scans that overlap in time have no order: the one that
 began first may have seen the name last.
 
-Invariant: a claim may change a name only if every other claim that disagrees on it, and every mark
-on it, ended before its own scan began. So a name never returns to an older state.
+Invariant: a sighting may change a name only if every other sighting that disagrees on it, and every
+mark on it, ended before its own scan began. So a name never returns to an older state.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ MARKS_MAX = 16384
 
 
 class Owner(Enum):
-    """Whose state a name must have, from the view of one claim."""
+    """Whose state a name must have, from the view of one sighting."""
 
-    THIS = "this claim is the latest, or agrees with the later ones"
+    THIS = "this sighting is the latest, or agrees with the later ones"
     LATER = "a scan that began later has seen another state"
     UNKNOWN = "only another scan can tell"
 
 
 @dataclass(frozen=True, eq=False)
-class Claim:
+class Sighting:
     """What one scan saw below ``root``, and between which times.
 
     ``whole``: the scan listed everything, so a name that it lacks did not exist. ``digest``
@@ -82,32 +82,32 @@ class PassedCheck:
 
 
 class Recency:
-    """The claims and marks on the names of one user. Not thread-safe."""
+    """The sightings and marks on the names of one user. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.claims: dict[bytes, Claim] = {}  # by the id of the copy
+        self.sightings: dict[bytes, Sighting] = {}  # by the id of the copy
         self._first_seen_s: dict[bytes, float] = {}  # likewise: since when its scans have agreed
-        self.generation = 0  # grows with each change of the claims
+        self.generation = 0  # grows with each change of the sightings
         self.marked_s = -math.inf  # the latest mark
         # By path: the time, and the digest of a snapshot that is known to agree.
         self._marks: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
         self._everywhere_s = -math.inf
 
-    def claim(self, key: bytes, claim: Claim) -> None:
+    def add_sighting(self, key: bytes, sighting: Sighting) -> None:
         """Record the latest scan of the copy whose id is ``key``."""
-        if key not in self.claims or self.claims[key].digest != claim.digest:
-            self._first_seen_s[key] = claim.ended_s
-        self.claims[key] = claim
+        if key not in self.sightings or self.sightings[key].digest != sighting.digest:
+            self._first_seen_s[key] = sighting.ended_s
+        self.sightings[key] = sighting
         self.generation += 1
 
     def withdraw(self, key: bytes) -> None:
-        """Turn the claim of a removed copy into a mark, since the files that it shared stay."""
-        if (claim := self.claims.pop(key, None)) is not None:
+        """Turn the sighting of a removed copy into a mark, since the files that it shared stay."""
+        if (sighting := self.sightings.pop(key, None)) is not None:
             self.generation += 1
             del self._first_seen_s[key]
-            marked_s, digest = self._marks.get(claim.root, (-math.inf, b""))
-            agrees = digest == claim.digest or marked_s <= claim.began_s
-            self.mark(claim.root, claim.ended_s, claim.digest if agrees else b"")
+            marked_s, digest = self._marks.get(sighting.root, (-math.inf, b""))
+            agrees = digest == sighting.digest or marked_s <= sighting.began_s
+            self.mark(sighting.root, sighting.ended_s, sighting.digest if agrees else b"")
 
     def mark(self, path: bytes, at_s: float, digest: bytes = b"") -> None:
         """Record that something at or below a path was current at ``at_s``.
@@ -130,15 +130,19 @@ class Recency:
             at_s > after_s and agreeing_digest != digest for at_s, agreeing_digest in marks
         )
 
-    def may_copy_target(self, claim: Claim, entry: Entry) -> bool:
+    def may_copy_target(self, sighting: Sighting, entry: Entry) -> bool:
         """Whether an entry that was reached through a link out of the directory may replace a link.
 
         A parent's copy has put the link there, so it shows whatever is cached of ``entry.source``.
         A scan that has only confirmed the parent's snapshot has cached nothing later.
         """
-        source, began_s = entry.source, claim.began_s
-        others = (rival for key, rival in self.claims.items() if self._first_seen_s[key] > began_s)
-        later = [rival for rival in others if rival.digest != claim.digest and rival.covers(source)]
+        source, began_s = entry.source, sighting.began_s
+        others = (
+            rival for key, rival in self.sightings.items() if self._first_seen_s[key] > began_s
+        )
+        later = [
+            rival for rival in others if rival.digest != sighting.digest and rival.covers(source)
+        ]
         if entry.kind is Kind.DIRECTORY:
             marks = (at_s for path, (at_s, _) in self._marks.items() if is_within(path, source))
             changed = bool(later) or any(at_s > began_s for at_s in marks)
@@ -146,38 +150,40 @@ class Recency:
             changed = any(
                 _essence(rival.state(source), source) != _essence(entry, source) for rival in later
             )
-        return not (changed or self.is_marked(source, began_s, claim.digest))
+        return not (changed or self.is_marked(source, began_s, sighting.digest))
 
-    def rivals(self, key: bytes, claim: Claim) -> list[Claim]:
-        """The other claims that overlap this one and are not certainly older."""
+    def rivals(self, key: bytes, sighting: Sighting) -> list[Sighting]:
+        """The other sightings that overlap this one and are not certainly older."""
         return [
             other
-            for other_key, other in self.claims.items()
+            for other_key, other in self.sightings.items()
             if other_key != key
-            and other.ended_s > claim.began_s
-            and (is_within(other.root, claim.root) or is_within(claim.root, other.root))
+            and other.ended_s > sighting.began_s
+            and (is_within(other.root, sighting.root) or is_within(sighting.root, other.root))
         ]
 
 
-def owner_among(claim: Claim, rivals: list[Claim], path: bytes) -> Owner:
-    """Decide whose state a path must have, by the rivals that disagree with the claim on it."""
-    others = [each for each in rivals if each.covers(path) and not _agree(claim, each, path)]
+def owner_among(sighting: Sighting, rivals: list[Sighting], path: bytes) -> Owner:
+    """Decide whose state a path must have, by the rivals that disagree with the sighting on it."""
+    others = [each for each in rivals if each.covers(path) and not _agree(sighting, each, path)]
     if not others:
         return Owner.THIS
-    return Owner.LATER if any(each.began_s >= claim.began_s for each in others) else Owner.UNKNOWN
+    return (
+        Owner.LATER if any(each.began_s >= sighting.began_s for each in others) else Owner.UNKNOWN
+    )
 
 
-def latest_mtime_ns(claim: Claim, rivals: list[Claim], path: bytes) -> int:
+def latest_mtime_ns(sighting: Sighting, rivals: list[Sighting], path: bytes) -> int:
     """The mtime of a directory by the scan that began last; 0 if none has recorded it."""
-    for each in sorted([claim, *rivals], key=lambda each: each.began_s, reverse=True):
+    for each in sorted([sighting, *rivals], key=lambda each: each.began_s, reverse=True):
         state = each.state(path)
         if state is not None and state.kind is Kind.DIRECTORY and state.mtime_ns:
             return state.mtime_ns
     return 0
 
 
-def _agree(ours: Claim, theirs: Claim, path: bytes) -> bool:
-    """Whether the other claim has no objection to the state that ours saw at a path."""
+def _agree(ours: Sighting, theirs: Sighting, path: bytes) -> bool:
+    """Whether the other sighting has no objection to the state that ours saw at a path."""
     our_state, their_state = ours.state(path), theirs.state(path)
     if our_state is not None and our_state.kind is Kind.ORIGINAL:
         return True  # a link to the source is always current

@@ -1,6 +1,6 @@
 """Batches: the missing files of one lookup, which are fetched together.
 
-A single download costs a swarm, neighbours, announcements, a request and a transaction. Below
+A single download costs a torrent, partners, announcements, a request and a transaction. Below
 several MiB that exceeds the cost of the bytes. A batch needs one query to the tracker, whose reply
 divides its files. Small ones that a peer has take one request per holder. The others are downloaded
 in groups (``core/groups.py``), or asked for again if another group is about to bring them.

@@ -12,8 +12,8 @@ from swarmcache.core.node.events import NodeEffect
 from swarmcache.core.node.fetching import Phase
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.small_files import SmallFiles
-from swarmcache.core.node.swarming.download import Download
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.protocol import control
 
 # Retries after a disk error. A disk that is lost or unexpectedly full may be replaced by one that
@@ -32,13 +32,13 @@ class DiskEvents:
         downloads: Downloads,
         small_files: SmallFiles,
         session: Session,
-        swarms: Swarms,
+        torrents: Torrents,
         new_download: Callable[[FileVersion, ChunkLayout], Download],
     ) -> None:
         self._downloads = downloads
         self._small_files = small_files
         self._session = session
-        self._swarms = swarms
+        self._torrents = torrents
         self._new_download = new_download
 
     def handle(self, event: ev.DiskEvent, now_s: float, effects: list[NodeEffect]) -> None:
@@ -53,7 +53,7 @@ class DiskEvents:
                 self._handle_dropped(event.version_id, now_s, effects)
             case ev.ReplicasLost():
                 self._small_files.forget_groups(self._small_files.groups.take_all(), now_s, effects)
-                self._swarms.lose_replicas(now_s)
+                self._torrents.lose_replicas(now_s)
                 if self._session.connected:
                     effects.append(ev.AnnounceReplicas())
             case ev.CopyWanted():
@@ -73,7 +73,7 @@ class DiskEvents:
             case ev.ReplicaNotAdded():
                 self._downloads.end_io(event.version_id, effects)
             case ev.ManifestLoaded():
-                self._swarms.load(event, now_s, effects)
+                self._torrents.load(event, now_s, effects)
             case ev.DiskMeasured():
                 self._session.disk, self._session.disks_lost = event.disk, event.lost
                 self._session.disk_full = event.full
@@ -106,7 +106,7 @@ class DiskEvents:
         fetching.phase = Phase.TRANSFERRING
         if self._session.connected and not fetching.download.complete:
             self._downloads.join(fetching, effects)
-        self._swarms.greet_all(event.version_id, now_s, effects)
+        self._torrents.greet_all(event.version_id, now_s, effects)
         self._downloads.advance(event.version_id, now_s, effects)
 
     def _handle_disk_failed(
@@ -134,8 +134,8 @@ class DiskEvents:
         self._small_files.forget_groups(
             self._small_files.groups.take_broken(version_id), now_s, effects
         )
-        self._swarms.drop_replica(version_id, now_s, effects)
-        self._downloads.join_again(version_id, effects)  # a new download must stay in the swarm
+        self._torrents.drop_replica(version_id, now_s, effects)
+        self._downloads.join_again(version_id, effects)  # a new download must stay in the torrent
 
     def _handle_offered(self, event: ev.ReplicaOffered, effects: list[NodeEffect]) -> None:
         """Add a replica that ``cp`` has written. Requests for it block until that ends."""

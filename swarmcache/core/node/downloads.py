@@ -18,11 +18,11 @@ from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.pending_io import PendingIO
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.stalls import why_stalled
-from swarmcache.core.node.swarming.download import Download
-from swarmcache.core.node.swarming.in_flight import FetchEnded, InFlight
-from swarmcache.core.node.swarming.open_members import NODE_MAX_BYTES
-from swarmcache.core.node.swarming.runs import run_max_bytes
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrenting.in_flight import FetchEnded, InFlight
+from swarmcache.core.node.torrenting.open_members import NODE_MAX_BYTES
+from swarmcache.core.node.torrenting.spans import span_max_bytes
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.core.timers import Timers
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
@@ -42,7 +42,7 @@ class Downloads:
         wanted: dict[bytes, Fetching],
         flights: InFlight,
         session: Session,
-        swarms: Swarms,
+        torrents: Torrents,
         leases: Leases,
         stall_s: float,
         on_group_ended: Callable[[BaseGroup, bool, float, list[NodeEffect]], None],
@@ -50,7 +50,7 @@ class Downloads:
         file_workers: int,
     ) -> None:
         self._session = session
-        self._swarms = swarms
+        self._torrents = torrents
         self._leases = leases
         self._stall_s = stall_s
         self._on_group_ended = on_group_ended
@@ -129,7 +129,7 @@ class Downloads:
             reading=self._leases.reads(version_id),
         )
         self.wanted[version_id] = fetching
-        self._swarms.stop_serving(version_id, now_s)
+        self._torrents.stop_serving(version_id, now_s)
         self._reserve(fetching, effects)
         return fetching
 
@@ -204,13 +204,13 @@ class Downloads:
         """Send as many chunk requests as the download and the node's buffers allow."""
         layout = download.layout
         of_packs = isinstance(self.wanted[version_id].version, PackGroup)
-        max_bytes = run_max_bytes(self._file_workers, of_packs=of_packs)
+        max_bytes = span_max_bytes(self._file_workers, of_packs=of_packs)
         max_bytes = min(max_bytes, self.flights.buffers_bytes_max)
         download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), max_bytes)
         download.share_window(*self.flights.others_than(version_id))
 
-        run_bytes = min(download.run_length * layout.chunk_size_bytes, max_bytes)
-        buffer_bytes = min(max(run_bytes, layout.chunk_size_bytes), layout.size_bytes)
+        span_bytes = min(download.span_length * layout.chunk_size_bytes, max_bytes)
+        buffer_bytes = min(max(span_bytes, layout.chunk_size_bytes), layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)
         if len(requests) >= capacity:
@@ -223,10 +223,10 @@ class Downloads:
     def fetch_ended(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
         """Apply the outcome of a chunk request, and resume the downloads that lacked a buffer."""
         if not isinstance(event, ev.PeerUnreachable):
-            self._swarms.unreachable.reached(event.node, data_port=True)
+            self._torrents.unreachable.reached(event.node, data_port=True)
         self.end_io(event.version_id, effects)
         if isinstance(event, ev.ChunkCorrupt):
-            self._swarms.distrust(event.node, event.version_id, now_s, effects)
+            self._torrents.distrust(event.node, event.version_id, now_s, effects)
         fetching = self.wanted.get(event.version_id)
         if fetching is not None and fetching.download is not None:
             download = fetching.download
@@ -238,7 +238,7 @@ class Downloads:
                     )
                     fetching.postpone_reachability_check(now_s)
                     if not event.reused:
-                        self._swarms.delivered(fetching, event.node, now_s, effects)
+                        self._torrents.delivered(fetching, event.node, now_s, effects)
                     if download.held != held:
                         fetching.progress_at_s = now_s
                 case ev.ChunkCorrupt():
@@ -279,19 +279,19 @@ class Downloads:
         self._answer_cached(fetching, effects)
         if fetching.version.size_bytes:
             self._session.send(control.Replicas([version_id]), effects)
-        self._swarms.complete(version_id, fetching, now_s, effects)
+        self._torrents.complete(version_id, fetching, now_s, effects)
 
     def answer_blocked(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         """The file has arrived by another route: reply to the requests of its blocked download.
 
-        Neighbours introduced in the meantime have had no announcement yet.
+        Partners introduced in the meantime have had no announcement yet.
         """
         fetching = self.wanted.get(version_id)
         if fetching is not None:
             assert fetching.phase is Phase.BLOCKED, "fetched while a replica was added"
             del self.wanted[version_id]
             self._answer_cached(fetching, effects)
-            self._swarms.greet_all(version_id, now_s, effects)
+            self._torrents.greet_all(version_id, now_s, effects)
 
     def _answer_cached(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
         version_id = fetching.version.version_id
@@ -340,7 +340,7 @@ class Downloads:
         self._leases.cancel(version_id, reason)
         if fetching.joined or isinstance(fetching.version, BaseGroup):  # which may have a claim
             self._session.send(control.Leave(version_id), effects)
-        self._swarms.leave(version_id, now_s, effects)
+        self._torrents.leave(version_id, now_s, effects)
         if fetching.phase is not Phase.BLOCKED:
             self.pending_io.drop(version_id, effects, keep=keep)
         if isinstance(fetching.version, BaseGroup):
@@ -360,7 +360,7 @@ class Downloads:
         if not fetching.joined:
             fetching.membership = Membership.JOINED
         fetching.paused = False
-        for user in fetching.users:  # the swarm queues for a slot once per user
+        for user in fetching.users:  # the torrent queues for a slot once per user
             join = control.Join(
                 fetching.version.version_id,
                 fetching.file_server,
@@ -390,11 +390,11 @@ class Downloads:
         )
 
     def joined(self, message: control.Joined, now_s: float, effects: list[NodeEffect]) -> None:
-        """Handle the tracker's reply to ``Join``, which names the swarm's chunk size."""
+        """Handle the tracker's reply to ``Join``, which names the torrent's chunk size."""
         fetching = self.wanted.get(message.version_id)
         if fetching is None or message.chunk_size_bytes == fetching.chunk_size_bytes:
             return
-        # The swarm uses another chunk size (the settings differ): restart with that one.
+        # The torrent uses another chunk size (the settings differ): restart with that one.
         fetching.chunk_size_bytes = message.chunk_size_bytes
         fetching.download = None
         self._leases.cancel(message.version_id, "the swarm uses a different chunk size")
@@ -420,7 +420,7 @@ class Downloads:
         self.timers.set_by(version_id, self.wanted[version_id].due_s(now_s))
 
     def _disarm(self, version_id: bytes) -> None:
-        """Cancel a download's timer and its claims on buffers and memory."""
+        """Cancel a download's timer and its requests for buffers and memory."""
         self.timers.set(version_id, None)
         self.flights.forget(version_id)
         self._in_memory.discard(version_id)
@@ -433,12 +433,12 @@ class Downloads:
             return
         for request in fetching.take_timed_out(now_s):
             del self._requests[request]
-            reason, reason_code = why_stalled(fetching, self._session, self._swarms, now_s)
+            reason, reason_code = why_stalled(fetching, self._session, self._torrents, now_s)
             effects.append(ev.AnswerOriginal(request, version_id, reason, reason_code))
         if missing := fetching.take_missing_report(now_s):
             self._session.send(control.Missing(version_id, mask_to_bytes(missing)), effects)
         if fetching.take_reachability_check(now_s):
-            self._swarms.report_unreachable(fetching, now_s, effects)
+            self._torrents.report_unreachable(fetching, now_s, effects)
         self.advance(version_id, now_s, effects)
 
     def check(self) -> None:

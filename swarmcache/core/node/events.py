@@ -149,7 +149,7 @@ class FilesWanted(Struct):
 class SpaceReserved(Struct):
     """Space for the whole file is reserved. ``ChunksRecovered`` follows.
 
-    ``older``: the digests of older copies on this node, from which the driver takes whole runs.
+    ``older``: the digests of older copies on this node, from which the driver takes whole spans.
     """
 
     version_id: bytes
@@ -330,7 +330,7 @@ class ChunkArrived(Struct):
     """The chunk requested from this peer has the expected checksum and is on disk.
 
     ``reused``: the driver took it from an older copy on this node, and the peer sent nothing.
-    ``turnaround_s``: the connection's round trip time plus the time to hash and write the run.
+    ``turnaround_s``: the connection's round trip time plus the time to hash and write the span.
     ``receive_s``: the time from its first byte to its last, or 0 if that is not known.
     """
 
@@ -342,8 +342,8 @@ class ChunkArrived(Struct):
     receive_s: float = 0.0
 
 
-class RunProgressed(Struct):
-    """More bytes of a run that takes long have arrived from a peer. Not one of its final events."""
+class SpanProgressed(Struct):
+    """More bytes of a slow span have arrived from a peer. Not one of its final events."""
 
     version_id: bytes
     node: str
@@ -553,7 +553,7 @@ NodeEvent: TypeAlias = (
     | PeerBusy
     | UploadSlotFree
     | PeerUnreachable
-    | RunProgressed
+    | SpanProgressed
     | FilesArrived
     | FilesCorrupt
     | HolderBusy
@@ -607,8 +607,8 @@ class ReserveSpace(Struct):
 
 
 class FetchChunk(Struct):
-    """Fetch, verify and write a run of chunks, from ``chunk`` on. Ends in exactly one of the five
-    chunk events, which name the run by that chunk.
+    """Fetch, verify and write a span of chunks, from ``chunk`` on. Ends in exactly one of the five
+    chunk events, which name the span by that chunk.
 
     ``digest``: the digests of its chunks, concatenated.
     ``held_chunks``: how many chunks of the file this node has. ``deadline_s``: the total timeout.

@@ -1,6 +1,6 @@
 """The phase, the waiting requests and the timeouts of one download.
 
-Chunk scheduling is in ``swarming/download.py``.
+Chunk scheduling is in ``torrenting/download.py``.
 
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
 timeout is much longer while the local disk works on the file. Waiting for the file server is no
@@ -23,8 +23,8 @@ from enum import Enum, auto
 from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
 from swarmcache.core.groups import Group
-from swarmcache.core.node.swarming.download import Download
-from swarmcache.core.node.swarming.open_members import OpenMembers
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrenting.open_members import OpenMembers
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
 
 # A stalled download reports the chunks that it cannot get to the tracker at this interval.
@@ -225,7 +225,7 @@ class Fetching:
         return timed_out
 
     def take_missing_report(self, now_s: float) -> int:
-        """Mask of the chunks that no neighbour supplies, if a report is due. The tracker may not
+        """Mask of the chunks that no partner supplies, if a report is due. The tracker may not
         know yet that their holder is gone."""
         if not self._expects_chunks() or now_s < self._missing_report_due_s():
             return 0
@@ -233,7 +233,7 @@ class Fetching:
         return self.download.unreachable(now_s) if self.download is not None else 0
 
     def postpone_reachability_check(self, now_s: float) -> None:
-        """The download is about to join its swarm, or a peer has delivered a chunk."""
+        """The download is about to join its torrent, or a peer has delivered a chunk."""
         self.reachability_due_s = now_s + self.unreachable_after_s
 
     def trusts_untried_peers(self, now_s: float) -> bool:
@@ -241,7 +241,7 @@ class Fetching:
         return now_s < self.delivered_at_s + UNTRIED_FACTOR * self.unreachable_after_s
 
     def skip_reachability_timeout(self, now_s: float) -> None:
-        """All neighbours are known to be unreachable: make the first check due now.
+        """All partners are known to be unreachable: make the first check due now.
 
         Only the first, since the tracker may answer a report with another introduction.
         """

@@ -15,7 +15,7 @@ from msgspec import Struct, field
 
 from swarmcache.core.groups import Group
 
-# A group is served for this long after it was completed or offered, and then as long as a neighbour
+# A group is served for this long after it was completed or offered, and then as long as a partner
 # wants it. The tracker offers it again when it is needed.
 SERVED_S = 20.0
 SERVED_MAX = 512
@@ -32,7 +32,7 @@ class _Open(Struct):
 class Groups:
     """The *open* groups, which are being downloaded, and the complete ones that are served.
 
-    ``is_seeded``: whether a neighbour wants a complete file version from this node.
+    ``is_seeded``: whether a partner wants a complete file version from this node.
     """
 
     def __init__(self, is_seeded: Callable[[bytes], bool]) -> None:

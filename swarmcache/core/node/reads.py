@@ -11,8 +11,8 @@ from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.small_files import SmallFiles
-from swarmcache.core.node.swarming.runs import shortest_run_bytes
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrenting.spans import shortest_span_bytes
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.core.node.writes import Writes
 from swarmcache.protocol import control
 
@@ -28,14 +28,14 @@ class LeasedReads:
         downloads: Downloads,
         small_files: SmallFiles,
         session: Session,
-        swarms: Swarms,
+        torrents: Torrents,
         writes: Writes,
     ) -> None:
         self._leases = leases
         self._downloads = downloads
         self._small_files = small_files
         self._session = session
-        self._swarms = swarms
+        self._torrents = torrents
         self._writes = writes
 
     def begin(self, message: control.Lease, now_s: float, effects: list[NodeEffect]) -> None:
@@ -132,9 +132,9 @@ class LeasedReads:
             self._session.send(cancelled, effects)
         elif isinstance(event, ev.RangeReadDone):
             done = control.RangeRead(lease_id, version_id, event.read_bytes, event.elapsed_s)
-            run_bytes = shortest_run_bytes(self._downloads.flights.rate.bytes_per_s)
-            if fetching is not None and run_bytes >= 2 * fetching.chunk_size_bytes:
-                done.run_bytes = run_bytes
+            span_bytes = shortest_span_bytes(self._downloads.flights.rate.bytes_per_s)
+            if fetching is not None and span_bytes >= 2 * fetching.chunk_size_bytes:
+                done.span_bytes = span_bytes
             self._session.send(done, effects)
         else:
             held = b"" if event.source_changed else self._held_of(lease)
@@ -191,7 +191,7 @@ class LeasedReads:
 
     def _held_of(self, lease: NodeLease) -> bytes:
         """The encoded mask of the lease's chunks that this node holds."""
-        held = self._swarms.held(lease.version_id)
+        held = self._torrents.held(lease.version_id)
         return mask_to_bytes(held & range_mask(lease.first, lease.count))
 
 

@@ -19,7 +19,7 @@ from swarmcache.core.node.groups import Groups
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.stalls import why_stalled
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.protocol import control
 
 
@@ -30,16 +30,16 @@ class SmallFiles:
     """
 
     def __init__(
-        self, downloads: Downloads, session: Session, swarms: Swarms, leases: Leases
+        self, downloads: Downloads, session: Session, torrents: Torrents, leases: Leases
     ) -> None:
         self._downloads = downloads
         self._wanted = downloads.wanted
         self._pending_io = downloads.pending_io
         self._session = session
-        self._swarms = swarms
+        self._torrents = torrents
         self._leases = leases
         self.batches = Batches()
-        self.groups = Groups(swarms.is_seeded)
+        self.groups = Groups(torrents.is_seeded)
 
     def awaited(self, version_id: bytes) -> Fetching | None:
         """The download that brings a file: that of its group, or else its own."""
@@ -67,7 +67,7 @@ class SmallFiles:
 
     def fetch_ended(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
         if isinstance(event, ev.FilesArrived):
-            self._swarms.unreachable.reached(event.node, data_port=True)
+            self._torrents.unreachable.reached(event.node, data_port=True)
             count = len(event.version_ids)
             # ``Downloads.want`` has counted the files that a download waits for.
             self._session.count_misses(
@@ -76,7 +76,7 @@ class SmallFiles:
             self._session.count_chunks(count, event.size_bytes)
             self._session.send(control.Replicas(event.version_ids), effects)
         elif isinstance(event, ev.FilesCorrupt):
-            self._swarms.distrust(event.node, event.version_id, now_s, effects)
+            self._torrents.distrust(event.node, event.version_id, now_s, effects)
             self._session.send(control.ReportCorrupt(event.version_id, event.node), effects)
         self.batches.fetch_ended(event, now_s, effects)
         self._leave_batches(now_s, effects)
@@ -85,8 +85,8 @@ class SmallFiles:
         self, message: control.HeldBy, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Pass the tracker's reply to its batch, and start a download for each new group."""
-        avoided = set(self._swarms.distrusted(now_s))
-        outages = self._swarms.unreachable.current(now_s)
+        avoided = set(self._torrents.distrusted(now_s))
+        outages = self._torrents.unreachable.current(now_s)
         avoided.update(node for node, outage in outages.items() if outage.data_port)
         for group, batch in self.batches.holders_received(message, avoided, now_s, effects):
             if group.version_id in self._pending_io or self._leases.reads(group.version_id):
@@ -164,7 +164,7 @@ class SmallFiles:
     def forget_groups(self, ids: list[bytes], now_s: float, effects: list[NodeEffect]) -> None:
         for version_id in ids:
             effects.append(ev.ForgetGroup(version_id))
-            self._swarms.drop_replica(version_id, now_s, effects)
+            self._torrents.drop_replica(version_id, now_s, effects)
 
     # --- time -------------------------------------------------------------------------------------
 
@@ -187,7 +187,7 @@ class SmallFiles:
         group = fetching.version
         if not isinstance(group, Group) or not fetching.is_abandoned(now_s):
             return False
-        reason, code = why_stalled(fetching, self._session, self._swarms, now_s)
+        reason, code = why_stalled(fetching, self._session, self._torrents, now_s)
         missing = [each for each in group.member_ids if self.awaited(each) is fetching]
         self.batches.group_timed_out(group.version_id, missing, reason, code)
         for member_id in missing:

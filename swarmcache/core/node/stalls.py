@@ -6,12 +6,12 @@ import math
 
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S, Fetching
 from swarmcache.core.node.session import Session
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.errors import ReasonCode
 
 
 def why_stalled(
-    fetching: Fetching, session: Session, swarms: Swarms, now_s: float
+    fetching: Fetching, session: Session, torrents: Torrents, now_s: float
 ) -> tuple[str, str]:
     """Why a download makes no progress: a text for the user, and a reason code."""
     waited_s = fetching.timeout_s
@@ -25,13 +25,13 @@ def why_stalled(
     elif session.was_silent(now_s - waited_s / 2, now_s):
         code, cause = ReasonCode.NO_TRACKER, "the tracker did not respond"
     else:
-        code, cause = ReasonCode.STALLED, _why_no_chunks(fetching, swarms, now_s)
+        code, cause = ReasonCode.STALLED, _why_no_chunks(fetching, torrents, now_s)
     return f"no progress for {waited_s:g} s: {cause}", code
 
 
-def _why_no_chunks(fetching: Fetching, swarms: Swarms, now_s: float) -> str:
+def _why_no_chunks(fetching: Fetching, torrents: Torrents, now_s: float) -> str:
     """Blame the first unreachable peer, or else silent peers, or else the lack of any source."""
-    for node, outage in swarms.outages(fetching, now_s).items():
+    for node, outage in torrents.outages(fetching, now_s).items():
         return (
             f"peer {node} is unreachable ({outage.reason}), and the missing chunks could not be"
             " read from the file server; check the firewall and daemon.advertise"

@@ -31,14 +31,14 @@ from swarmcache.core.node.session import (
     Session,
 )
 from swarmcache.core.node.small_files import SmallFiles
-from swarmcache.core.node.swarming.download import Download
-from swarmcache.core.node.swarming.in_flight import (
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrenting.in_flight import (
     BUFFERS_MAX_BYTES,
     STREAMS_MAX,
     FetchEnded,
     InFlight,
 )
-from swarmcache.core.node.swarms import Swarms
+from swarmcache.core.node.torrents import Torrents
 from swarmcache.core.node.writes import Writes
 from swarmcache.core.waits import patience
 from swarmcache.errors import ReasonCode
@@ -83,14 +83,14 @@ class NodeState:
         )
         self.session.serves_groups = groups
         self._writes = Writes(rng, stall_s, self.session)
-        self.swarms = Swarms(
+        self.torrents = Torrents(
             address.node, self._fetching, self.session, lambda node: uploads_of(node) >= window
         )
         self._downloads = Downloads(
             self._fetching,
             InFlight(buffers_bytes_max),
             self.session,
-            self.swarms,
+            self.torrents,
             self.leases,
             stall_s,
             on_group_ended=lambda *ended: self.small_files.group_ended(*ended),  # noqa: PLW0108
@@ -98,9 +98,9 @@ class NodeState:
             file_workers=file_workers,
         )
         self.small_files: SmallFiles = SmallFiles(
-            self._downloads, self.session, self.swarms, self.leases
+            self._downloads, self.session, self.torrents, self.leases
         )
-        parts = (self._downloads, self.small_files, self.session, self.swarms)
+        parts = (self._downloads, self.small_files, self.session, self.torrents)
         self._reads = LeasedReads(self.leases, *parts, self._writes)
         self._disk_events = DiskEvents(
             *parts,
@@ -128,18 +128,18 @@ class NodeState:
             case ev.TimePassed():
                 self._handle_time(now_s, effects)
             case ev.UploadSlotFree():
-                self.swarms.unchoke(event.node, event.version_id, effects)
+                self.torrents.unchoke(event.node, event.version_id, effects)
             case ev.ReaderDetached():
                 if (lease := self.leases.detach(event.lease_id)) is not None:
                     self._downloads.end_io(lease.version_id, effects)
-            case ev.RunProgressed():
+            case ev.SpanProgressed():
                 if (fetching := self._fetching.get(event.version_id)) is not None:
                     fetching.receiving_from(event.node, now_s)
             case ev.KeysChanged():
                 self.session.heartbeat_now(now_s)
                 self._handle_time(now_s, effects)
             case ev.PeerConnected() | ev.PeerLost() | ev.NodesChanged():
-                for version_id in self.swarms.reconnect(event, now_s, effects):
+                for version_id in self.torrents.reconnect(event, now_s, effects):
                     self._downloads.advance(version_id, now_s, effects)
             case ev.TrackerConnected() | ev.TrackerLost():
                 self._handle_tracker_connection(event, now_s, effects)
@@ -161,7 +161,7 @@ class NodeState:
         at_s = self._downloads.timers.next_at_s()
         others_s = (
             self.session.wake_at_s(),
-            self.swarms.wake_at_s(),
+            self.torrents.wake_at_s(),
             self._writes.wake_at_s(),
             self.small_files.batches.wake_at_s(),
             self.small_files.groups.wake_at_s(),
@@ -177,7 +177,7 @@ class NodeState:
         """Assert the invariants."""
         self.session.check()
         self.leases.check(self._downloads.pending_io)
-        self.swarms.check()
+        self.torrents.check()
         self._writes.check()
         self._queries.check()
         self._scans.check()
@@ -288,13 +288,13 @@ class NodeState:
             case control.Joined():
                 self._downloads.joined(message, now_s, effects)
             case control.Query():
-                held = self.swarms.held(message.version_id) & mask_from_bytes(message.wanted)
+                held = self.torrents.held(message.version_id) & mask_from_bytes(message.wanted)
                 answer = control.Holding(message.version_id, message.query_id, mask_to_bytes(held))
                 self.session.send(answer, effects)
             case control.Revoked():
                 self._downloads.source_changed(message, now_s, effects)
             case control.Suspected():
-                self.swarms.verify(message.version_id, now_s, effects)
+                self.torrents.verify(message.version_id, now_s, effects)
             case control.Refused():
                 if message.version_id:
                     self._downloads.abandon(
@@ -314,16 +314,16 @@ class NodeState:
     def _handle_peers(
         self, message: control.Peers, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """Meet the neighbours that the tracker introduces for one file version."""
+        """Meet the partners that the tracker introduces for one file version."""
         version_id = message.version_id
         fetching = self._fetching.get(version_id)
         for address in message.peers[: self._peers_max]:
-            self.swarms.meet(address, version_id, now_s, effects, message.chunk_size_bytes)
-        if fetching is not None and self.swarms.all_unreachable(version_id, now_s):
+            self.torrents.meet(address, version_id, now_s, effects, message.chunk_size_bytes)
+        if fetching is not None and self.torrents.all_unreachable(version_id, now_s):
             fetching.skip_reachability_timeout(now_s)
         self._downloads.advance(version_id, now_s, effects)
 
-    # --- neighbours -----------------------------------------------------------------------------
+    # --- partners ---------------------------------------------------------------------------------
 
     def _handle_peer_message(
         self, node: str, message: control.BetweenNodes, now_s: float, effects: list[NodeEffect]
@@ -331,10 +331,10 @@ class NodeState:
         version_id = message.version_id
         match message:
             case control.Have():
-                download = self.swarms.receive_have(node, message, now_s, effects)
+                download = self.torrents.receive_have(node, message, now_s, effects)
                 if download is None:
                     return
-                if download.peer_has(node, message.chunks, message.digests, runs=message.runs):
+                if download.peer_has(node, message.chunks, message.digests, spans=message.spans):
                     self._downloads.advance(version_id, now_s, effects)
                 if message.unchoke:
                     download.peer_unchoked(node)
@@ -345,13 +345,13 @@ class NodeState:
                     download.peer_brings(node, message.coming, now_s)
                     self._downloads.advance(version_id, now_s, effects)
             case control.Gone():
-                self.swarms.part(node, version_id, now_s)
+                self.torrents.part(node, version_id, now_s)
 
     def _handle_fetch_end(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
-        run = self._downloads.flights.end(event, now_s)
+        span = self._downloads.flights.end(event, now_s)
         if isinstance(event, ev.ChunkArrived) and not event.reused:
-            self.session.count_chunks(run.count, run.length_bytes)
-            chunks = range(run.chunk, run.chunk + run.count)
+            self.session.count_chunks(span.count, span.length_bytes)
+            chunks = range(span.chunk, span.chunk + span.count)
             self.small_files.chunks_received(event.version_id, chunks, now_s, effects)
         self._downloads.fetch_ended(event, now_s, effects)
 
@@ -364,7 +364,7 @@ class NodeState:
             self._reads.return_hung(now_s, effects)
         self._scans.tick(now_s, effects)
         self.small_files.tick(now_s, effects)
-        self.swarms.tick(now_s, effects)
+        self.torrents.tick(now_s, effects)
         for version_id in self._downloads.timers.pop_due(now_s):
             fetching = self._fetching.get(version_id)  # a group's timeout ends other downloads
             if fetching is not None and not self.small_files.time_out(fetching, now_s, effects):

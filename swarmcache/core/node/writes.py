@@ -50,7 +50,7 @@ PIECE_S = 0.5
 
 @dataclass(slots=True)
 class Write:
-    """A file that a client wants to write. ``claimed``: a slot was requested from the tracker.
+    """A file that a client wants to write. ``requested``: a slot was requested from the tracker.
 
     ``unanswered``: messages that the client has not acknowledged. ``turn_over``: other requests
     have waited long, so the promise is not renewed. ``hung_since_s``: the last progress of a hung
@@ -61,7 +61,7 @@ class Write:
     write_id: bytes
     wanted: WriteWanted
     since_s: float
-    claimed: bool = False
+    requested: bool = False
     lease_id: int | None = None
     promised_until_s: float = -math.inf
     unanswered: int = 0
@@ -105,7 +105,7 @@ class Writes:
         write = Write(self._rng.randbytes(WRITE_ID_BYTES), event, now_s)
         self._writes[event.request] = write
         self._by_id[write.write_id] = write
-        self._claim(write, now_s, effects)
+        self._request_slot(write, now_s, effects)
         self._fall_back_if_stalled(write, now_s, effects)
 
     def answered(self, event: WriterAnswered, now_s: float, effects: list[NodeEffect]) -> None:
@@ -116,7 +116,7 @@ class Writes:
         write.unanswered -= 1
         if event.busy_s is not None:
             self._note_busy(write, event.busy_s, now_s, effects)
-        self._claim(write, now_s, effects)
+        self._request_slot(write, now_s, effects)
 
     def _note_busy(
         self, write: Write, busy_s: float, now_s: float, effects: list[NodeEffect]
@@ -132,9 +132,9 @@ class Writes:
             write.hung_since_s = now_s - busy_s
         if write.lease_id is None:
             if write.hung_since_s is not None:
-                self._unclaim(write, effects)
+                self._give_up_slot(write, effects)
         elif now_s >= write.quiet_at_s and busy_s < PIECE_S:  # progress since the promise ended
-            self._unclaim(write, effects)
+            self._give_up_slot(write, effects)
 
     def hung(self) -> Iterator[tuple[str, float]]:
         """The file server and the last progress of each hung client."""
@@ -147,7 +147,7 @@ class Writes:
         write = self._writes.pop(request, None)
         if write is not None:
             del self._by_id[write.write_id]
-            self._unclaim(write, effects)
+            self._give_up_slot(write, effects)
 
     # --- the tracker ----------------------------------------------------------------------------
 
@@ -165,14 +165,14 @@ class Writes:
         """Request slots again. Call this after ``Session.begin``, which has sent ``held()``."""
         self._tracker_at_s = now_s
         for write in self._writes.values():
-            self._claim(write, now_s, effects)
+            self._request_slot(write, now_s, effects)
 
     def tracker_lost(self, now_s: float) -> None:
         """The connection was lost or could not be made. Call this before ``Session.end``."""
         if self._session.connected or self._tracker_at_s is None:
             self._tracker_at_s = now_s
         for write in self._writes.values():
-            write.claimed = False
+            write.requested = False
 
     def registered(self, message: Registered, now_s: float, effects: list[NodeEffect]) -> None:
         """Drop the leases that the tracker has not adopted, and renew the others."""
@@ -194,7 +194,7 @@ class Writes:
         """Pass a granted slot to its client. If that is gone, ``EndWrite`` was already sent."""
         self._tracker_at_s = now_s
         write = self._by_id.get(message.write_id)
-        if write is None or not write.claimed or write.lease_id is not None:
+        if write is None or not write.requested or write.lease_id is not None:
             return
         write.lease_id = message.lease_id
         write.turn_over = False
@@ -218,8 +218,8 @@ class Writes:
                     write.probed_until_s = now_s + PIECE_S
                     self._send_slot(write, None, effects)
                 else:
-                    self._unclaim(write, effects)
-            self._claim(write, now_s, effects)
+                    self._give_up_slot(write, effects)
+            self._request_slot(write, now_s, effects)
             self._fall_back_if_stalled(write, now_s, effects)
 
     def check(self) -> None:
@@ -230,13 +230,17 @@ class Writes:
             assert self._by_id[write.write_id] is write, "a write under the wrong id"
             promised = write.promised_until_s > -math.inf
             assert write.lease_id is None or promised, "a lease without a promise"
-            assert self._session.connected or not write.claimed, "a slot request without a tracker"
+            assert self._session.connected or not write.requested, (
+                "a slot request without a tracker"
+            )
 
     def _due_s(self, write: Write) -> float:
         if write.lease_id is not None:
             return max(write.quiet_at_s, write.probed_until_s)
         stalled_at_s = self._stalled_at_s(write)
-        return min(write.quiet_at_s, stalled_at_s) if self._may_claim(write) else stalled_at_s
+        return (
+            min(write.quiet_at_s, stalled_at_s) if self._may_request_slot(write) else stalled_at_s
+        )
 
     def _stalled_at_s(self, write: Write) -> float:
         """When a write stops waiting for the tracker, and continues without a slot."""
@@ -268,24 +272,24 @@ class Writes:
 
     # --- one file -------------------------------------------------------------------------------
 
-    def _may_claim(self, write: Write) -> bool:
+    def _may_request_slot(self, write: Write) -> bool:
         """Whether to request a slot for a write. An unresponsive or hung client gets none."""
-        idle = not write.claimed and write.lease_id is None and write.hung_since_s is None
+        idle = not write.requested and write.lease_id is None and write.hung_since_s is None
         return self._session.connected and idle and write.unanswered == 0
 
-    def _claim(self, write: Write, now_s: float, effects: list[NodeEffect]) -> None:
+    def _request_slot(self, write: Write, now_s: float, effects: list[NodeEffect]) -> None:
         """Request a slot, if the write needs one and its previous promise has expired."""
-        if self._may_claim(write) and now_s >= write.quiet_at_s:
-            write.claimed = True
+        if self._may_request_slot(write) and now_s >= write.quiet_at_s:
+            write.requested = True
             wanted = write.wanted
             message = WantWrite(write.write_id, wanted.file_server, wanted.user, wanted.scan)
             self._session.send(message, effects)
 
-    def _unclaim(self, write: Write, effects: list[NodeEffect]) -> None:
+    def _give_up_slot(self, write: Write, effects: list[NodeEffect]) -> None:
         """Withdraw the request for a slot, or return the lease."""
-        if write.claimed or write.lease_id is not None:
+        if write.requested or write.lease_id is not None:
             self._session.send(EndWrite(write.write_id), effects)
-        write.claimed = False
+        write.requested = False
         write.lease_id = None
 
     def _send_slot(self, write: Write, until_s: float | None, effects: list[NodeEffect]) -> None:

@@ -1,6 +1,6 @@
 """Admission control: bounds the work that the tracker does between two polls of its sockets.
 
-After a restart all nodes announce their replicas, and a large job makes all nodes join one swarm.
+After a restart all nodes announce their replicas, and a large job makes all nodes join one torrent.
 Either takes seconds, in which unanswered heartbeats would let leases expire. So expensive messages
 are handled in slices of a few milliseconds, and queued while the slice's budget is spent. The queue
 is here and not in the sockets, where heartbeats and pings would wait behind it.
@@ -48,7 +48,7 @@ QUEUED_MAX_BYTES = 1 << 30
 # A join notifies ten members, and a frame for each costs more than the join. So a notification may
 # wait for others, this long per session in the queue: about as long as the queue itself takes.
 NOTIFY_DELAY_S = 2e-4
-# The new member waits at least 1.2 s for a neighbour to dial before it reports it as unreachable.
+# The new member waits at least 1.2 s for a partner to dial before it reports it as unreachable.
 NOTIFY_DELAY_MAX_S = 1.0
 
 _EXPENSIVE = (DividePacks, Join, Leave, Locate, Missing, Replicas, WhoHas)

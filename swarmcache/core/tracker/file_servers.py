@@ -25,7 +25,7 @@ from swarmcache.protocol.control import (
 # status keeps this many idle ones.
 IDLE_SERVERS_MAX = 256
 
-Claim = TypeVar("Claim", bound=HeldLease | HeldWrite | Join | WantWrite)
+NamesServer = TypeVar("NamesServer", bound=HeldLease | HeldWrite | Join | WantWrite)
 
 
 class FileServer(Struct):
@@ -42,7 +42,7 @@ class FileServers:
     def __init__(self, slots_max: Callable[[str], int], statistics: TrackerStatistics) -> None:
         self._slots_max = slots_max
         self._statistics = statistics
-        self.active: dict[str, FileServer] = {}  # with claims or leases, now or recently
+        self.active: dict[str, FileServer] = {}  # with tickets or leases, now or recently
         self.idle: dict[str, FileServer] = {}  # all others, longest idle first
 
     def get(self, name: str) -> FileServer:
@@ -97,6 +97,6 @@ def hung_by_file_server(
     return merged
 
 
-def _resolved(claim: Claim, configured: Container[str]) -> Claim:
-    """The claim with its mount source replaced by the name of its file server."""
-    return replace(claim, file_server=file_server_of(claim.file_server, configured))
+def _resolved(message: NamesServer, configured: Container[str]) -> NamesServer:
+    """The message with its mount source replaced by the name of its file server."""
+    return replace(message, file_server=file_server_of(message.file_server, configured))

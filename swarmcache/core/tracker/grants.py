@@ -4,7 +4,7 @@ A restarted tracker cannot learn the leases of nodes that have not reconnected. 
 journalled, and it grants nothing until every journalled lease has been announced or must have
 expired. ``handover.py`` covers the leases of an acting tracker, which are not in the journal.
 
-A *swarm* is the nodes that exchange one file version, and sets of its chunks are bit masks. A
+A *torrent* is the nodes that exchange one file version, and sets of its chunks are bit masks. A
 *stranded* member cannot reach the peers that have some chunks, and so reads them again.
 
 Invariants: every outstanding lease occupies a slot in its file server's ledger; every occupied slot
@@ -31,7 +31,7 @@ from swarmcache.core.tracker.handover import LEASE_S, Handover
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.ranges import choose_range
 from swarmcache.core.tracker.scans import TrackerScans
-from swarmcache.core.tracker.swarms import STRANDED_REPORT_MAX_S, Member, Swarm, TrackerSwarms
+from swarmcache.core.tracker.torrents import STRANDED_REPORT_MAX_S, Member, Torrent, TrackerTorrents
 from swarmcache.core.tracker.writes import TrackerWrites, Write
 from swarmcache.protocol import control
 
@@ -44,7 +44,7 @@ PACK_LEASES_PER_NODE_MAX = 8
 PACK_LEASES_MAX_BYTES = 32 << 20
 PACK_LEASES_PER_WORKER_BYTES = 8 << 20
 # A reader gets the next range too if it was at most this much slower than the previous reader,
-# because the whole swarm waits for what it reads. With one node in twenty at a tenth of the rate,
+# because the whole torrent waits for what it reads. With one node in twenty at a tenth of the rate,
 # 40 simulated nodes took 4.07 s for 256 MiB with round-robin readers and 2.33 s with this rule
 # (2.32 s without slow nodes).
 FAST_READER_FACTOR = 1.5
@@ -59,7 +59,7 @@ CANDIDATES_MAX = 256
 
 
 class LeasedRange(Struct):
-    """Chunks that a node is reading. ``void``: the lease keeps its slot, but the swarm no longer
+    """Chunks that a node is reading. ``void``: the lease keeps its slot, but the torrent no longer
     expects its chunks."""
 
     lease_id: int
@@ -84,7 +84,8 @@ def holder_deadline_s(node: Node, now_s: float) -> float:
 def _pack_leases_max(member: Member) -> int:
     """How many leases on packs a member may have at once: one more for each that it has read.
 
-    Otherwise the first node of a crowd would take all slots, and the swarm would wait for its link.
+    Otherwise the first node of a crowd would take all slots, and the torrent would wait for its
+    link.
     """
     if member.failures:
         return 1
@@ -99,14 +100,14 @@ def _pack_leases_max(member: Member) -> int:
 class Grants:
     """The leases of all file servers.
 
-    Call ``grant`` after every change that may free a slot or give a swarm a reader.
+    Call ``grant`` after every change that may free a slot or give a torrent a reader.
     """
 
     def __init__(
         self,
         servers: FileServers,
         nodes: TrackerNodes,
-        swarms: TrackerSwarms,
+        torrents: TrackerTorrents,
         writes: TrackerWrites,
         scans: TrackerScans,
         handover: Handover,
@@ -116,7 +117,7 @@ class Grants:
     ) -> None:
         self._servers = servers
         self._nodes = nodes
-        self._swarms = swarms
+        self._torrents = torrents
         self._writes = writes
         self._scans = scans
         self._handover = handover
@@ -132,37 +133,41 @@ class Grants:
         for name in list(self._servers.active):
             self.grant(name, now_s, effects)
 
-    def grant_swarm(self, swarm: Swarm | None, now_s: float, effects: list[TrackerEffect]) -> None:
-        """Grant after a change in this swarm, which may have a reader now."""
-        if swarm is not None:
-            self.grant(swarm.file_server, now_s, effects)
+    def grant_torrent(
+        self, torrent: Torrent | None, now_s: float, effects: list[TrackerEffect]
+    ) -> None:
+        """Grant after a change in this torrent, which may have a reader now."""
+        if torrent is not None:
+            self.grant(torrent.file_server, now_s, effects)
 
     def grant(self, file_server: str, now_s: float, effects: list[TrackerEffect]) -> None:
-        """Give each free slot of a file server to the first queued claim that can use it."""
+        """Give each free slot of a file server to the first queued ticket that can use it."""
         if self._earlier or self._handover.holding:
             return
         server = self._servers.get(file_server)
         while server.ledger.free:
-            for claim, user in server.ledger.waiting():
-                write = self._writes.claimed(claim)
+            for ticket, user in server.ledger.waiting():
+                write = self._writes.with_ticket(ticket)
                 if write is not None:
                     if not server.ledger.admits(write.node):
                         continue
                     self._lease_write(write, now_s, effects)
                     break
-                swarm = self._swarms[claim]
-                chosen = self._choose_reader(swarm, now_s) or self._choose_stranded(swarm, now_s)
+                torrent = self._torrents[ticket]
+                chosen = self._choose_reader(torrent, now_s) or self._choose_stranded(
+                    torrent, now_s
+                )
                 if chosen is not None:
-                    self._lease(server, swarm, *chosen, user, now_s, effects)
+                    self._lease(server, torrent, *chosen, user, now_s, effects)
                     break
-                server.statistics.waits_for_reader(claim)
+                server.statistics.waits_for_reader(ticket)
             else:
-                return  # no claim can use a slot
+                return  # no ticket can use a slot
 
     def _lease(
         self,
         server: FileServer,
-        swarm: Swarm,
+        torrent: Torrent,
         name: str,
         chunks: int,
         user: str,
@@ -172,22 +177,24 @@ class Grants:
         """Lease a range of the mask ``chunks`` to the node ``name``, on the turn of ``user``."""
         node = self._nodes[name]
         rate = node.read_bytes_per_s or server.read_bytes_per_s
-        downloads = self._swarms.downloads_of(name)
-        member, slots = swarm.members[name], server.ledger.slots_max
-        first, count = choose_range(swarm, member, chunks, rate, slots, downloads)
+        downloads = self._torrents.downloads_of(name)
+        member, slots = torrent.members[name], server.ledger.slots_max
+        first, count = choose_range(torrent, member, chunks, rate, slots, downloads)
         lease_id = self._new_lease(node, now_s, effects)
 
         extent = (first, count)
-        leased = LeasedRange(lease_id, swarm.version_id, swarm.file_server, name, *extent, now_s)
+        leased = LeasedRange(
+            lease_id, torrent.version_id, torrent.file_server, name, *extent, now_s
+        )
         self.ranges[lease_id] = leased
         server.statistics.read_begins()
-        server.ledger.grant(lease_id, swarm.version_id, name, user, now_s + LEASE_S)
+        server.ledger.grant(lease_id, torrent.version_id, name, user, now_s + LEASE_S)
         node.leases.add(lease_id)
-        self._swarms.reading_begins(swarm, name, leased.mask, now_s)
-        member.range_bytes = count * swarm.layout.chunk_size_bytes
+        self._torrents.reading_begins(torrent, name, leased.mask, now_s)
+        member.range_bytes = count * torrent.layout.chunk_size_bytes
         until_s = holder_deadline_s(node, now_s)
         self._nodes.send(
-            name, control.Lease(lease_id, swarm.version_id, first, count, until_s), effects
+            name, control.Lease(lease_id, torrent.version_id, first, count, until_s), effects
         )
 
     def _lease_write(self, write: Write, now_s: float, effects: list[TrackerEffect]) -> None:
@@ -216,52 +223,54 @@ class Grants:
 
     # --- choosing a reader ------------------------------------------------------------------------
 
-    def _choose_reader(self, swarm: Swarm, now_s: float) -> tuple[str, int] | None:
+    def _choose_reader(self, torrent: Torrent, now_s: float) -> tuple[str, int] | None:
         """Choose the next reader, and return it with the chunks that it may read.
 
         The first able member is chosen and moved to the back; ``range_read`` moves it to the front
         again if it was fast. Where racks are known, the rack with the fewest readers goes first, so
         that each reads its share.
         """
-        if not swarm.unread or swarm.deferred:
+        if not torrent.unread or torrent.deferred:
             return None
-        able = self._able_to_read(swarm, now_s)
-        if swarm.neighbourhood.racks:
-            reading = Counter(self._racks_of_readers(swarm))
+        able = self._able_to_read(torrent, now_s)
+        if torrent.partner_graph.racks:
+            reading = Counter(self._racks_of_readers(torrent))
             first = itertools.islice(able, CANDIDATES_MAX)
-            name = min(first, key=lambda it: reading[swarm.neighbourhood.rack_of(it)], default=None)
+            name = min(
+                first, key=lambda it: reading[torrent.partner_graph.rack_of(it)], default=None
+            )
         else:
             name = next(able, None)
         if name is None:
             return None
-        swarm.order.remove(name)
-        swarm.order.append(name)
-        return name, swarm.unread_by(swarm.members[name])
+        torrent.order.remove(name)
+        torrent.order.append(name)
+        return name, torrent.unread_by(torrent.members[name])
 
-    def _choose_stranded(self, swarm: Swarm, now_s: float) -> tuple[str, int] | None:
+    def _choose_stranded(self, torrent: Torrent, now_s: float) -> tuple[str, int] | None:
         """The first stranded member that may read now, and the chunks that it may read."""
-        for name in swarm.stranded:
-            chunks = swarm.to_reread_by(name)
-            if chunks and self._can_reread(swarm, name, now_s):
+        for name in torrent.stranded:
+            chunks = torrent.to_reread_by(name)
+            if chunks and self._can_reread(torrent, name, now_s):
                 return name, chunks
         return None
 
-    def _can_reread(self, swarm: Swarm, name: str, now_s: float) -> bool:
-        member = swarm.members[name]
-        admitted = self._servers.ledger(swarm.file_server).admits(name)
+    def _can_reread(self, torrent: Torrent, name: str, now_s: float) -> bool:
+        member = torrent.members[name]
+        admitted = self._servers.ledger(torrent.file_server).admits(name)
         return admitted and not member.reading and self._can_read(member, name, now_s)
 
-    def _able_to_read(self, swarm: Swarm, now_s: float) -> Iterator[str]:
+    def _able_to_read(self, torrent: Torrent, now_s: float) -> Iterator[str]:
         """The candidate readers, in order. Hung nodes and untrusted members read only if no other
         member can, the latter for themselves, so that mutual distrust causes no deadlock.
 
         A member gets a further lease on packs only if no other is idle."""
-        ledger = self._servers.ledger(swarm.file_server)
+        ledger = self._servers.ledger(torrent.file_server)
         last_resort = []
         busy = []
         others_read = any_idle = False
-        for name in swarm.order:
-            member = swarm.members[name]
+        for name in torrent.order:
+            member = torrent.members[name]
             if not self._can_read(member, name, now_s):
                 continue
             if member.trusted and name not in ledger.hung:
@@ -271,12 +280,12 @@ class Grants:
                     yield name
                 elif member.reading < _pack_leases_max(member):
                     busy.append(name)
-            elif not member.reading and swarm.unread_by(member) and ledger.admits(name):
+            elif not member.reading and torrent.unread_by(member) and ledger.admits(name):
                 last_resort.append(name)
         if not others_read:
             yield from last_resort
-        elif swarm.pack_ends and not any_idle:
-            yield from sorted(busy, key=lambda name: swarm.members[name].reading)
+        elif torrent.pack_ends and not any_idle:
+            yield from sorted(busy, key=lambda name: torrent.members[name].reading)
 
     def _can_read(self, member: Member, name: str, now_s: float) -> bool:
         """Whether a member is downloading, responds, and is neither paused nor failing."""
@@ -284,11 +293,11 @@ class Grants:
         healthy = member.failures < READ_FAILURES_MAX
         return able and not member.paused and (healthy or member.failed_s + READ_AGAIN_S <= now_s)
 
-    def _racks_of_readers(self, swarm: Swarm) -> Iterator[str]:
-        """The rack of each current reader of this swarm."""
-        for lease in self._servers.ledger(swarm.file_server).leases.values():
-            if lease.claim == swarm.version_id and lease.node in swarm.members:
-                yield swarm.neighbourhood.rack_of(lease.node)
+    def _racks_of_readers(self, torrent: Torrent) -> Iterator[str]:
+        """The rack of each current reader of this torrent."""
+        for lease in self._servers.ledger(torrent.file_server).leases.values():
+            if lease.ticket == torrent.version_id and lease.node in torrent.members:
+                yield torrent.partner_graph.rack_of(lease.node)
 
     # --- ending leases ----------------------------------------------------------------------------
 
@@ -314,15 +323,15 @@ class Grants:
         fast = rate * FAST_READER_FACTOR >= server.read_bytes_per_s
         if rate:
             node.read_bytes_per_s = server.read_bytes_per_s = rate
-        swarm = self._swarms.get(leased.version_id)
+        torrent = self._torrents.get(leased.version_id)
         name = node.address.node
-        if swarm is not None and name in swarm.members:
-            swarm.members[name].failures = 0
-            swarm.members[name].ranges_read += 1
-            swarm.run_bytes = message.run_bytes or swarm.run_bytes
+        if torrent is not None and name in torrent.members:
+            torrent.members[name].failures = 0
+            torrent.members[name].ranges_read += 1
+            torrent.span_bytes = message.span_bytes or torrent.span_bytes
             if fast:
-                swarm.order.remove(name)
-                swarm.order.insert(0, name)
+                torrent.order.remove(name)
+                torrent.order.insert(0, name)
         self.grant(leased.file_server, now_s, effects)
 
     def range_failed(
@@ -338,17 +347,17 @@ class Grants:
             statistics.ran_out()
         else:
             statistics.failed()
-        swarm = self._swarms.get(leased.version_id)
-        if swarm is not None:
-            statistics.read(swarm.layout.mask_bytes(held & leased.mask))
-            member = swarm.members.get(node.address.node)
+        torrent = self._torrents.get(leased.version_id)
+        if torrent is not None:
+            statistics.read(torrent.layout.mask_bytes(held & leased.mask))
+            member = torrent.members.get(node.address.node)
             # The failure counts against the member only if it has read nothing, without hanging.
             if member is not None and not held & leased.mask and not message.hung:
                 member.read_failed(leased.since_s, now_s)
                 if member.failures >= READ_FAILURES_MAX:
                     self._retries_at_s.append(now_s + READ_AGAIN_S)
             if message.source_changed:
-                self._swarms.revoke(swarm, message, effects)
+                self._torrents.revoke(torrent, message, effects)
         self.grant(leased.file_server, now_s, effects)
 
     def _end_range(
@@ -360,10 +369,10 @@ class Grants:
             return None
         self._drop_lease(leased, effects)
         node.leases.discard(lease_id)
-        swarm = self._swarms.get(leased.version_id)
-        if swarm is not None and not leased.void:
+        torrent = self._torrents.get(leased.version_id)
+        if torrent is not None and not leased.void:
             mask = leased.mask
-            self._swarms.reading_ends(swarm, leased.node, mask, mask if held is None else held)
+            self._torrents.reading_ends(torrent, leased.node, mask, mask if held is None else held)
         return leased
 
     def _drop_lease(self, leased: LeasedRange, effects: list[TrackerEffect]) -> None:
@@ -376,7 +385,7 @@ class Grants:
         reading: dict[bytes, int] = {}
         for lease_id in node.leases:
             leased = self.ranges[lease_id]
-            if not leased.void and leased.version_id in self._swarms.of(node.address.node):
+            if not leased.void and leased.version_id in self._torrents.of(node.address.node):
                 leased.void = True
                 reading[leased.version_id] = reading.get(leased.version_id, 0) | leased.mask
         return reading
@@ -416,10 +425,10 @@ class Grants:
         node = self._nodes.get(leased.node)
         if node is not None:
             node.leases.discard(leased.lease_id)
-        swarm = self._swarms.get(leased.version_id)
-        if swarm is not None and not leased.void:
-            self._swarms.reading_ran_out(
-                swarm, leased.node, leased.mask, leased.since_s, now_s, effects
+        torrent = self._torrents.get(leased.version_id)
+        if torrent is not None and not leased.void:
+            self._torrents.reading_ran_out(
+                torrent, leased.node, leased.mask, leased.since_s, now_s, effects
             )
 
     # --- leases from before a reconnection --------------------------------------------------------
@@ -462,63 +471,63 @@ class Grants:
         leased.void = False
         node.leases.add(lease.lease_id)
         self._servers.active[leased.file_server].ledger.renew(leased.lease_id, until_s)
-        swarm = self._swarms.get(leased.version_id)
-        if swarm is not None:
-            self._enter_range(swarm, leased)
-            self._swarms.reclaim(swarm)
+        torrent = self._torrents.get(leased.version_id)
+        if torrent is not None:
+            self._enter_range(torrent, leased)
+            self._torrents.update_ticket(torrent)
         return True
 
-    def swarm_created(self, swarm: Swarm) -> None:
-        """Tell a new swarm which of its chunks are being read under older leases."""
+    def torrent_created(self, torrent: Torrent) -> None:
+        """Tell a new torrent which of its chunks are being read under older leases."""
         for leased in self.ranges.values():
-            if leased.version_id == swarm.version_id:
-                self._enter_range(swarm, leased)
+            if leased.version_id == torrent.version_id:
+                self._enter_range(torrent, leased)
 
-    def _enter_range(self, swarm: Swarm, leased: LeasedRange) -> None:
-        """Mark an outstanding range as not unread. A range that does not fit the swarm's chunk size
-        keeps its slot but is void."""
-        if leased.first + leased.count > swarm.layout.chunk_count:
+    def _enter_range(self, torrent: Torrent, leased: LeasedRange) -> None:
+        """Mark an outstanding range as not unread. A range that does not fit the torrent's chunk
+        size keeps its slot but is void."""
+        if leased.first + leased.count > torrent.layout.chunk_count:
             leased.void = True
         elif not leased.void:
-            swarm.unread &= ~leased.mask
+            torrent.unread &= ~leased.mask
 
     # --- queries ----------------------------------------------------------------------------------
 
     def waits(self, version_id: bytes) -> bool:
-        """Whether unread chunks of this swarm wait for a slot, a group or the grace period."""
-        swarm = self._swarms.get(version_id)
-        if swarm is None or not swarm.unread:
+        """Whether unread chunks of this torrent wait for a slot, a group or the grace period."""
+        torrent = self._torrents.get(version_id)
+        if torrent is None or not torrent.unread:
             return False
-        if swarm.deferred:
+        if torrent.deferred:
             return True
         if self._handover.holding:
             return True
-        ledger = self._servers.get(swarm.file_server).ledger
+        ledger = self._servers.get(torrent.file_server).ledger
         return not ledger.free and any(
-            lease.claim != version_id for lease in ledger.leases.values()
+            lease.ticket != version_id for lease in ledger.leases.values()
         )
 
     def waits_for_file_server(self, version_id: bytes, now_s: float) -> bool:
-        """Whether this swarm has a slow reader, or lacks a reader or a slot since nodes hang."""
-        swarm = self._swarms[version_id]
-        ledger = self._servers.get(swarm.file_server).ledger
+        """Whether this torrent has a slow reader, or lacks a reader or a slot since nodes hang."""
+        torrent = self._torrents[version_id]
+        ledger = self._servers.get(torrent.file_server).ledger
         for lease_id, lease in ledger.leases.items():
             if (
-                lease.claim == version_id
+                lease.ticket == version_id
                 and now_s >= self.ranges[lease_id].since_s + control.SLOW_READ_S
             ):
                 return True
-        if not ledger.hung or not swarm.needs_slot:
+        if not ledger.hung or not torrent.needs_slot:
             return False
-        return not ledger.free or any(name in swarm.members for name in ledger.hung)
+        return not ledger.free or any(name in torrent.members for name in ledger.hung)
 
     def waits_to_reread(self, version_id: bytes, name: str, now_s: float) -> bool:
         """Whether this member is queued for chunks that it cannot get from peers."""
-        swarm = self._swarms[version_id]
-        stranded = swarm.stranded.get(name)
+        torrent = self._torrents[version_id]
+        stranded = torrent.stranded.get(name)
         if stranded is None or now_s > stranded.reported_s + STRANDED_REPORT_MAX_S:
             return False
-        return self._can_reread(swarm, name, now_s)
+        return self._can_reread(torrent, name, now_s)
 
     def leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
         """The mask of a version's chunks that are under a lease."""
@@ -536,13 +545,16 @@ class Grants:
                 known = lease_id in self.ranges, self._writes.leased(lease_id) is not None
                 assert any(known), "a slot has no range or write"
                 assert not all(known), "a slot is taken twice"
-            for claim, _ in server.ledger.waiting():
-                known = self._writes.claimed(claim) is not None, self._swarms.get(claim) is not None
-                assert any(known), "a claim has no swarm or write"
+            for ticket, _ in server.ledger.waiting():
+                known = (
+                    self._writes.with_ticket(ticket) is not None,
+                    self._torrents.get(ticket) is not None,
+                )
+                assert any(known), "a ticket has no torrent or write"
         leased: dict[bytes, int] = {}
         for lease_id, item in self.ranges.items():
             ledger = self._servers.active[item.file_server].ledger
             assert lease_id in ledger.leases, "a lease has no slot"
             if not item.void:
                 leased[item.version_id] = leased.get(item.version_id, 0) | item.mask
-        self._swarms.check(leased)
+        self._torrents.check(leased)

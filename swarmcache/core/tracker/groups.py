@@ -1,13 +1,13 @@
-"""Divides the files that a node requests together into groups, each of which is one swarm.
+"""Divides the files that a node requests together into groups, each of which is one torrent.
 
 To the rest of the tracker a group is a file version like any other. Two things need its members.
 Files that no node has are *claimed* by the first group that wants them, so that they are not read
-again meanwhile: a batch that only overlaps the group asks for them later, and a swarm of one of
+again meanwhile: a batch that only overlaps the group asks for them later, and a torrent of one of
 them is *deferred*. And for files that a node has, that node is told to serve them as a group.
 
 Claims are in memory only. Without them a file may be read twice, but always under a lease.
 
-Invariants: a file is claimed by at most one group; a deferred swarm has a deadline.
+Invariants: a file is claimed by at most one group; a deferred torrent has a deadline.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
 from swarmcache.core.tracker.events import TrackerEffect
 from swarmcache.core.tracker.nodes import TrackerNodes
 from swarmcache.core.tracker.replicas import TrackerReplicas
-from swarmcache.core.tracker.swarms import Swarm, TrackerSwarms
+from swarmcache.core.tracker.torrents import Torrent, TrackerTorrents
 from swarmcache.protocol.control import BatchHolder, HeldBy, ServeGroup, WhoHas
 
-# How long a claim lasts without a swarm. The node reserves space before it joins.
+# How long a claim lasts without a torrent. The node reserves space before it joins.
 CLAIM_S = 2.0
-POLL_S = 0.05  # how soon a deferred swarm notices that its group has ended
+POLL_S = 0.05  # how soon a deferred torrent notices that its group has ended
 # Claimed files, about 150 bytes each. Beyond this, files are downloaded singly.
 CLAIMED_MAX = 1 << 19
 # The holders that are told to serve a group, and how many are examined to find them. The nodes of
@@ -40,8 +40,8 @@ SEED_CANDIDATES_MAX = 8
 class _Claim(Struct):
     """A group's sole right to read its members from the file server.
 
-    ``joined``: the group has had a swarm. ``until_s``: when the claim ends if it has no swarm, or
-    else when it is next examined.
+    ``joined``: the group has had a torrent. ``until_s``: when the claim ends if it has no torrent,
+    or else when it is next examined.
     """
 
     member_ids: Sequence[bytes]
@@ -53,14 +53,14 @@ class TrackerGroups:
     """The claims of one tracker."""
 
     def __init__(
-        self, nodes: TrackerNodes, replicas: TrackerReplicas, swarms: TrackerSwarms
+        self, nodes: TrackerNodes, replicas: TrackerReplicas, torrents: TrackerTorrents
     ) -> None:
         self._nodes = nodes
         self._replicas = replicas
-        self._swarms = swarms
+        self._torrents = torrents
         self._claims: OrderedDict[bytes, _Claim] = OrderedDict()  # by group
         self._claimed: dict[bytes, bytes] = {}  # the group of each file
-        self._deferred: dict[bytes, float] = {}  # the deadline of each swarm
+        self._deferred: dict[bytes, float] = {}  # the deadline of each torrent
         self._poll_at_s = 0.0
 
     def answer(
@@ -132,8 +132,8 @@ class TrackerGroups:
         if len(member_ids) < MEMBERS_MIN:
             return False
         version_id = group_id(member_ids)
-        swarm = self._swarms.get(version_id)
-        if swarm is not None and not swarm.unread:
+        torrent = self._torrents.get(version_id)
+        if torrent is not None and not torrent.unread:
             return True
         others = islice(self._replicas.holders(member_ids[0]), SEED_CANDIDATES_MAX)
         candidates = (
@@ -146,7 +146,7 @@ class TrackerGroups:
         for name in seeds:
             self._nodes.send(name, ServeGroup(member_ids, packs or UNSET), effects)
             self._replicas.add(name, [version_id])
-        return bool(seeds) or (swarm is not None and not packs)
+        return bool(seeds) or (torrent is not None and not packs)
 
     def claim(self, member_ids: list[bytes], now_s: float, *, split: bool) -> bool:
         """Claim unclaimed members for a new group. Returns whether they can form one."""
@@ -160,21 +160,21 @@ class TrackerGroups:
         self._claimed |= dict.fromkeys(member_ids, version_id)
         return True
 
-    def swarm_created(self, swarm: Swarm, now_s: float) -> None:
-        """Note the swarm of a group, or defer that of a claimed file."""
-        version_id = swarm.version_id
+    def torrent_created(self, torrent: Torrent, now_s: float) -> None:
+        """Note the torrent of a group, or defer that of a claimed file."""
+        version_id = torrent.version_id
         if (claim := self._claims.get(version_id)) is not None:
             claim.joined = True
-        elif version_id in self._claimed and swarm.unread:
+        elif version_id in self._claimed and torrent.unread:
             self._expire([version_id], now_s)
             if version_id in self._claimed:
-                swarm.deferred = True
+                torrent.deferred = True
                 self._poll_at_s = self._poll_at_s if self._deferred else now_s + POLL_S
                 self._deferred[version_id] = now_s + CLAIM_WAIT_S
 
     def left(self, version_id: bytes) -> None:
-        """Release the claim of a group that a node has given up, unless the group has a swarm."""
-        if version_id in self._claims and not self._has_swarm(version_id):
+        """Release the claim of a group that a node has given up, unless the group has a torrent."""
+        if version_id in self._claims and not self._has_torrent(version_id):
             self._release(version_id)
 
     def wake_at_s(self) -> float | None:
@@ -182,34 +182,34 @@ class TrackerGroups:
         return self._poll_at_s if self._deferred else None
 
     def tick(self, now_s: float) -> None:
-        """Let deferred swarms queue for a slot, once they are due. The caller grants it."""
+        """Let deferred torrents queue for a slot, once they are due. The caller grants it."""
         if not self._deferred or now_s < self._poll_at_s:
             return
         self._poll_at_s = now_s + POLL_S
         self._expire(list(self._deferred), now_s)
         for version_id, until_s in list(self._deferred.items()):
-            swarm = self._swarms.get(version_id)
-            if swarm is None or version_id not in self._claimed or now_s >= until_s:
+            torrent = self._torrents.get(version_id)
+            if torrent is None or version_id not in self._claimed or now_s >= until_s:
                 del self._deferred[version_id]
-                if swarm is not None:
-                    swarm.deferred = False
-                    self._swarms.reclaim(swarm)
+                if torrent is not None:
+                    torrent.deferred = False
+                    self._torrents.update_ticket(torrent)
 
     def check(self) -> None:
         """Assert the invariants."""
         claimed = [(each, key) for key, claim in self._claims.items() for each in claim.member_ids]
         assert sorted(claimed) == sorted(self._claimed.items()), "a file is claimed twice"
-        for swarm in self._swarms:
-            assert not swarm.deferred or swarm.version_id in self._deferred, "deferred for good"
+        for torrent in self._torrents:
+            assert not torrent.deferred or torrent.version_id in self._deferred, "deferred for good"
 
-    def _has_swarm(self, version_id: bytes) -> bool:
-        return self._swarms.get(version_id) is not None
+    def _has_torrent(self, version_id: bytes) -> bool:
+        return self._torrents.get(version_id) is not None
 
     def _under_way(self, member_ids: Sequence[bytes], may_be_split: bool) -> bytes | None:
-        """The id of a group of exactly these files that has a claim or a swarm."""
+        """The id of a group of exactly these files that has a claim or a torrent."""
         for split in (False, True) if may_be_split else (False,):
             version_id = group_id(member_ids, split=split)
-            if version_id in self._claims or self._has_swarm(version_id):
+            if version_id in self._claims or self._has_torrent(version_id):
                 return version_id
         return None
 
@@ -229,7 +229,7 @@ class TrackerGroups:
                 continue
             if any(name != own for name in self._replicas.holders(version_id)):
                 later |= bool(named) << place
-            elif not self._has_swarm(version_id):
+            elif not self._has_torrent(version_id):
                 unheld |= 1 << place
         return unheld, later
 
@@ -249,9 +249,9 @@ class TrackerGroups:
                 self._release(version_id)
 
     def _is_valid(self, version_id: bytes, now_s: float) -> bool:
-        """Whether a claim's swarm has a reader, or its first node still has time to join."""
-        claim, swarm = self._claims[version_id], self._swarms.get(version_id)
-        return swarm.has_reader if swarm else not claim.joined and now_s < claim.until_s
+        """Whether a claim's torrent has a reader, or its first node still has time to join."""
+        claim, torrent = self._claims[version_id], self._torrents.get(version_id)
+        return torrent.has_reader if torrent else not claim.joined and now_s < claim.until_s
 
     def _release(self, version_id: bytes) -> None:
         for member_id in self._claims.pop(version_id).member_ids:

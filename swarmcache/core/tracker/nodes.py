@@ -78,7 +78,7 @@ class Node(Struct):
     hung: tuple[str, ...] = ()
     serves_groups: bool = False
     serves_pack_groups: bool = False
-    familiar: dict[str, None] = field(default_factory=dict)  # its neighbours, the latest last
+    familiar: dict[str, None] = field(default_factory=dict)  # its partners, the latest last
 
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"
@@ -95,7 +95,7 @@ class Node(Struct):
             self.site = {copy.path: copy for copy in copies}
 
     def met(self, other: str, remembered_max: int) -> None:
-        """Remember that this node has been introduced to another, in any swarm."""
+        """Remember that this node has been introduced to another, in any torrent."""
         self.familiar.pop(other, None)
         self.familiar[other] = None
         if len(self.familiar) > remembered_max:

@@ -1,10 +1,10 @@
 """Divides the packs that a node lacks into groups (see ``core/directories/pack_groups.py``).
 
-A group is named by its packs and not by a snapshot. So every member of its swarm wants all of it,
+A group is named by its packs and not by a snapshot. So every member of its torrent wants all of it,
 every seed has all of it, and a node with another version of the directory is a seed for the packs
 that have not changed. In this order, a node is given:
 
-1. the groups under way of which it wants every pack, so that a crowd shares its swarms;
+1. the groups under way of which it wants every pack, so that a crowd shares its torrents;
 2. a group for each of a few holders;
 3. a group of the packs that no node has or is reading, which claims them (``groups.py``).
 
@@ -22,7 +22,7 @@ from swarmcache.core.groups import group_id
 from swarmcache.core.tracker.events import TrackerEffect
 from swarmcache.core.tracker.groups import CLAIM_S, TrackerGroups, select
 from swarmcache.core.tracker.replicas import TrackerReplicas
-from swarmcache.core.tracker.swarms import TrackerSwarms
+from swarmcache.core.tracker.torrents import TrackerTorrents
 from swarmcache.protocol.control import (
     BATCH_HOLDERS_MAX,
     PACK_GROUPS_MAX,
@@ -39,7 +39,7 @@ REMEMBERED_MAX = 1024  # groups, of up to 70 kB each
 class _Group(Struct):
     """A group that this tracker has formed. ``split``: its packs travel in parts.
 
-    ``until_s``: when it is forgotten, unless it has a swarm then.
+    ``until_s``: when it is forgotten, unless it has a torrent then.
     """
 
     version_id: bytes
@@ -52,11 +52,11 @@ class TrackerPackGroups:
     """The groups of packs that one tracker has formed. They are in memory only."""
 
     def __init__(
-        self, groups: TrackerGroups, replicas: TrackerReplicas, swarms: TrackerSwarms
+        self, groups: TrackerGroups, replicas: TrackerReplicas, torrents: TrackerTorrents
     ) -> None:
         self._groups = groups
         self._replicas = replicas
-        self._swarms = swarms
+        self._torrents = torrents
         self._formed: OrderedDict[bytes, _Group] = OrderedDict()  # by id, in order of ``until_s``
         self._by_first_pack: dict[bytes, list[_Group]] = {}
 
@@ -93,7 +93,7 @@ class TrackerPackGroups:
 
     def _take_under_way(self, left: dict[bytes, None], now_s: float) -> list[_Group]:
         """The groups to join, largest first. Removes their packs from ``left``."""
-        if self._swarms.get(group_id(left, split=True)) is not None:
+        if self._torrents.get(group_id(left, split=True)) is not None:
             self._form(list(left), now_s, split=True)  # it may be an earlier tracker's
 
         candidates = [group for pack_id in left for group in self._by_first_pack.get(pack_id, ())]
@@ -112,9 +112,9 @@ class TrackerPackGroups:
 
         Only a split group is read from the file server. Any other needs a holder.
         """
-        swarm = self._swarms.get(group.version_id)
-        if swarm is not None:
-            return group.split or not swarm.unread
+        torrent = self._torrents.get(group.version_id)
+        if torrent is not None:
+            return group.split or not torrent.unread
         if self._groups.is_claiming(group.version_id, now_s):
             return True
         return not group.split and bool(self._replicas.holders(group.version_id))
@@ -147,13 +147,13 @@ class TrackerPackGroups:
         self._formed.move_to_end(group.version_id)
 
     def _expire(self, now_s: float) -> None:
-        """Forget the due groups that have no swarm, and the oldest if there are too many."""
+        """Forget the due groups that have no torrent, and the oldest if there are too many."""
         while self._formed:
             group = next(iter(self._formed.values()))
             has_room = len(self._formed) <= REMEMBERED_MAX
             if has_room and now_s < group.until_s:
                 return
-            if has_room and self._swarms.get(group.version_id) is not None:
+            if has_room and self._torrents.get(group.version_id) is not None:
                 self._keep(group, now_s)
             else:
                 self._forget(group)

@@ -1,7 +1,7 @@
 """Chooses the range of chunks that a lease covers.
 
-Sets of chunks are bit masks. A *run* is the consecutive chunks that peers exchange in one request.
-In a group of packs, ``swarm.pack_ends`` has the chunks in which a pack ends.
+Sets of chunks are bit masks. A *span* is the consecutive chunks that peers exchange in one request.
+In a group of packs, ``torrent.pack_ends`` has the chunks in which a pack ends.
 """
 
 from __future__ import annotations
@@ -9,20 +9,20 @@ from __future__ import annotations
 from swarmcache.chunks import full_mask
 from swarmcache.core.directories.pack_groups import READ_MAX_BYTES
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
-from swarmcache.core.tracker.swarms import Member, Swarm
+from swarmcache.core.tracker.torrents import Member, Torrent
 
 # The target time for reading one range. Longer ranges lose more when a holder dies; shorter ones
 # need more round trips to the tracker.
 RANGE_S = 0.5
-# A lease costs several milliseconds of messages and threads, and its chunks travel in short runs if
-# it has few. Readers may finish this much apart.
+# A lease costs several milliseconds of messages and threads, and its chunks travel in short spans
+# if it has few. Readers may finish this much apart.
 RANGE_MIN_S = 0.1
-RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a run
+RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a span
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 
 
 def choose_range(
-    swarm: Swarm, reader: Member, unread: int, bytes_per_s: float, slots: int, downloads: int
+    torrent: Torrent, reader: Member, unread: int, bytes_per_s: float, slots: int, downloads: int
 ) -> tuple[int, int]:
     """The first of the ``unread`` chunks, and how many to read from there.
 
@@ -33,24 +33,24 @@ def choose_range(
     gaps = ~(unread >> first)
     consecutive = (gaps & -gaps).bit_length() - 1
 
-    if swarm.pack_ends:
-        count = _count_of_packs(swarm, reader, unread.bit_count(), bytes_per_s, slots)
+    if torrent.pack_ends:
+        count = _count_of_packs(torrent, reader, unread.bit_count(), bytes_per_s, slots)
     else:
-        count = _count_of_files(swarm, unread.bit_count(), bytes_per_s, slots, downloads)
+        count = _count_of_files(torrent, unread.bit_count(), bytes_per_s, slots, downloads)
 
-    # What is read in small ranges travels in short runs through the whole swarm, which costs every
-    # node. That happens where the links are much faster than the readers.
-    run_bytes = min(swarm.run_bytes, bytes_per_s * RANGE_MAX_S)
-    count = max(count, int(run_bytes / swarm.layout.chunk_size_bytes))
+    # What is read in small ranges travels in short spans through the whole torrent, which costs
+    # every node. That happens where the links are much faster than the readers.
+    span_bytes = min(torrent.span_bytes, bytes_per_s * RANGE_MAX_S)
+    count = max(count, int(span_bytes / torrent.layout.chunk_size_bytes))
     count = min(count, consecutive)
 
     # If a pack ends within the range, stop at the last such end.
-    up_to_a_pack_end = (swarm.pack_ends >> first & full_mask(count)).bit_length()
+    up_to_a_pack_end = (torrent.pack_ends >> first & full_mask(count)).bit_length()
     return first, up_to_a_pack_end or count
 
 
 def _count_of_files(
-    swarm: Swarm, unread_count: int, bytes_per_s: float, slots: int, downloads: int
+    torrent: Torrent, unread_count: int, bytes_per_s: float, slots: int, downloads: int
 ) -> int:
     """The length of a range of a file or group of files: the chunks that take ``RANGE_S``.
 
@@ -61,7 +61,7 @@ def _count_of_files(
     The node's other downloads count as further work of this size. They keep the slots and the
     links busy, so the files of a directory need not each be spread over all readers.
     """
-    layout = swarm.layout
+    layout = torrent.layout
     wanted_bytes = min(bytes_per_s * RANGE_S or RANGE_FIRST_BYTES, layout.size_bytes)
     wanted = max(int(wanted_bytes / layout.chunk_size_bytes), 1)
 
@@ -70,14 +70,14 @@ def _count_of_files(
     if bytes_per_s and unread_count < layout.chunk_count:
         shortest_bytes = min(bytes_per_s * RANGE_MIN_S, layout.size_bytes / slots)
         shortest = int(shortest_bytes / layout.chunk_size_bytes)
-        readers = min(slots, len(swarm.members))
+        readers = min(slots, len(torrent.members))
 
     share = -(-unread_count * downloads // (2 * readers)) if readers > 1 else wanted
     return min(wanted, max(share, shortest))
 
 
 def _count_of_packs(
-    swarm: Swarm, reader: Member, unread_count: int, bytes_per_s: float, slots: int
+    torrent: Torrent, reader: Member, unread_count: int, bytes_per_s: float, slots: int
 ) -> int:
     """The length of a range of packs: the chunks that take ``RANGE_MIN_S`` to read.
 
@@ -86,13 +86,13 @@ def _count_of_packs(
     Ranges double from one chunk at the start, when the first node of a crowd has all slots, and
     halve towards the end. No peer waits for a lone node, so it gets whole packs, which cost less.
     """
-    is_alone = len(swarm.members) == 1
+    is_alone = len(torrent.members) == 1
     range_s = RANGE_S if is_alone else RANGE_MIN_S
     # It is read into memory. Only with file workers is the cost per lease what bounds a node.
     range_max_bytes = READ_MAX_BYTES if reader.file_workers else PACK_MAX_BYTES
     wanted_bytes = min(bytes_per_s * range_s, range_max_bytes)
-    wanted = max(int(wanted_bytes / swarm.layout.chunk_size_bytes), 1)
+    wanted = max(int(wanted_bytes / torrent.layout.chunk_size_bytes), 1)
 
-    leased_count = swarm.layout.chunk_count - unread_count
+    leased_count = torrent.layout.chunk_count - unread_count
     ramp = leased_count if is_alone else min(leased_count, unread_count)
     return min(wanted, 1 + ramp // slots)

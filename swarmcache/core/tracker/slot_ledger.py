@@ -1,8 +1,8 @@
 """The slots of one file server: outstanding leases and a fair queue.
 
-A *claim* is a standing request for slots, by a swarm with unread chunks or by a write. It stays
+A *ticket* is a standing request for slots, by a torrent with unread chunks or by a write. It stays
 queued until it is withdrawn. The queue is round robin over users and FIFO within a user. A *lease*
-is a slot granted to one node until a deadline. ``grants.py`` decides which claim can be served.
+is a slot granted to one node until a deadline. ``grants.py`` decides which ticket can be served.
 
 A node returns the lease of a hung transfer, but cannot cancel the requests that it has sent. Up to
 ``slots_max`` such *hung nodes* take no slot, so that they stop no other node. Each further one
@@ -30,7 +30,7 @@ class SlotLease(Struct):
     """One slot in use. ``until_s`` is on the tracker's clock, later than on the holder's."""
 
     lease_id: int
-    claim: bytes
+    ticket: bytes
     node: str
     user: str
     until_s: float
@@ -39,21 +39,21 @@ class SlotLease(Struct):
 class LedgerWatch:
     """Observer of a ledger. This base class ignores everything."""
 
-    def queued(self, claim: bytes) -> None:
-        """A claim entered the queue."""
+    def queued(self, ticket: bytes) -> None:
+        """A ticket entered the queue."""
 
-    def withdrawn(self, claim: bytes) -> None:
-        """A claim left the queue."""
+    def withdrawn(self, ticket: bytes) -> None:
+        """A ticket left the queue."""
 
-    def held(self, claim: bytes) -> None:
-        """A lease was granted or adopted for this claim."""
+    def held(self, ticket: bytes) -> None:
+        """A lease was granted or adopted for this ticket."""
 
-    def released(self, claim: bytes) -> None:
-        """A lease of this claim ended."""
+    def released(self, ticket: bytes) -> None:
+        """A lease of this ticket ended."""
 
 
 class SlotLedger:
-    """Claims and leases of one file server."""
+    """Tickets and leases of one file server."""
 
     def __init__(self, slots_max: int, watch: LedgerWatch | None = None) -> None:
         assert slots_max >= 1, "a file server without slots"
@@ -62,7 +62,7 @@ class SlotLedger:
         self.leases: dict[int, SlotLease] = {}
         self.hung: dict[str, HungMount] = {}  # by node
         self._hung_counted = 0
-        self._claims: dict[str, dict[bytes, None]] = {}  # by user, oldest first
+        self._tickets: dict[str, dict[bytes, None]] = {}  # by user, oldest first
         self._users: dict[str, None] = {}  # the round robin, next first
 
     @property
@@ -73,8 +73,8 @@ class SlotLedger:
 
     @property
     def idle(self) -> bool:
-        """Whether there are no leases, claims or hung nodes."""
-        return not self.leases and not self._claims and not self.hung
+        """Whether there are no leases, tickets or hung nodes."""
+        return not self.leases and not self._tickets and not self.hung
 
     def set_hung(self, node: str, mount: HungMount | None) -> None:
         """Record a node's report of its hung transfers; None if it has none."""
@@ -91,57 +91,59 @@ class SlotLedger:
         leased = sum(lease.node == node for lease in self.leases.values())
         return mount.transfers + leased <= self.slots_max
 
-    def claim(self, claim: bytes, user: str) -> None:
-        """Queue a claim for ``user``. A claim that is already queued keeps its place."""
-        claims = self._claims.setdefault(user, {})
-        if claim not in claims:
-            claims[claim] = None
-            self._watch.queued(claim)
+    def enqueue(self, ticket: bytes, user: str) -> None:
+        """Queue a ticket for ``user``. A ticket that is already queued keeps its place."""
+        tickets = self._tickets.setdefault(user, {})
+        if ticket not in tickets:
+            tickets[ticket] = None
+            self._watch.queued(ticket)
         self._users.setdefault(user)
 
-    def withdraw(self, claim: bytes, user: str) -> None:
-        """Remove a claim from the queue. Its leases stay."""
-        claims = self._claims.get(user, {})
-        if claim in claims:
-            del claims[claim]
-            self._watch.withdrawn(claim)
-        if not claims:
-            self._claims.pop(user, None)
+    def withdraw(self, ticket: bytes, user: str) -> None:
+        """Remove a ticket from the queue. Its leases stay."""
+        tickets = self._tickets.get(user, {})
+        if ticket in tickets:
+            del tickets[ticket]
+            self._watch.withdrawn(ticket)
+        if not tickets:
+            self._tickets.pop(user, None)
             self._users.pop(user, None)
 
     def waiting(self) -> Iterator[tuple[bytes, str]]:
-        """Yield (claim, user) in service order: each user's oldest claim, then each user's second
+        """Yield (ticket, user) in service order: each user's oldest ticket, then each user's second
         oldest, and so on. A grant changes the order, so start again after one."""
-        queues = [(user, iter(self._claims[user])) for user in self._users]
+        queues = [(user, iter(self._tickets[user])) for user in self._users]
         while queues:
             for turn in list(queues):
                 user, queue = turn
-                claim = next(queue, None)
-                if claim is None:
+                ticket = next(queue, None)
+                if ticket is None:
                     queues.remove(turn)
                 else:
-                    yield claim, user
+                    yield ticket, user
 
-    def grant(self, lease_id: int, claim: bytes, node: str, user: str, until_s: float) -> SlotLease:
+    def grant(
+        self, lease_id: int, ticket: bytes, node: str, user: str, until_s: float
+    ) -> SlotLease:
         """Grant a free slot to ``node`` and move ``user`` to the back of the round robin."""
         assert self.free, "no slot is free"
-        self.adopt(lease_id, claim, node, user, until_s)
+        self.adopt(lease_id, ticket, node, user, until_s)
         if user in self._users:
             del self._users[user]
             self._users[user] = None
         return self.leases[lease_id]
 
-    def adopt(self, lease_id: int, claim: bytes, node: str, user: str, until_s: float) -> None:
+    def adopt(self, lease_id: int, ticket: bytes, node: str, user: str, until_s: float) -> None:
         """Add a lease without checking the limit, such as one granted before a restart."""
         assert lease_id not in self.leases, "a lease id was used twice"
-        self.leases[lease_id] = SlotLease(lease_id, claim, node, user, until_s)
-        self._watch.held(claim)
+        self.leases[lease_id] = SlotLease(lease_id, ticket, node, user, until_s)
+        self._watch.held(ticket)
 
     def release(self, lease_id: int) -> SlotLease | None:
         """Free the slot of a lease. Returns None if the lease is not outstanding."""
         lease = self.leases.pop(lease_id, None)
         if lease is not None:
-            self._watch.released(lease.claim)
+            self._watch.released(lease.ticket)
         return lease
 
     def renew(self, lease_id: int, until_s: float) -> None:
@@ -159,8 +161,8 @@ class SlotLedger:
 
     def check(self) -> None:
         """Assert the invariant."""
-        assert list(self._users.keys() - self._claims.keys()) == [], "a user without claims waits"
-        assert self._claims.keys() == self._users.keys(), "a user with claims is not queued"
+        assert list(self._users.keys() - self._tickets.keys()) == [], "a user without tickets waits"
+        assert self._tickets.keys() == self._users.keys(), "a user with tickets is not queued"
         for lease_id, lease in self.leases.items():
             assert lease_id == lease.lease_id, "a lease is indexed under the wrong id"
         assert self._hung_counted == sum(map(_counts, self.hung.values())), "hung nodes miscounted"

@@ -6,7 +6,7 @@ events and carry out its effects.
 All state is soft: nodes announce their downloads, replicas and leases whenever they connect.
 
 The parts are ``admission.py`` (pacing), ``nodes.py`` (sessions), ``replicas.py`` (complete copies),
-``swarms.py`` (downloads), ``writes.py``, ``scans.py``, ``grants.py`` (leases), ``slot_ledger.py``
+``torrents.py`` (downloads), ``writes.py``, ``scans.py``, ``grants.py`` (leases), ``slot_ledger.py``
 (the queue of each file server) and ``view.py`` (status).
 """
 
@@ -33,7 +33,7 @@ from swarmcache.core.tracker.replicas import TrackerReplicas
 from swarmcache.core.tracker.roster import Roster
 from swarmcache.core.tracker.scans import TrackerScans
 from swarmcache.core.tracker.statistics import TrackerStatistics
-from swarmcache.core.tracker.swarms import TrackerSwarms
+from swarmcache.core.tracker.torrents import TrackerTorrents
 from swarmcache.core.tracker.view import TrackerView
 from swarmcache.core.tracker.writes import TrackerWrites
 from swarmcache.errors import EncryptionMismatch, TurnedAway
@@ -86,7 +86,7 @@ class TrackerState:
         self._servers = FileServers(slots_max, self._statistics)
         self._nodes = TrackerNodes()
         self._replicas = TrackerReplicas(rng, self._nodes, self._statistics)
-        self._swarms = TrackerSwarms(
+        self._torrents = TrackerTorrents(
             rng,
             self._nodes,
             self._servers.ledger,
@@ -94,13 +94,13 @@ class TrackerState:
             peers_max=peers_max,
             stall_s=stall_s,
         )
-        self._groups = TrackerGroups(self._nodes, self._replicas, self._swarms)
-        self._pack_groups = TrackerPackGroups(self._groups, self._replicas, self._swarms)
+        self._groups = TrackerGroups(self._nodes, self._replicas, self._torrents)
+        self._pack_groups = TrackerPackGroups(self._groups, self._replicas, self._torrents)
         # After a restart, the holders need this long to reconnect and announce their packs.
         self._holders_known_s = now_s if away_s is None else now_s + LEASE_S
         self._writes = TrackerWrites(self._servers.ledger)
         self._scans = TrackerScans(self._replicas.holders, self._nodes.send)
-        parts = (self._servers, self._nodes, self._swarms, self._writes, self._scans)
+        parts = (self._servers, self._nodes, self._torrents, self._writes, self._scans)
         self._grants = Grants(*parts, self._handover, earlier_leases or {}, first_lease_id, now_s)
         self._corrupt: dict[str, int] = {}
         self._admission = Admission()
@@ -175,7 +175,7 @@ class TrackerState:
 
     def _next_deadline_s(self) -> float:
         times_s = self._grants.deadlines_s()
-        times_s += (self._nodes.wake_at_s(), self._swarms.wake_at_s(), self._scans.wake_at_s())
+        times_s += (self._nodes.wake_at_s(), self._torrents.wake_at_s(), self._scans.wake_at_s())
         times_s += (self._handover.present_at_s, self._slice_at_s, self._groups.wake_at_s())
         return min([at_s for at_s in times_s if at_s is not None])
 
@@ -234,13 +234,13 @@ class TrackerState:
             case control.EndScan():
                 self._scans.end(node.address.node, message, now_s, effects)
             case control.Holding():
-                swarm = self._swarms.holding(node.address.node, message, now_s, effects)
-                self._grants.grant_swarm(swarm, now_s, effects)
+                torrent = self._torrents.holding(node.address.node, message, now_s, effects)
+                self._grants.grant_torrent(torrent, now_s, effects)
             case control.Missing():
                 leased = self._grants.leased_chunks(message.version_id, with_void=False)
-                swarm = self._swarms.missing(node.address.node, message, now_s, effects, leased)
+                torrent = self._torrents.missing(node.address.node, message, now_s, effects, leased)
                 # The chunks may have had no able reader until now.
-                self._grants.grant_swarm(swarm, now_s, effects)
+                self._grants.grant_torrent(torrent, now_s, effects)
             case control.ReportCorrupt():
                 self._report_corrupt(message, now_s, effects)
             case control.Locate():
@@ -257,8 +257,8 @@ class TrackerState:
                 )
                 effects.append(ev.SendMessage(session, divided))
             case control.PauseReading():
-                swarm = self._swarms.pause_reading(node.address.node, message)
-                self._grants.grant_swarm(swarm, now_s, effects)
+                torrent = self._torrents.pause_reading(node.address.node, message)
+                self._grants.grant_torrent(torrent, now_s, effects)
 
     # --- nodes ----------------------------------------------------------------------------------
 
@@ -361,7 +361,7 @@ class TrackerState:
         name = node.address.node
         waiting = [
             version_id
-            for version_id in self._swarms.of(name)
+            for version_id in self._torrents.of(name)
             if self._grants.waits(version_id)
             or self._grants.waits_to_reread(version_id, name, now_s)
         ]
@@ -380,9 +380,9 @@ class TrackerState:
         if (period_s := len(self._nodes) / HEARTBEATS_PER_S) > 1:
             renewed.period_s = period_s
         if slow := [
-            swarm_id
-            for swarm_id in self._swarms.of(name)
-            if self._grants.waits_for_file_server(swarm_id, now_s)
+            torrent_id
+            for torrent_id in self._torrents.of(name)
+            if self._grants.waits_for_file_server(torrent_id, now_s)
         ]:
             renewed.slow = sorted(slow)[: control.WAITING_MAX]
         effects.append(ev.SendMessage(node.session, renewed))
@@ -406,10 +406,10 @@ class TrackerState:
         self._replicas.lose_node(name)
         self._scans.lose_node(name, now_s, effects)
         reading = self._grants.void_ranges(node)
-        self._swarms.lose_node(name, reading, now_s, effects)
+        self._torrents.lose_node(name, reading, now_s, effects)
         self._grants.grant_all(now_s, effects)
 
-    # --- swarms ---------------------------------------------------------------------------------
+    # --- torrents ---------------------------------------------------------------------------------
 
     def _join(
         self, node: Node, message: control.Join, now_s: float, effects: list[TrackerEffect]
@@ -425,27 +425,27 @@ class TrackerState:
             return
         name = node.address.node
         self._replicas.drop(name, version_id)  # a node that joins has lost its replica
-        swarm = self._swarms.get(version_id)
-        if swarm is None:
-            swarm = self._swarms.create(message, layout)
-            self._groups.swarm_created(swarm, now_s)
-            self._grants.swarm_created(swarm)
-        self._swarms.join(swarm, name, message, now_s, effects)
-        self._grants.grant(swarm.file_server, now_s, effects)
+        torrent = self._torrents.get(version_id)
+        if torrent is None:
+            torrent = self._torrents.create(message, layout)
+            self._groups.torrent_created(torrent, now_s)
+            self._grants.torrent_created(torrent)
+        self._torrents.join(torrent, name, message, now_s, effects)
+        self._grants.grant(torrent.file_server, now_s, effects)
 
     def _leave(
         self, node: Node, version_id: bytes, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         name = node.address.node
         self._replicas.drop(name, version_id)
-        swarm = self._swarms.leave(version_id, name, now_s, effects)
+        torrent = self._torrents.leave(version_id, name, now_s, effects)
         self._groups.left(version_id)
-        self._grants.grant_swarm(swarm, now_s, effects)
+        self._grants.grant_torrent(torrent, now_s, effects)
 
     def _add_replicas(
         self, node: Node, message: control.Replicas, now_s: float, effects: list[TrackerEffect]
     ) -> None:
-        """Index the announced replicas, and make the node a complete member of their swarms.
+        """Index the announced replicas, and make the node a complete member of their torrents.
 
         ``more`` is None for new replicas. In a full announcement it is False for the last part.
         """
@@ -453,13 +453,13 @@ class TrackerState:
         if message.more is not None:
             self._replicas.begin_announcement(name)
         self._replicas.add(name, message.version_ids)
-        for version_id in self._swarms.among(message.version_ids):
-            swarm = self._swarms.get(version_id)
-            if swarm is not None:
-                self._swarms.completed(swarm, name, effects)
-                self._grants.grant(swarm.file_server, now_s, effects)
+        for version_id in self._torrents.among(message.version_ids):
+            torrent = self._torrents.get(version_id)
+            if torrent is not None:
+                self._torrents.completed(torrent, name, effects)
+                self._grants.grant(torrent.file_server, now_s, effects)
         if message.more is False:
-            for version_id in self._replicas.end_announcement(name, self._swarms.of(name)):
+            for version_id in self._replicas.end_announcement(name, self._torrents.of(name)):
                 self._leave(node, version_id, now_s, effects)
 
     def _report_corrupt(
@@ -467,8 +467,8 @@ class TrackerState:
     ) -> None:
         if message.node in self._nodes:
             self._corrupt[message.node] = self._corrupt.get(message.node, 0) + 1
-        swarm = self._swarms.distrust(message, now_s, effects)
-        self._grants.grant_swarm(swarm, now_s, effects)
+        torrent = self._torrents.distrust(message, now_s, effects)
+        self._grants.grant_torrent(torrent, now_s, effects)
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -477,7 +477,7 @@ class TrackerState:
             effects.append(ev.JournalPresent())
         self._roster.tick(now_s, effects)
         self._nodes.close_silent(now_s, effects)
-        self._swarms.end_searches(now_s, effects)
+        self._torrents.end_searches(now_s, effects)
         self._scans.tick(now_s, effects)
         self._groups.tick(now_s)
         self._grants.tick(now_s, effects)
@@ -510,7 +510,7 @@ class TrackerState:
         return TrackerView(
             self._statistics.since_start(len(self._nodes)),
             self._nodes,
-            self._swarms,
+            self._torrents,
             self._servers.active | self._servers.idle,
             self._replicas,
             self._writes,

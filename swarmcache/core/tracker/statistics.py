@@ -1,6 +1,6 @@
 """The tracker's counters, since its start and since its last report.
 
-A *wait* is the time that a claim spends in its file server's queue without holding a slot. It is
+A *wait* is the time that a ticket spends in its file server's queue without holding a slot. It is
 counted when it ends with a grant, unless its length is zero.
 
 Nodes report hits and bytes from peers as totals of their incarnation. The tracker adds the increase
@@ -8,7 +8,7 @@ since the node's previous report. The first report of a node or incarnation, and
 total, only sets the baseline, so no restart counts anything twice or backwards. Fallbacks,
 evictions and the bytes of hits arrive as increases, and need no baseline.
 
-Invariants: counters never decrease; a claim waits only while it is queued and holds no slot.
+Invariants: counters never decrease; a ticket waits only while it is queued and holds no slot.
 """
 
 from __future__ import annotations
@@ -68,17 +68,17 @@ class ServerStatistics(LedgerWatch):
 
     # --- called by the ledger ---------------------------------------------------------------------
 
-    def queued(self, claim: bytes) -> None:
-        self._queued.add(claim)
-        self._maybe_waits(claim)
+    def queued(self, ticket: bytes) -> None:
+        self._queued.add(ticket)
+        self._maybe_waits(ticket)
 
-    def withdrawn(self, claim: bytes) -> None:
-        self._queued.discard(claim)
-        self._waiting_since_s.pop(claim, None)
+    def withdrawn(self, ticket: bytes) -> None:
+        self._queued.discard(ticket)
+        self._waiting_since_s.pop(ticket, None)
 
-    def held(self, claim: bytes) -> None:
-        self._slots[claim] += 1
-        since_s = self._waiting_since_s.pop(claim, None)
+    def held(self, ticket: bytes) -> None:
+        self._slots[ticket] += 1
+        since_s = self._waiting_since_s.pop(ticket, None)
         if since_s is not None and self.owner.now_s > since_s:
             wait_s = self.owner.now_s - since_s
             self.counters.waits += 1
@@ -86,21 +86,21 @@ class ServerStatistics(LedgerWatch):
             self.counters.wait_max_s = max(self.counters.wait_max_s, wait_s)
             self._wait_max_s = max(self._wait_max_s, wait_s)
 
-    def released(self, claim: bytes) -> None:
-        self._slots[claim] -= 1
-        if not self._slots[claim]:
-            del self._slots[claim]
-            self._maybe_waits(claim)
+    def released(self, ticket: bytes) -> None:
+        self._slots[ticket] -= 1
+        if not self._slots[ticket]:
+            del self._slots[ticket]
+            self._maybe_waits(ticket)
 
-    def _maybe_waits(self, claim: bytes) -> None:
-        if claim in self._queued and claim not in self._slots:
-            self._waiting_since_s.setdefault(claim, self.owner.now_s)
+    def _maybe_waits(self, ticket: bytes) -> None:
+        if ticket in self._queued and ticket not in self._slots:
+            self._waiting_since_s.setdefault(ticket, self.owner.now_s)
 
     # --- called by the tracker --------------------------------------------------------------------
 
-    def waits_for_reader(self, claim: bytes) -> None:
+    def waits_for_reader(self, ticket: bytes) -> None:
         """A slot is free but no member can read. That does not count as a wait."""
-        self._waiting_since_s.pop(claim, None)
+        self._waiting_since_s.pop(ticket, None)
 
     def read_begins(self) -> None:
         self.counters.reads += 1
@@ -152,10 +152,10 @@ class ServerStatistics(LedgerWatch):
     def check(self) -> None:
         """Assert the invariants."""
         _check_monotonic(self.reported, self.counters)
-        for claim, since_s in self._waiting_since_s.items():
+        for ticket, since_s in self._waiting_since_s.items():
             assert since_s <= self.owner.now_s, "a wait starts in the future"
-            assert claim in self._queued, "an unqueued claim waits"
-            assert claim not in self._slots, "a claim with a slot waits"
+            assert ticket in self._queued, "an unqueued ticket waits"
+            assert ticket not in self._slots, "a ticket with a slot waits"
         assert all(count > 0 for count in self._slots.values()), "slots miscounted"
 
 

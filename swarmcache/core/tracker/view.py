@@ -12,7 +12,7 @@ from swarmcache.core.tracker.file_servers import (
 from swarmcache.core.tracker.grants import Grants
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.replicas import TrackerReplicas
-from swarmcache.core.tracker.swarms import Swarm, TrackerSwarms
+from swarmcache.core.tracker.torrents import Torrent, TrackerTorrents
 from swarmcache.core.tracker.writes import TrackerWrites
 from swarmcache.protocol import status as doc
 
@@ -28,7 +28,7 @@ class TrackerView:
 
     statistics: doc.Statistics
     nodes: TrackerNodes
-    swarms: TrackerSwarms
+    torrents: TrackerTorrents
     servers: Mapping[str, FileServer]
     replicas: TrackerReplicas
     writes: TrackerWrites
@@ -48,7 +48,7 @@ class TrackerView:
                 self._server_status(name, server, now_s)
                 for name, server in sorted(self.servers.items())
             ],
-            "swarms": [self._swarm_status(swarm) for swarm in self.swarms.sorted()],
+            "swarms": [self._torrent_status(torrent) for torrent in self.torrents.sorted()],
             "corrupt": [
                 {"node": node, "reports": reports} for node, reports in sorted(self.corrupt.items())
             ],
@@ -114,14 +114,14 @@ class TrackerView:
             "kind": "read", "version_id": version_id, "first": leased.first, "count": leased.count
         }  # fmt: skip
 
-    def _swarm_status(self, swarm: Swarm) -> doc.Swarm:
+    def _torrent_status(self, torrent: Torrent) -> doc.Torrent:
         return {
-            "version_id": swarm.version_id.hex(),
-            "size_bytes": swarm.layout.size_bytes,
-            "chunk_count": swarm.layout.chunk_count,
-            "members": len(swarm.members),
-            "complete": sum(member.complete for member in swarm.members.values()),
-            "unread_chunks": swarm.unread.bit_count(),
-            "leased_chunks": self.grants.leased_chunks(swarm.version_id).bit_count(),
-            "waiting": self.grants.waits(swarm.version_id),
+            "version_id": torrent.version_id.hex(),
+            "size_bytes": torrent.layout.size_bytes,
+            "chunk_count": torrent.layout.chunk_count,
+            "members": len(torrent.members),
+            "complete": sum(member.complete for member in torrent.members.values()),
+            "unread_chunks": torrent.unread.bit_count(),
+            "leased_chunks": self.grants.leased_chunks(torrent.version_id).bit_count(),
+            "waiting": self.grants.waits(torrent.version_id),
         }

@@ -1,12 +1,12 @@
 """Write leases. Writes share each file server's slot ledger with reads.
 
 A write holds one slot until the file is complete, which may take hours. So slots are time-sliced: a
-lease older than ``TURN_S`` must be released and requested again if other claims wait.
+lease older than ``TURN_S`` must be released and requested again if other tickets wait.
 
 A lost node's lease stays until it expires, because its client may keep writing that long. Requests
-from the restarted daemon are new claims.
+from the restarted daemon are new tickets.
 
-Invariants: every write has either a claim in its file server's ledger or one lease; every lease
+Invariants: every write has either a ticket in its file server's ledger or one lease; every lease
 occupies a slot.
 """
 
@@ -53,7 +53,7 @@ class TrackerWrites:
             return None
         write = Write(message.write_id, node, message.file_server, message.user, scan=message.scan)
         self._add(write)
-        self._ledger(write.file_server).claim(write.write_id, write.user)
+        self._ledger(write.file_server).enqueue(write.write_id, write.user)
         return write.file_server
 
     def end(self, node: str, write_id: bytes) -> Write | None:
@@ -65,9 +65,9 @@ class TrackerWrites:
         self._drop(write)
         return write
 
-    def claimed(self, claim: bytes) -> Write | None:
-        """The write with this claim, or None for a swarm's claim."""
-        return self._writes.get(claim)
+    def with_ticket(self, ticket: bytes) -> Write | None:
+        """The write with this ticket, or None for a torrent's ticket."""
+        return self._writes.get(ticket)
 
     def leased(self, lease_id: int) -> Write | None:
         """The write with this lease, or None for a read lease."""
@@ -107,7 +107,7 @@ class TrackerWrites:
                 self._ledger(write.file_server).renew(write.lease_id, until_s)
 
     def turns_over(self, node: str, now_s: float) -> list[bytes]:
-        """The node's writes whose time slice has ended while other claims wait."""
+        """The node's writes whose time slice has ended while other tickets wait."""
         over = [
             write.write_id
             for write in self._of(node)
@@ -118,7 +118,7 @@ class TrackerWrites:
         return over[:WAITING_MAX]
 
     def lose_node(self, node: str) -> None:
-        """Withdraw a lost node's claims. Its leases stay until they expire."""
+        """Withdraw a lost node's tickets. Its leases stay until they expire."""
         for write in self._of(node):
             self._remove(write)
 
@@ -143,8 +143,8 @@ class TrackerWrites:
             if write.lease_id is not None:
                 assert self._leases[write.lease_id] is write, "a write's lease is not indexed"
                 continue
-            claims = self._ledger(write.file_server).waiting()
-            assert (write_id, write.user) in claims, "a write has neither claim nor lease"
+            tickets = self._ledger(write.file_server).waiting()
+            assert (write_id, write.user) in tickets, "a write has neither ticket nor lease"
         known = [write for writes in self._by_node.values() for write in writes.values()]
         assert len(known) == len(self._writes), "the indexes of writes disagree"
         for lease_id, write in self._leases.items():
@@ -155,11 +155,11 @@ class TrackerWrites:
         return list(self._by_node[node].values()) if node in self._by_node else []
 
     def _others_wait(self, write: Write) -> bool:
-        """Whether any claim waits, apart from this user's other writes, which gain nothing from
+        """Whether any ticket waits, apart from this user's other writes, which gain nothing from
         starting before this one ends."""
         return any(
-            user != write.user or claim not in self._writes
-            for claim, user in self._ledger(write.file_server).waiting()
+            user != write.user or ticket not in self._writes
+            for ticket, user in self._ledger(write.file_server).waiting()
         )
 
     def _enter(self, write: Write, lease_id: int, now_s: float) -> None:
@@ -172,7 +172,7 @@ class TrackerWrites:
         self._by_node.setdefault(write.node, {})[write.write_id] = write
 
     def _remove(self, write: Write) -> None:
-        """Withdraw a write's claim, but keep its lease."""
+        """Withdraw a write's ticket, but keep its lease."""
         del self._writes[write.write_id]
         of_node = self._by_node[write.node]
         del of_node[write.write_id]

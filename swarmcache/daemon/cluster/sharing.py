@@ -20,7 +20,7 @@ from swarmcache.core import sharing
 from swarmcache.core.failover import AskNode
 from swarmcache.core.node.events import TrackerLost
 from swarmcache.core.sharing import (
-    ClaimTerm,
+    BidForTerm,
     Leaving,
     PlaceFailed,
     ReadTerm,
@@ -113,8 +113,8 @@ class SharedTrackerClient(TrackerClient):
         match effect:
             case ReadTerm():
                 self._visit(self._place.latest)
-            case ClaimTerm():
-                self._visit(lambda: self._claim(effect.term))
+            case BidForTerm():
+                self._visit(lambda: self._bid(effect.term))
             case WarnAlone():
                 log.warning(
                     "this job runs alone until it can use the meeting place %s: %s",
@@ -133,9 +133,9 @@ class SharedTrackerClient(TrackerClient):
             case _:
                 super()._carry_out(effect)
 
-    def _claim(self, term: Term) -> Term:
+    def _bid(self, term: Term) -> Term:
         """Bid for a term, and return the latest one. The winner of term 1 prunes unused names."""
-        latest = self._place.claim(term)
+        latest = self._place.bid(term)
         if latest == term and term.number == 1:
             if self._place.has_twin():
                 log.warning(

@@ -23,9 +23,9 @@ from swarmcache.core.directories.events import (
 )
 from swarmcache.core.directories.pack_groups import pack_group, reads_of, segment_of_read
 from swarmcache.core.directories.snapshot import Segment
-from swarmcache.core.group_layout import Span
+from swarmcache.core.group_layout import Fragment
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.daemon.transfers.pack_groups import Delivery, PackGroupTransfers, SpansRead
+from swarmcache.daemon.transfers.pack_groups import Delivery, FragmentsRead, PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.runtime.file_workers.pool import file_workers
@@ -86,11 +86,13 @@ class Filler:
         versions = [self.versions[index] for index in indexes]
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
 
-        async def read(spans: list[Span], lease_id: int) -> AsyncIterator[SpansRead]:
+        async def read(fragments: list[Fragment], lease_id: int) -> AsyncIterator[FragmentsRead]:
             # The files that this node has already are found pack by pack.
-            singly = [[span] for span in spans]
-            for each in singly if self.local.may_exist else reads_of(segments, spans):
-                yield SpansRead(each, *await self._read(segment_of_read(segments, each), lease_id))
+            singly = [[fragment] for fragment in fragments]
+            for each in singly if self.local.may_exist else reads_of(segments, fragments):
+                yield FragmentsRead(
+                    each, *await self._read(segment_of_read(segments, each), lease_id)
+                )
 
         async def unpack(delivery: Delivery) -> list[bytes]:
             packs = [
@@ -130,7 +132,7 @@ class Filler:
             ) as received:
                 pack = received.pack
                 served = await self._unpack(segment, pack.data, [PackAt(index, 0, pack.digest)])
-                self.packs.announce(served if len(served) > 1 else [])  # the swarm knows of one
+                self.packs.announce(served if len(served) > 1 else [])  # the torrent knows of one
         return _filled(index, received)
 
     @contextmanager

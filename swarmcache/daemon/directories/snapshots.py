@@ -1,4 +1,4 @@
-"""Asks the tracker for scans, and moves snapshots through the ordinary swarm.
+"""Asks the tracker for scans, and moves snapshots through the ordinary torrent.
 
 A snapshot is a replica without a user's link. It comes from peers only.
 """

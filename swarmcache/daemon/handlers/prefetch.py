@@ -459,7 +459,7 @@ class Prefetch:
         return await self._handler.obtain(file.source, user.name, file.chunk_size_bytes, reader)
 
     async def _read_for_others(self, file: WantedFile) -> None:
-        """Seed the swarm: no other node holds the file or has a descriptor to read it."""
+        """Seed the torrent: no other node holds the file or has a descriptor to read it."""
         if _is_small(file.source.version):
             await file.fetched.wait()  # every target may have it in a cached directory
         try:

@@ -128,7 +128,7 @@ class StatusHandler:
             "totals": msgspec.to_builtins(context.state.session.totals()),
             "peers": [
                 {"node": node, "connected": connected, "distrusted": distrusted}
-                for node, connected, distrusted in context.state.swarms.neighbours(now_s())
+                for node, connected, distrusted in context.state.torrents.partners(now_s())
             ],
             "downloads": self._downloads(None),
             "directory_downloads": self._directory_downloads(None),

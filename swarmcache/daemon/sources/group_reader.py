@@ -21,7 +21,7 @@ from itertools import count
 
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES
-from swarmcache.core.node.swarming.runs import RUN_MAX_BYTES
+from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES
 from swarmcache.daemon.sources.reader import ReadWindow, Source, SourceAccess, direct_io
 from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
@@ -196,9 +196,9 @@ class GroupReading:
         piece = self._pieces[0]
         if self._storable:
             left_s = self._store_at_s - time.monotonic()
-            if left_s > 0 and self._finished_bytes < RUN_MAX_BYTES and not piece.elapsed_s.done():
+            if left_s > 0 and self._finished_bytes < SPAN_MAX_BYTES and not piece.elapsed_s.done():
                 wait([piece.elapsed_s], left_s)
-            if time.monotonic() >= self._store_at_s or self._finished_bytes >= RUN_MAX_BYTES:
+            if time.monotonic() >= self._store_at_s or self._finished_bytes >= SPAN_MAX_BYTES:
                 self._start_storing()
 
         elapsed_s = piece.elapsed_s.result()

@@ -33,7 +33,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES, ChunkLayout, FileVersion
 from swarmcache.config import Config
-from swarmcache.core.node.swarming.runs import RUN_MAX_BYTES, commit_interval_s
+from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES, commit_interval_s
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
@@ -399,7 +399,7 @@ class _RangeReading:
             self._committing.result()
             self._committing = None
         due = time.monotonic() - self._committed_s >= self._window.commit_interval_s
-        due |= len(self._uncommitted) * self._layout.chunk_size_bytes >= RUN_MAX_BYTES
+        due |= len(self._uncommitted) * self._layout.chunk_size_bytes >= SPAN_MAX_BYTES
         if self._uncommitted and due and not self._committing:
             self._committing = self._access.start(self._commit, self._uncommitted)
             self._uncommitted, self._committed_s = {}, time.monotonic()

@@ -104,7 +104,7 @@ class ChunkIO:
                 keeps=keeps,
                 on_progress=bind(
                     self._context.submit_from_thread,
-                    events.RunProgressed(effect.version_id, effect.address.node),
+                    events.SpanProgressed(effect.version_id, effect.address.node),
                 ),
             )
         except BadMessage as error:

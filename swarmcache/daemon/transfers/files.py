@@ -156,7 +156,7 @@ class FileTransfers:
         self.release_if_unwanted(version.version_id)
 
     def _try_batch(self, version: FileVersion, user: User) -> None:
-        """Request a small file as a batch of one, which needs no swarm and no partial file.
+        """Request a small file as a batch of one, which needs no torrent and no partial file.
 
         The state machine blocks its download until the batch ends, and starts it if that failed.
         """
@@ -242,7 +242,7 @@ class FileTransfers:
     ) -> None:
         """Copy chunks from the older copy ``holder``, and fall back to the peer if that fails."""
         try:
-            copy = bind(older.copy_run, holder, effect.chunk, effect.digest, partial)
+            copy = bind(older.copy_span, holder, effect.chunk, effect.digest, partial)
             if await self._context.on_all_disks(copy):
                 chunk = (effect.version_id, effect.chunk, effect.address.node)
                 self._submit(events.ChunkArrived(*chunk, reused=True))

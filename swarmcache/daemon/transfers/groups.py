@@ -17,7 +17,7 @@ from functools import partial as bind
 
 from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, chunk_digests
-from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
 from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
@@ -34,7 +34,7 @@ from swarmcache.storage.downloads.group_files import (
     GroupFiles,
     GroupSource,
     GroupWriter,
-    HashedSpan,
+    HashedFragment,
 )
 
 log = logging.getLogger(__name__)
@@ -160,7 +160,7 @@ class GroupTransfers:
         self,
         download: _Download,
         digests: Mapping[int, bytes],
-        spans: Sequence[HashedSpan],
+        fragments: Sequence[HashedFragment],
         *,
         read: bool,
     ) -> None:
@@ -169,7 +169,7 @@ class GroupTransfers:
         The event loop learns of the completed files before the event for these chunks.
         """
         assert download.writer is not None, "storing without reserved space"
-        if stored := download.writer.store(digests, spans, read=read):
+        if stored := download.writer.store(digests, fragments, read=read):
             self._context.loop.call_soon_threadsafe(self._stored, download, stored)
 
     def _stored(self, download: _Download, read_bytes: dict[bytes, int]) -> None:
@@ -182,20 +182,22 @@ class GroupTransfers:
     def fetch(self, effect: events.FetchChunk) -> None:
         """Fetch chunks from a peer. The digests that verify them also go into the manifests."""
         download = self._downloads[effect.version_id]
-        spans: list[HashedSpan] = []
+        fragments: list[HashedFragment] = []
         digests: dict[int, bytes] = {}
 
         def digest_of(rest: memoryview) -> bytes:
-            for span in download.group.layout.spans(effect.chunk, effect.count):
-                data = rest[: span.size_bytes]
-                spans.append(HashedSpan(span, data, chunk_digests(MEMBER_CHUNK_BYTES, data)))
-                rest = rest[span.size_bytes :]
-            digests.update(download.files.digests_of(spans))
+            for fragment in download.group.layout.fragments(effect.chunk, effect.count):
+                data = rest[: fragment.size_bytes]
+                fragments.append(
+                    HashedFragment(fragment, data, chunk_digests(MEMBER_CHUNK_BYTES, data))
+                )
+                rest = rest[fragment.size_bytes :]
+            digests.update(download.files.digests_of(fragments))
             return b"".join(digests.values())
 
         def write(_: memoryview) -> None:
-            self._store(download, digests, spans, read=False)
-            spans.clear()
+            self._store(download, digests, fragments, read=False)
+            fragments.clear()
 
         self._io.fetch(effect, write, digest_of)
 
@@ -224,10 +226,10 @@ class GroupTransfers:
         """Read and store a leased range; return its bytes and the time taken. Runs in a thread."""
         group, layout, lent = download.group, download.group.layout, download.lent
         state, lease_id = self._context.state, effect.lease_id
-        spans: dict[ReadFile, Span] = {}
+        fragments: dict[ReadFile, Fragment] = {}
 
         def store(files: Sequence[ReadFile]) -> None:
-            hashed = [HashedSpan(spans[file], file.data, file.digests) for file in files]
+            hashed = [HashedFragment(fragments[file], file.data, file.digests) for file in files]
             digests = download.files.digests_of(hashed)
             with self._fences[lease_id].storing():
                 self._store(download, digests, hashed, read=True)
@@ -236,14 +238,14 @@ class GroupTransfers:
         try:
             direct = self._reader.is_remote(group.members[0].path)
             client = lent.owner.client if direct else None
-            for span in _spans_to_read(layout, effect.first, effect.count):
-                version = group.members[span.member]
+            for fragment in _fragments_to_read(layout, effect.first, effect.count):
+                version = group.members[fragment.member]
                 source = Source(lent.fds[version.version_id], version, client)
-                last = span.chunks[-1]
-                ends_chunk = last if span.member == layout.members(last)[-1] else None
-                spans[ReadFile(source, ends_chunk, span.in_member)] = span
+                last = fragment.chunks[-1]
+                ends_chunk = last if fragment.member == layout.members(last)[-1] else None
+                fragments[ReadFile(source, ends_chunk, fragment.in_member)] = fragment
 
-            time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in spans))
+            time.sleep(max(file.version.settled_in_s(time.time_ns()) for file in fragments))
             began_s = time.monotonic()
             access = SourceAccess(
                 self._reader.threads,
@@ -251,7 +253,7 @@ class GroupTransfers:
                 lambda: state.leases.progressed(lease_id, now_s()),
             )
             window = self._reader.window(fetching.file_server, group.version_id)
-            GroupReading(access, window, self._buffers, store).run(list(spans), direct=direct)
+            GroupReading(access, window, self._buffers, store).run(list(fragments), direct=direct)
             return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
         except SourceFailed as error:
             # One unreadable file must not fail the others. This ends the group on every node.
@@ -315,18 +317,18 @@ class GroupTransfers:
         self._submit(loaded)
 
 
-def _spans_to_read(layout: GroupLayout, first: int, count: int) -> list[Span]:
-    """Divide a range into spans, each of which is read, checked and stored as a unit.
+def _fragments_to_read(layout: GroupLayout, first: int, count: int) -> list[Fragment]:
+    """Divide a range into fragments, each of which is read, checked and stored as a unit.
 
     A file is split if it exceeds a step (``STEPS_PER_RANGE``). A range takes a fixed time, so a
     slow reader reads single parts, and a fast one whole files.
     """
     step = max(count // STEPS_PER_RANGE, 1)
-    spans = []
-    for span in layout.spans(first, count):
-        if len(span.chunks) <= step:
-            spans.append(span)
+    fragments = []
+    for fragment in layout.fragments(first, count):
+        if len(fragment.chunks) <= step:
+            fragments.append(fragment)
             continue
-        for chunk in span.chunks[::step]:
-            spans += layout.spans(chunk, min(step, span.chunks.stop - chunk))
-    return spans
+        for chunk in fragment.chunks[::step]:
+            fragments += layout.fragments(chunk, min(step, fragment.chunks.stop - chunk))
+    return fragments

@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
-from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
@@ -31,10 +31,10 @@ from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack
 
 
-class SpansRead(NamedTuple):
-    """Consecutive spans with their bytes, of which ``read_bytes`` came from the file server."""
+class FragmentsRead(NamedTuple):
+    """Consecutive fragments with their bytes, of which ``read_bytes`` came from the file server."""
 
-    spans: list[Span]
+    fragments: list[Fragment]
     data: ReadData
     read_bytes: int
 
@@ -50,8 +50,8 @@ class Delivery(NamedTuple):
     received: dict[int, Received]
 
 
-# Has a client read consecutive spans under the lease with this id, some at a time.
-SpanReader = Callable[[list[Span], int], AsyncIterator[SpansRead]]
+# Has a client read consecutive fragments under the lease with this id, some at a time.
+FragmentReader = Callable[[list[Fragment], int], AsyncIterator[FragmentsRead]]
 # Unpacks a delivery. Returns the ids under which the copy serves its packs.
 Unpacker = Callable[[Delivery], Awaitable[list[bytes]]]
 _Arrived = tuple[int, int, Pack]  # with its index in the group, and its offset in a buffer
@@ -66,7 +66,7 @@ class _Download:
     """
 
     served: ServedPacks
-    read: SpanReader | None
+    read: FragmentReader | None
     arrivals: asyncio.Queue[Delivery | None] = field(default_factory=asyncio.Queue)
     ended: bool = False
     held: set[bytes] = field(default_factory=set)  # in ``PackMemory``
@@ -107,7 +107,7 @@ class PackGroupTransfers:
         group: PackGroup,
         file_server: str,
         user: str,
-        read: SpanReader | None,
+        read: FragmentReader | None,
         unpack: Unpacker,
         *,
         is_counted: bool,
@@ -171,15 +171,17 @@ class PackGroupTransfers:
     def fetch(self, effect: events.FetchChunk) -> None:
         download = self._downloads[effect.version_id]
         layout = download.served.layout
-        spans = layout.spans(effect.chunk, effect.count)
+        fragments = layout.fragments(effect.chunk, effect.count)
         digests: dict[int, bytes] = {}
 
         def digest_of(data: memoryview) -> bytes:
-            digests.update(_digests(layout, spans, data))
+            digests.update(_digests(layout, fragments, data))
             return b"".join(digests.values())
 
-        write = bind(self._store, download, spans, digests)
-        self._io.fetch(effect, write, digest_of, keeps=any(span.whole for span in spans))
+        write = bind(self._store, download, fragments, digests)
+        self._io.fetch(
+            effect, write, digest_of, keeps=any(fragment.whole for fragment in fragments)
+        )
 
     def read(self, effect: events.ReadRange) -> None:
         self._context.spawn(self._read(self._downloads[effect.version_id], effect))
@@ -187,10 +189,10 @@ class PackGroupTransfers:
     async def _read(self, download: _Download, effect: events.ReadRange) -> None:
         began_s = now_s()
         read_bytes = 0
-        spans = download.served.layout.spans(effect.first, effect.count)
+        fragments = download.served.layout.fragments(effect.first, effect.count)
         try:
             assert download.read is not None, "a lease without a client"
-            async for read in download.read(spans, effect.lease_id):
+            async for read in download.read(fragments, effect.lease_id):
                 read_bytes += read.read_bytes
                 self._count(download, read)
                 digests = await self._context.on_disk(self._hash_and_store, download, read)
@@ -204,28 +206,32 @@ class PackGroupTransfers:
             events.RangeReadDone(effect.version_id, effect.lease_id, read_bytes, elapsed_s)
         )
 
-    def _count(self, download: _Download, read: SpansRead) -> None:
-        """Note where the bytes of a read came from. Only a read of one span can reuse any."""
+    def _count(self, download: _Download, read: FragmentsRead) -> None:
+        """Note where the bytes of a read came from. Only a read of one fragment can reuse any."""
         self._context.traffic.read_bytes += read.read_bytes
         left_bytes = read.read_bytes
-        for span in read.spans:
-            read_bytes = min(span.size_bytes, left_bytes)
+        for fragment in read.fragments:
+            read_bytes = min(fragment.size_bytes, left_bytes)
             left_bytes -= read_bytes
-            if download.served.digests.keys().isdisjoint(span.chunks):
-                download.read_bytes[span.member] += read_bytes
-                download.reused_bytes[span.member] += span.size_bytes - read_bytes
+            if download.served.digests.keys().isdisjoint(fragment.chunks):
+                download.read_bytes[fragment.member] += read_bytes
+                download.reused_bytes[fragment.member] += fragment.size_bytes - read_bytes
 
-    def _hash_and_store(self, download: _Download, read: SpansRead) -> dict[int, bytes]:
+    def _hash_and_store(self, download: _Download, read: FragmentsRead) -> dict[int, bytes]:
         """Store what a client has read, and return the digests of its chunks. Runs in a thread."""
         data = read.data()
-        digests = _digests(download.served.layout, read.spans, data)
-        self._store(download, read.spans, digests, data)
+        digests = _digests(download.served.layout, read.fragments, data)
+        self._store(download, read.fragments, digests, data)
         return digests
 
     def _store(
-        self, download: _Download, spans: list[Span], digests: dict[int, bytes], data: memoryview
+        self,
+        download: _Download,
+        fragments: list[Fragment],
+        digests: dict[int, bytes],
+        data: memoryview,
     ) -> None:
-        """Buffer verified spans, and hand over the packs that are now complete.
+        """Buffer verified fragments, and hand over the packs that are now complete.
 
         Runs in a thread. The event loop learns of a pack before the event of its last chunk.
         """
@@ -234,19 +240,21 @@ class PackGroupTransfers:
         whole: list[_Arrived] = []
 
         with download.lock:  # a duplicate must not be reported before the original can be served
-            for span, offset, part in _parts(spans, data):
-                if span.member in download.complete:
+            for fragment, offset, part in _parts(fragments, data):
+                if fragment.member in download.complete:
                     continue
-                assembled = served.buffers.put(span, part)
-                served.digests.update((chunk, digests[chunk]) for chunk in span.chunks)
+                assembled = served.buffers.put(fragment, part)
+                served.digests.update((chunk, digests[chunk]) for chunk in fragment.chunks)
 
-                if span.whole:
-                    is_one_chunk = len(span.chunks) == 1
-                    pack = Pack(part, digests[span.chunks[0]]) if is_one_chunk else Pack.of(part)
-                    whole.append((span.member, offset, pack))
+                if fragment.whole:
+                    is_one_chunk = len(fragment.chunks) == 1
+                    pack = (
+                        Pack(part, digests[fragment.chunks[0]]) if is_one_chunk else Pack.of(part)
+                    )
+                    whole.append((fragment.member, offset, pack))
                 elif assembled is not None:
-                    download.complete.add(span.member)
-                    arrived = (span.member, 0, Pack.of(assembled))
+                    download.complete.add(fragment.member)
+                    arrived = (fragment.member, 0, Pack.of(assembled))
                     call_soon(self._hand_over, download, assembled, [arrived])
 
             if whole:
@@ -315,18 +323,20 @@ class PackGroupTransfers:
         return PackGroupSource(served, self._packs, broken)
 
 
-def _parts(spans: list[Span], data: memoryview) -> Iterator[tuple[Span, int, memoryview]]:
-    """Each of consecutive spans, with the offset and the bytes of its part of ``data``."""
+def _parts(
+    fragments: list[Fragment], data: memoryview
+) -> Iterator[tuple[Fragment, int, memoryview]]:
+    """Each of consecutive fragments, with the offset and the bytes of its part of ``data``."""
     offset = 0
-    for span in spans:
-        yield span, offset, data[offset : offset + span.size_bytes]
-        offset += span.size_bytes
+    for fragment in fragments:
+        yield fragment, offset, data[offset : offset + fragment.size_bytes]
+        offset += fragment.size_bytes
 
 
-def _digests(layout: GroupLayout, spans: list[Span], data: memoryview) -> dict[int, bytes]:
-    """The digest of each chunk of consecutive spans."""
+def _digests(layout: GroupLayout, fragments: list[Fragment], data: memoryview) -> dict[int, bytes]:
+    """The digest of each chunk of consecutive fragments."""
     return {
         chunk: blake3(part[place]).digest()
-        for span, _, part in _parts(spans, data)
-        for chunk, place in layout.cut(span).items()
+        for fragment, _, part in _parts(fragments, data)
+        for chunk, place in layout.cut(fragment).items()
     }

@@ -1,4 +1,4 @@
-"""The control connections to swarm neighbours, at most one per node."""
+"""The control connections to torrent partners, at most one per node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import suppress
 import msgspec
 
 from swarmcache.core.node import events
-from swarmcache.core.node.swarms import DISTRUST_S
+from swarmcache.core.node.torrents import DISTRUST_S
 from swarmcache.daemon.context import Context
 from swarmcache.errors import EncryptionMismatch, SwarmcacheError
 from swarmcache.net.link import Link, node_behind
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class PeerLinks:
-    """Carries out the effects that concern neighbours, and turns their messages into events."""
+    """Carries out the effects that concern partners, and turns their messages into events."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

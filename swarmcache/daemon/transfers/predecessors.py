@@ -46,8 +46,8 @@ class Predecessors:
                 return version_id
         return None
 
-    def copy_run(self, holder: bytes, first: int, digests: bytes, partial: Partial) -> bool:
-        """Copy a run into ``partial``; False if the copy is gone or corrupt.
+    def copy_span(self, holder: bytes, first: int, digests: bytes, partial: Partial) -> bool:
+        """Copy a span into ``partial``; False if the copy is gone or corrupt.
 
         The copy is open only during the call, so it can still be evicted. Raises LocalError.
         """

@@ -1,6 +1,6 @@
 """The one interface of file, group and pack transfers, and the choice between them.
 
-All are swarmed as file versions. They differ in where their bytes go: into a
+All are exchanged as file versions. They differ in where their bytes go: into a
 partial file, into the replicas of a group's files, or into memory.
 """
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 from blake3 import blake3
 
-from swarmcache.core.group_layout import GroupLayout, Span
-from swarmcache.core.node.swarming.runs import RUN_PACKS_MAX
+from swarmcache.core.group_layout import Fragment, GroupLayout
+from swarmcache.core.node.torrenting.spans import SPAN_PACKS_MAX
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.storage.downloads.member_buffers import MemberBuffers
 from swarmcache.storage.layout.chunk_sources import BufferedSource
@@ -32,7 +32,7 @@ class ServedPacks:
 class PackGroupSource(BufferedSource):
     """Loads each chunk when it is asked for. Calls ``on_missing`` if its pack is gone.
 
-    A run has at most ``RUN_PACKS_MAX`` packs, so only the chunks of so many are kept.
+    A span has at most ``SPAN_PACKS_MAX`` packs, so only the chunks of so many are kept.
     """
 
     def __init__(
@@ -58,28 +58,31 @@ class PackGroupSource(BufferedSource):
         """Bring a chunk into memory for ``view``; return whether it can be served."""
         if chunk not in self._served.digests:
             return False
-        (span,) = self._served.layout.spans(chunk)
-        chunks = self._loaded[span.member] = self._loaded.pop(span.member, {})
-        if len(self._loaded) > RUN_PACKS_MAX:
+        (fragment,) = self._served.layout.fragments(chunk)
+        chunks = self._loaded[fragment.member] = self._loaded.pop(fragment.member, {})
+        if len(self._loaded) > SPAN_PACKS_MAX:
             del self._loaded[next(iter(self._loaded))]
 
-        data = self._served.buffers.find(span) or self._from_pack(span)
+        data = self._served.buffers.find(fragment) or self._from_pack(fragment)
         if data is None:
             self._on_missing()
             return False
         chunks[chunk] = data
         return True
 
-    def _from_pack(self, span: Span) -> memoryview | None:
-        """The bytes of a span, from its complete pack; None if that is gone or has changed.
+    def _from_pack(self, fragment: Fragment) -> memoryview | None:
+        """The bytes of a fragment, from its complete pack; None if that is gone or has changed.
 
         If the pack has left the memory, a part of it is read from just the files that it covers.
         """
-        pack_id = self._served.pack_ids[span.member]
-        if not span.whole and not self._packs.is_in_memory(pack_id):
-            part = self._packs.read_unverified(pack_id, span.in_member)
-            if part is not None and blake3(part).digest() == self._served.digests[span.chunks[0]]:
+        pack_id = self._served.pack_ids[fragment.member]
+        if not fragment.whole and not self._packs.is_in_memory(pack_id):
+            part = self._packs.read_unverified(pack_id, fragment.in_member)
+            if (
+                part is not None
+                and blake3(part).digest() == self._served.digests[fragment.chunks[0]]
+            ):
                 return part
 
         pack = self._packs.assemble(pack_id)  # which also withdraws a pack that has changed
-        return None if pack is None else pack.data[span.in_member]
+        return None if pack is None else pack.data[fragment.in_member]

@@ -44,7 +44,7 @@ class Summary:
     def may_go(self, newest_s: float) -> bool:
         """Whether the copy is unpinned, not held, and unused since ``newest_s``.
 
-        That makes it a candidate; ``Protection.claim`` decides.
+        That makes it a candidate; ``Protection.seize`` decides.
         """
         return not (self.pinned or self.held or self.used_s > newest_s)
 
@@ -127,7 +127,7 @@ class DirectoryEviction:
         Returns what that frees once the trash is empty, without the large files. ``take_large``
         gets its user, their version ids and the time of its last use, and may evict them.
         """
-        cached = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
+        cached = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
             return None
         record = cached.record
@@ -202,14 +202,14 @@ class DirectoryEviction:
             return None
 
         with ExitStack() as stack:
-            claimed = []
+            seized = []
             for directory_id in ids:
-                copy = self._protection.claim(directory_id, newest_s, even_pinned=even_pinned)
+                copy = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
                 if copy is None:
                     return None
                 stack.callback(self._registry.release, copy)
-                claimed.append(copy)
-            return self.remove_parts(claimed, paths)
+                seized.append(copy)
+            return self.remove_parts(seized, paths)
 
     def remove_parts(
         self, copies: Sequence[CachedDirectory], paths: Sequence[bytes]

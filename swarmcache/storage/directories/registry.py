@@ -232,7 +232,7 @@ class Registry:
         self.save(cached)
 
     def save(self, cached: CachedDirectory) -> None:
-        """Write a copy's record. It claims written files only once they are finished and synced."""
+        """Write a copy's record. It lists written files only once they are finished and synced."""
         with self._saving:
             with self.lock:
                 record = cached.record
@@ -240,7 +240,7 @@ class Registry:
                     return
                 # A shallow copy, so that the flag cannot change while the record is written.
                 trusted = cached.synced and record.is_finished
-                record = copy(record) if trusted else record.without_claims()
+                record = copy(record) if trusted else record.without_written_files()
                 cached.saved = True
             try:
                 self.records.save(record)

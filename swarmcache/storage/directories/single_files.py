@@ -155,8 +155,8 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
     owners = [cached for cached in copies if cached.owns(path)]
     if copies:
         if seen is not None:
-            for claim in disk.owners.claims_after(user, seen[1]):
-                if claim.covers(path) and not is_version(claim.state(path), seen[0]):
+            for sighting in disk.owners.sightings_after(user, seen[1]):
+                if sighting.covers(path) and not is_version(sighting.state(path), seen[0]):
                     raise outdated(path)
         _clear(disk, user, path, owners[0] if owners else None)
 

@@ -26,7 +26,7 @@ from swarmcache.storage.ledgers.owners import ScanView, outdated
 def owner_of(disk: Registry, view: ScanView, path: bytes, status: os.stat_result | None) -> Owner:
     """Which request may change a path, as seen from the scan of ``view``.
 
-    Requests for single files record no claims, so the age of the replica or link that they have
+    Requests for single files record no sightings, so the age of the replica or link that they have
     left is compared with the scan.
     """
     is_link = status is not None and stat.S_ISLNK(status.st_mode)

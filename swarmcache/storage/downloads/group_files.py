@@ -1,7 +1,7 @@
 """A group (see ``core/groups.py``) on the disk: stores its files, and serves them as chunks.
 
-The files are the group's *members*. A ``Span`` is the part of one member within some of the group's
-chunks. A member's *own* digests are those of its chunks as a single replica.
+The files are the group's *members*. A ``Fragment`` is the part of one member within some of the
+group's chunks. A member's *own* digests are those of its chunks as a single replica.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from swarmcache.chunks import Manifest, SmallFile
-from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import (
     MEMBER_CHUNK_BYTES,
     digests_of_files,
@@ -26,10 +26,10 @@ from swarmcache.storage.layout.chunk_sources import BufferedSource, ChunkSource
 
 
 @dataclass(frozen=True, slots=True)
-class HashedSpan:
+class HashedFragment:
     """Bytes of one file, with the concatenated digests of its own chunks in them."""
 
-    span: Span
+    fragment: Fragment
     data: memoryview
     own_digests: bytes
 
@@ -45,10 +45,10 @@ class GroupFiles:
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)
 
-    def digests_of(self, spans: Sequence[HashedSpan]) -> dict[int, bytes]:
-        """The digests of the chunks that consist of these spans."""
+    def digests_of(self, fragments: Sequence[HashedFragment]) -> dict[int, bytes]:
+        """The digests of the chunks that consist of these fragments."""
         return digests_of_files(
-            self.layout, [(hashed.span, hashed.own_digests) for hashed in spans]
+            self.layout, [(hashed.fragment, hashed.own_digests) for hashed in fragments]
         )
 
     @classmethod
@@ -74,8 +74,8 @@ class GroupFiles:
             own_digests.append(b"".join(manifest.digests))
 
         layout = layout_of_files(sizes_bytes)
-        spans = zip(layout.spans(0, layout.chunk_count), own_digests, strict=True)
-        return cls(member_ids, layout, digests_of_files(layout, spans))
+        fragments = zip(layout.fragments(0, layout.chunk_count), own_digests, strict=True)
+        return cls(member_ids, layout, digests_of_files(layout, fragments))
 
 
 class GroupWriter:
@@ -92,19 +92,19 @@ class GroupWriter:
         self._changed = threading.Condition()
 
     def store(
-        self, digests: Mapping[int, bytes], spans: Sequence[HashedSpan], *, read: bool
+        self, digests: Mapping[int, bytes], fragments: Sequence[HashedFragment], *, read: bool
     ) -> dict[bytes, int]:
-        """Store verified chunks, given their digests and their spans. ``read``: from the source.
+        """Store verified chunks, given their digests and fragments. ``read``: from the source.
 
         Returns the files that they complete, each with its bytes that were read.
         Raises NoSpace, LocalError.
         """
-        members = {hashed.span.member for hashed in spans}
+        members = {hashed.fragment.member for hashed in fragments}
         with self._changed:  # a chunk may be read and received at the same time
             self._changed.wait_for(lambda: self._storing.isdisjoint(members))
             self._storing |= members
         try:
-            complete = self._reassemble(spans, read)
+            complete = self._reassemble(fragments, read)
             for batch in self._batches if complete else ():
                 batch.install(list(complete.values()), [self._user])
 
@@ -118,20 +118,20 @@ class GroupWriter:
                 self._changed.notify_all()
         return {file.version_id: self._read_bytes[member] for member, file in complete.items()}
 
-    def _reassemble(self, spans: Sequence[HashedSpan], read: bool) -> dict[int, SmallFile]:
-        """The files that these spans complete, by index."""
+    def _reassemble(self, fragments: Sequence[HashedFragment], read: bool) -> dict[int, SmallFile]:
+        """The files that these fragments complete, by index."""
         layout = self._files.layout
         complete = {}
-        for hashed in spans:
-            member = hashed.span.member
+        for hashed in fragments:
+            member = hashed.fragment.member
             if member in self._stored:
                 continue
-            for chunk, place in layout.cut(hashed.span).items():
+            for chunk, place in layout.cut(hashed.fragment).items():
                 if read and (member, chunk) not in self._own_digests:
                     self._read_bytes[member] += place.stop - place.start
                 self._own_digests[member, chunk] = own_digests_at(hashed.own_digests, place)
 
-            data = self._files.buffers.put(hashed.span, hashed.data)
+            data = self._files.buffers.put(hashed.fragment, hashed.data)
             if data is not None:
                 own = [self._own_digests[member, chunk] for chunk in layout.chunks_of(member)]
                 complete[member] = SmallFile(self._files.member_ids[member], b"".join(own), data)
@@ -184,14 +184,14 @@ class GroupSource(BufferedSource):
         """Find the buffer or open the replicas that make up a chunk; whether it can be served."""
         if chunk not in self._files.digests:
             return False
-        spans = self._files.layout.spans(chunk)
-        part = self._files.buffers.find(spans[0])
+        fragments = self._files.layout.fragments(chunk)
+        part = self._files.buffers.find(fragments[0])
         if part is not None:
             self._parts[chunk] = part
             return True
 
-        for span in spans:
-            index = span.member
+        for fragment in fragments:
+            index = fragment.member
             member_id = self._files.member_ids[index]
             source = self._opened.get(index) or self._open_replica(member_id)
             if source is not None:

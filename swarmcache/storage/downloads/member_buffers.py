@@ -2,7 +2,7 @@
 
 A member stays in memory until it is complete, and its parts are served from there meanwhile.
 
-``core/node/swarming/open_members.py`` limits how many there are.
+``core/node/torrenting/open_members.py`` limits how many there are.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
-from swarmcache.core.group_layout import GroupLayout, Span
+from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.runtime.buffers import copy, own_buffer
 
 
@@ -28,32 +28,32 @@ class MemberBuffers:
         self._lock = threading.Lock()
         self._buffers: dict[int, _Buffer] = {}
 
-    def put(self, span: Span, data: memoryview) -> memoryview | None:
+    def put(self, fragment: Fragment, data: memoryview) -> memoryview | None:
         """Add verified bytes, and return their member if it is complete. Raises OSError.
 
         A whole member is returned without a copy.
         """
-        if span.whole:
+        if fragment.whole:
             return data
 
         with self._lock:
-            buffer = self._buffers.get(span.member)
+            buffer = self._buffers.get(fragment.member)
             if buffer is None:
-                empty = own_buffer(self._layout.member_bytes(span.member))
-                buffer = _Buffer(empty, set(self._layout.chunks_of(span.member)))
-                self._buffers[span.member] = buffer
+                empty = own_buffer(self._layout.member_bytes(fragment.member))
+                buffer = _Buffer(empty, set(self._layout.chunks_of(fragment.member)))
+                self._buffers[fragment.member] = buffer
 
-            copy(data, buffer.data[span.in_member])
-            buffer.missing.difference_update(span.chunks)
+            copy(data, buffer.data[fragment.in_member])
+            buffer.missing.difference_update(fragment.chunks)
             return None if buffer.missing else buffer.data
 
-    def find(self, span: Span) -> memoryview | None:
-        """The bytes of a span, if they have been put and not released."""
+    def find(self, fragment: Fragment) -> memoryview | None:
+        """The bytes of a fragment, if they have been put and not released."""
         with self._lock:
-            buffer = self._buffers.get(span.member)
-            if buffer is None or not buffer.missing.isdisjoint(span.chunks):
+            buffer = self._buffers.get(fragment.member)
+            if buffer is None or not buffer.missing.isdisjoint(fragment.chunks):
                 return None
-            return buffer.data[span.in_member]
+            return buffer.data[fragment.in_member]
 
     def release(self, member: int) -> None:
         """Free the buffer of a member that is served from elsewhere now."""

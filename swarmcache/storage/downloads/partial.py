@@ -1,7 +1,7 @@
 """A download in progress: its data file and its chunk journal.
 
 The journal lists each written chunk with its digest, so that a daemon can resume after a crash. Its
-records are only claims: each chunk is hashed again before it counts.
+records are only hints: each chunk is hashed again before it counts.
 
 A journal begins with the same header as a manifest (``manifest_files``), followed by 36-byte
 records (chunk number, digest) in order of arrival.
@@ -43,9 +43,9 @@ def encode_record(chunk: int, digest: bytes) -> bytes:
 def decode_journal(
     data: bytes, version: FileVersion, layout: ChunkLayout
 ) -> tuple[dict[int, set[bytes]], int] | None:
-    """The claims in a journal, and its byte length up to the last whole record.
+    """The digests that a journal lists, and its byte length up to the last whole record.
 
-    None if it belongs to another file version or chunk size. A chunk can have several claimed
+    None if it belongs to another file version or chunk size. A chunk can have several listed
     digests, because a power cut can leave junk between good records.
     """
     decoded = decode_header(JOURNAL_MAGIC, data)
@@ -53,11 +53,11 @@ def decode_journal(
         return None
     start = decoded[2]
     end = start + (len(data) - start) // _RECORD.size * _RECORD.size
-    claims: dict[int, set[bytes]] = {}
+    listed: dict[int, set[bytes]] = {}
     for chunk, digest in _RECORD.iter_unpack(data[start:end]):
         if chunk < layout.chunk_count:
-            claims.setdefault(chunk, set()).add(digest)
-    return claims, end
+            listed.setdefault(chunk, set()).add(digest)
+    return listed, end
 
 
 def journal_size_bytes(version: FileVersion, layout: ChunkLayout) -> int:
@@ -129,7 +129,7 @@ class Partial:
         self._visit = owner.gate.visit  # entered before the lock, which a hung writer may keep
         self._journal_fd = journal_fd
         self._journal_end = journal_end
-        self._claims = claims
+        self._listed = claims
         self._digests: dict[int, bytes] = {}
         # Two threads take this lock for every piece, so it must stay cheap. A condition with its
         # own lock, plus each writer retaining ``file``, made a 256 MiB file in memory 10 % slower.
@@ -141,7 +141,7 @@ class Partial:
     @property
     def resumable(self) -> bool:
         """Whether an earlier run of the daemon left chunks for ``recover`` to check."""
-        return bool(self._claims)
+        return bool(self._listed)
 
     @property
     def complete(self) -> bool:
@@ -163,9 +163,9 @@ class Partial:
         its users' links are removed until it is published again. Raises LocalError if the disk
         fails.
         """
-        claims, self._claims = self._claims, {}
+        listed, self._listed = self._listed, {}
         hidden = False
-        for chunk, digests in sorted(claims.items()):
+        for chunk, digests in sorted(listed.items()):
             with self._visit():
                 if not self._begin_use(chunk):
                     continue  # fetched again meanwhile
@@ -191,10 +191,10 @@ class Partial:
 
     def write_run(self, first: int, data: bytes | memoryview, digests: bytes) -> None:
         """``write_chunk`` for consecutive chunks, whose ``digests`` are concatenated."""
-        run = dict(enumerate(split_digests(digests), first))
-        assert len(data) == self.layout.run_bytes(first, len(run)), "the run has another length"
+        span = dict(enumerate(split_digests(digests), first))
+        assert len(data) == self.layout.run_bytes(first, len(span)), "the span has another length"
         if self._write(self.layout.offset_bytes(first), memoryview(data)):
-            self.commit_chunks(run)
+            self.commit_chunks(span)
 
     def write_piece(self, offset_bytes: int, data: bytes | memoryview) -> None:
         """Write any part of the file, except to present chunks. It counts only after

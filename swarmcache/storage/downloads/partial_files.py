@@ -120,7 +120,7 @@ class PartialFiles:
     def resumable(
         self, name: str, version: FileVersion, layout: ChunkLayout
     ) -> tuple[dict[int, set[bytes]], int]:
-        """The claims and byte length of a resumable journal; length 0 if there is none."""
+        """The listed digests and byte length of a resumable journal; length 0 if there is none."""
         try:
             size_bytes = self._stat(name).st_size
             fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
@@ -146,7 +146,7 @@ class PartialFiles:
         """Move a complete but suspect object here, so that ``begin`` resumes it.
 
         ``object_at``: its name and directory file descriptor. Its space counts as reserved from now
-        on. The manifest's digests become journal claims, verified like those of an interrupted
+        on. The manifest's digests become journal records, verified like those of an interrupted
         download. False if a download of this version is already open. Raises LocalError.
         """
         version_id = version.version_id

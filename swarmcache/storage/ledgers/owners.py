@@ -1,8 +1,8 @@
 """Tracks which request may change each name in the copies of one cache directory.
 
-Requests overlap, and an older scan must not undo what a later request has cached. A *claim* records
-what a scan saw, and when. A *mark* records that a path was current at some moment, without a
-snapshot. ``core/directories/recency.py`` has the rules that pick a name's owner from them.
+Requests overlap, and an older scan must not undo what a later request has cached. A *sighting*
+records what a scan saw, and when. A *mark* records that a path was current at some moment, without
+a snapshot. ``core/directories/recency.py`` has the rules that pick a name's owner from them.
 
 Both are in memory, on the monotonic clock. Whatever was stored before the daemon started counts as
 current at that start, so a snapshot from before it changes nothing in those copies.
@@ -17,9 +17,9 @@ from collections import defaultdict
 from dataclasses import replace
 
 from swarmcache.core.directories.recency import (
-    Claim,
     Owner,
     Recency,
+    Sighting,
     latest_mtime_ns,
     owner_among,
 )
@@ -29,7 +29,7 @@ from swarmcache.records.record import Listing, Record, Scope
 
 
 class Owners:
-    """The claims and marks of each user. Thread-safe."""
+    """The sightings and marks of each user. Thread-safe."""
 
     def __init__(self) -> None:
         self.started_ns = time.time_ns()
@@ -42,14 +42,16 @@ class Owners:
             self._by_user[user].mark(path, time.monotonic())
 
     def remove(self, record: Record) -> None:
-        """Withdraw the claim of a copy that is gone."""
+        """Withdraw the sighting of a copy that is gone."""
         with self.lock:
             self._by_user[record.user].withdraw(record.directory_id)
 
-    def claims_after(self, user: User, seen_s: float) -> list[Claim]:
-        """The claims of scans that began after a time of ``time.monotonic``."""
+    def sightings_after(self, user: User, seen_s: float) -> list[Sighting]:
+        """The sightings of scans that began after a time of ``time.monotonic``."""
         with self.lock:
-            return [each for each in self._by_user[user].claims.values() if each.began_s > seen_s]
+            return [
+                each for each in self._by_user[user].sightings.values() if each.began_s > seen_s
+            ]
 
     def view(
         self, record: Record, listing: Listing, scanned_s: float, root_mtime_ns: int
@@ -58,26 +60,33 @@ class Owners:
         now_s = time.monotonic()
         began_s = now_s - max(0.0, time.time() - scanned_s)
         whole = record.scope is Scope.DIRECTORY
-        claim = Claim(record.root, whole, record.digest, listing.get, began_s, now_s, root_mtime_ns)
+        sighting = Sighting(
+            record.root, whole, record.digest, listing.get, began_s, now_s, root_mtime_ns
+        )
         with self.lock:
             recency = self._by_user[record.user]
-        return ScanView(self.lock, recency, record.directory_id, claim, scanned_s)
+        return ScanView(self.lock, recency, record.directory_id, sighting, scanned_s)
 
 
 class ScanView:
     """The owners of the names in a copy, as one scan of it must respect them. Thread-safe."""
 
     def __init__(
-        self, lock: threading.Lock, recency: Recency, key: bytes, claim: Claim, scanned_s: float
+        self,
+        lock: threading.Lock,
+        recency: Recency,
+        key: bytes,
+        sighting: Sighting,
+        scanned_s: float,
     ) -> None:
         self.scanned_s = scanned_s
-        self.began_s = claim.began_s  # the same on the monotonic clock
+        self.began_s = sighting.began_s  # the same on the monotonic clock
         self._lock = lock
         self._recency = recency
         self._key = key
-        self._claim = claim
-        self._marks_after_s = claim.began_s
-        self._rivals: tuple[int, list[Claim]] = (-1, [])
+        self._sighting = sighting
+        self._marks_after_s = sighting.began_s
+        self._rivals: tuple[int, list[Sighting]] = (-1, [])
 
     def ignore_earlier_marks(self) -> None:
         """Disregard the marks from before the snapshot arrived.
@@ -85,18 +94,18 @@ class ScanView:
         This is safe if nothing of the directory is on the disk, because no job has any of its
         names.
         """
-        self._marks_after_s = self._claim.ended_s
+        self._marks_after_s = self._sighting.ended_s
 
     def publish(self, listing: Listing) -> None:
         """Make other requests respect this scan. ``listing`` reads its snapshot from the disk."""
         with self._lock:
-            self._recency.claim(self._key, replace(self._claim, entry=listing.get))
+            self._recency.add_sighting(self._key, replace(self._sighting, entry=listing.get))
 
-    def _current_rivals(self) -> list[Claim]:
-        """The overlapping claims that may be later than this scan; cached until claims change."""
+    def _current_rivals(self) -> list[Sighting]:
+        """The overlapping sightings that may be later than this scan; cached until any changes."""
         if self._rivals[0] != self._recency.generation:
             with self._lock:
-                rivals = self._recency.rivals(self._key, self._claim)
+                rivals = self._recency.rivals(self._key, self._sighting)
                 self._rivals = (self._recency.generation, rivals)
         return self._rivals[1]
 
@@ -109,22 +118,22 @@ class ScanView:
         """Who may change a path: this scan or a later request, if that can be told."""
         if not self.contested:
             return Owner.THIS
-        owner = owner_among(self._claim, self._current_rivals(), path)
+        owner = owner_among(self._sighting, self._current_rivals(), path)
         with self._lock:
-            marked = self._recency.is_marked(path, self._marks_after_s, self._claim.digest)
+            marked = self._recency.is_marked(path, self._marks_after_s, self._sighting.digest)
         return Owner.UNKNOWN if marked and owner is Owner.THIS else owner
 
     def may_replace_link(self, path: bytes) -> bool:
         """Whether a link may become a copy of its target; see ``Recency.may_copy_target``."""
-        entry = self._claim.state(path)
+        entry = self._sighting.state(path)
         if entry is None or not entry.source:
             return True
         with self._lock:
-            return self._recency.may_copy_target(self._claim, entry)
+            return self._recency.may_copy_target(self._sighting, entry)
 
     def mtime_ns(self, path: bytes) -> int:
         """The mtime that a directory should have; 0 if it is not known."""
-        return latest_mtime_ns(self._claim, self._current_rivals(), path)
+        return latest_mtime_ns(self._sighting, self._current_rivals(), path)
 
 
 def outdated(path: bytes) -> SourceChanged:

@@ -591,7 +591,7 @@ STATUS = NodeStatus(
 
 
 @pytest.mark.slow
-def test_status_shows_nodes_swarms_slots_and_distrusted_peers(run_dir: Path) -> None:
+def test_status_shows_nodes_torrents_slots_and_distrusted_peers(run_dir: Path) -> None:
     with ScriptedDaemon(run_dir, lambda _: [STATUS]) as daemon:
         done = run("status", "--socket", daemon.path, env={"COLUMNS": "200"})
 

@@ -72,7 +72,7 @@ def test_all_files_come_from_the_peer_in_batches(pair: Pair) -> None:
     status = pair.cold.status()["node"]
     assert status["read_bytes"] == 0
     assert status["totals"]["requests"] == status["totals"]["from_peers_chunks"] == COUNT
-    # The tracker has no swarm for these files, so it introduced no nodes.
+    # The tracker has no torrent for these files, so it introduced no nodes.
     assert status["peers"] == []
     assert all(answer.hit for answer in pair.get(pair.cold))
     directory = pair.cold.get(pair.sources)[0]
@@ -138,7 +138,7 @@ def test_copies_survive_a_daemon_restart(pair: Pair, tmp_path: Path) -> None:
         assert again.status()["node"]["read_bytes"] == 0
 
 
-def test_single_gets_need_no_swarm_and_become_durable(pair: Pair) -> None:
+def test_single_gets_need_no_torrent_and_become_durable(pair: Pair) -> None:
     pair.get(pair.holder)
 
     with Client(bytes(pair.cold.socket)) as client:

@@ -87,7 +87,7 @@ def test_jobs_that_encrypt_share_only_with_each_other(environ, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_that_cannot_claim_a_term_runs_alone_and_says_so(environ, tmp_path):
+def test_a_job_that_cannot_bid_for_a_term_runs_alone_and_says_so(environ, tmp_path):
     file, root = tmp_path / "corpus", tmp_path / "state/swarmcache/share"
     file.write_bytes(b"data")
     root.mkdir(0o700, parents=True)

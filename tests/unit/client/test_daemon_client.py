@@ -802,7 +802,7 @@ def test_uncached_small_files_are_requested_in_shuffled_order(
 def test_large_files_are_requested_in_the_given_order(
     run_dir: Path, tmp_path: Path, numbered: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nodes that read them at the same time share a swarm."""
+    """Nodes that read them at the same time share a torrent."""
     assert exchanges.SMALL_MAX_BYTES == batches.SMALL_MAX_BYTES
     monkeypatch.setattr(exchanges, "SMALL_MAX_BYTES", len(b"small") - 1)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:

@@ -41,10 +41,15 @@ def test_a_part_of_a_file_is_a_chunk_by_itself_and_fits_the_manifest(sizes_bytes
     layout = layout_of_files(sizes_bytes, split=True)
 
     for chunk in range(layout.chunk_count):
-        spans = layout.spans(chunk)
-        assert 0 < sum(span.size_bytes for span in spans) == layout.length_bytes(chunk) <= 2 * MIB
-        assert len(spans) == 1 or all(span.whole for span in spans)
-        assert spans[0].start_bytes % MEMBER_CHUNK_BYTES == 0
+        fragments = layout.fragments(chunk)
+        assert (
+            0
+            < sum(fragment.size_bytes for fragment in fragments)
+            == layout.length_bytes(chunk)
+            <= 2 * MIB
+        )
+        assert len(fragments) == 1 or all(fragment.whole for fragment in fragments)
+        assert fragments[0].start_bytes % MEMBER_CHUNK_BYTES == 0
 
 
 def test_ids_chunks_and_digests_are_those_that_other_releases_compute():
@@ -52,8 +57,8 @@ def test_ids_chunks_and_digests_are_those_that_other_releases_compute():
 
     assert group.version_id.hex()[:16] == "48774c4800eac4ff"
     assert [group.layout.members(chunk).stop for chunk in range(4)] == [2, 3, 4, 5]
-    spans = zip(group.layout.spans(0), [b"a" * 32, b"b" * 32], strict=True)
-    assert digests_of_files(group.layout, spans)[0].hex()[:16] == "7f73de639aefb6cf"
+    fragments = zip(group.layout.fragments(0), [b"a" * 32, b"b" * 32], strict=True)
+    assert digests_of_files(group.layout, fragments)[0].hex()[:16] == "7f73de639aefb6cf"
 
 
 def test_the_order_of_a_request_does_not_matter():

@@ -24,7 +24,7 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
-from swarmcache.core.node.swarming.download import DEADLINE_RATE_BYTES_PER_S
+from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.errors import (
     ChunkAbsent,
     ChunkCorrupt,
@@ -238,12 +238,12 @@ async def test_a_write_error_fails_the_future(path: Path) -> None:
             assert await asyncio.wrap_future(fetch(fetcher, peer)) == CHUNK_BYTES
 
 
-async def test_a_run_is_served_whole_or_not_at_all(path: Path) -> None:
+async def test_a_span_is_served_whole_or_not_at_all(path: Path) -> None:
     last = LAYOUT.chunk_count - 1
     data = b"".join(map(chunk_bytes, range(1, last + 1)))
     digest_of, written = partial(chunk_digests, CHUNK_BYTES), []
 
-    def fetch_run(count: int, digests: bytes) -> asyncio.Future[object]:
+    def fetch_span(count: int, digests: bytes) -> asyncio.Future[object]:
         request, write = ChunkRequest(VERSION, 1, 0, count), lambda it: written.append(bytes(it))
         arguments = (request, len(data), digests, write, 10, 5)
         return asyncio.wrap_future(fetcher.fetch(peer, 0, *arguments, digest_of=digest_of))
@@ -252,10 +252,10 @@ async def test_a_run_is_served_whole_or_not_at_all(path: Path) -> None:
         with fetching() as fetcher:
             digests = digest_of(memoryview(data))
             with pytest.raises(ChunkAbsent):
-                await fetch_run(last + 1, digests)
+                await fetch_span(last + 1, digests)
             with pytest.raises(ChunkCorrupt):
-                await fetch_run(last, digests[:-32] + bytes(32))
-            await fetch_run(last, digests)
+                await fetch_span(last, digests[:-32] + bytes(32))
+            await fetch_span(last, digests)
 
     assert written == [data]
 

@@ -186,7 +186,7 @@ async def tampering(target: HostPort) -> AsyncIterator[Tamperer]:
 async def test_more_links_than_aiohttps_default_limit_can_be_open(
     session: aiohttp.ClientSession,
 ) -> None:
-    count = 101  # the neighbours of three swarms
+    count = 101  # the partners of three torrents
     async with serving() as server:
         links = [await dial(session, server.address) for _ in range(count)]
         links[-1].send(b"heard")

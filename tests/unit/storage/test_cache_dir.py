@@ -1129,13 +1129,13 @@ def test_a_journal_decodes_to_whole_records_of_valid_chunks(
     decoded = decode_journal(cut, version, layout)
 
     assert decoded is not None
-    claims, end = decoded
+    listed, end = decoded
     assert end == len(header) + 36 * len(kept)
     expected: dict[int, set[bytes]] = {}
     for chunk, digest in kept:
         if chunk < layout.chunk_count:
             expected.setdefault(chunk, set()).add(digest)
-    assert claims == expected
+    assert listed == expected
     at = data.draw(st.integers(0, len(header) - 1))
     broken = cut[:at] + bytes([cut[at] ^ 1]) + cut[at + 1 :]
     assert decode_journal(broken, version, layout) is None

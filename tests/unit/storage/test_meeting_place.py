@@ -63,33 +63,33 @@ def test_a_truncated_secret_is_not_used(home):
         read_secret(str(home))
 
 
-def test_of_many_claims_one_wins_and_all_learn_which(place):
+def test_of_many_bids_one_wins_and_all_learn_which(place):
     assert place.latest() == Term(0, VACANT)
 
     for number in (1, 2):
-        results = at_once(place.claim, [Term(number, f"node{each}:1") for each in range(16)])
+        results = at_once(place.bid, [Term(number, f"node{each}:1") for each in range(16)])
 
         assert set(results) == {place.latest()} and results[0].number == number
         assert os.listdir(place.path) == [str(number)]
 
 
-def test_a_late_claim_of_a_removed_term_loses(place):
+def test_a_late_bid_of_a_removed_term_loses(place):
     for number in (1, 2, 3):
-        place.claim(Term(number, "a:1"))
+        place.bid(Term(number, "a:1"))
 
-    assert place.claim(Term(2, "late:1")) == Term(3, "a:1")
+    assert place.bid(Term(2, "late:1")) == Term(3, "a:1")
     assert os.listdir(place.path) == ["3"]
 
 
 def test_a_vacant_term_and_foreign_entries_are_read(place):
-    place.claim(Term(1, VACANT))
+    place.bid(Term(1, VACANT))
     os.mkdir(f"{place.path}/notes")
     assert place.latest() == Term(1, VACANT)
 
     os.mkdir(f"{place.path}/2")
 
     assert place.latest() == Term(2, "not a link")
-    assert place.claim(Term(3, "a:1")) == Term(3, "a:1")
+    assert place.bid(Term(3, "a:1")) == Term(3, "a:1")
 
 
 def failing(number, first=lambda *_, **__: None):
@@ -100,32 +100,32 @@ def failing(number, first=lambda *_, **__: None):
     return call
 
 
-def test_a_claim_that_nfs_sends_twice_still_wins(place, monkeypatch):
-    place.claim(Term(1, "a:1"))
+def test_a_bid_that_nfs_sends_twice_still_wins(place, monkeypatch):
+    place.bid(Term(1, "a:1"))
     monkeypatch.setattr(os, "symlink", failing(errno.EEXIST, first=os.symlink))
 
-    assert place.claim(Term(2, "b:1")) == Term(2, "b:1")
+    assert place.bid(Term(2, "b:1")) == Term(2, "b:1")
     assert os.listdir(place.path) == ["2"]
 
 
-def test_stale_caches_neither_hide_a_lost_claim_nor_make_it_an_error(place, monkeypatch):
-    place.claim(Term(1, "a:1"))
+def test_stale_caches_neither_hide_a_lost_bid_nor_make_it_an_error(place, monkeypatch):
+    place.bid(Term(1, "a:1"))
     monkeypatch.setattr(os, "listdir", lambda _: [])
-    assert place.claim(Term(1, "b:1")) == Term(1, "a:1")
+    assert place.bid(Term(1, "b:1")) == Term(1, "a:1")
 
     monkeypatch.setattr(os, "readlink", failing(errno.ENOENT))
 
-    assert place.claim(Term(1, "b:1")) == Term(1, None)
+    assert place.bid(Term(1, "b:1")) == Term(1, None)
 
 
 @pytest.mark.parametrize("number", [errno.EROFS, errno.EDQUOT, errno.EPERM])
-def test_a_failed_claim_is_an_error_only_if_no_other_has_won(place, monkeypatch, number):
-    place.claim(Term(1, "a:1"))
+def test_a_failed_bid_is_an_error_only_if_no_other_has_won(place, monkeypatch, number):
+    place.bid(Term(1, "a:1"))
     monkeypatch.setattr(os, "symlink", failing(number))
 
-    assert place.claim(Term(1, "b:1")) == Term(1, "a:1")
+    assert place.bid(Term(1, "b:1")) == Term(1, "a:1")
     with pytest.raises(OSError, match=os.strerror(number)):
-        place.claim(Term(2, "b:1"))
+        place.bid(Term(2, "b:1"))
 
 
 def test_a_secret_that_a_negative_lookup_cache_hides_is_waited_for(home, monkeypatch):
@@ -154,7 +154,7 @@ def test_a_full_disk_leaves_no_secret(home, monkeypatch):
 def test_only_what_is_long_out_of_use_is_pruned(home, place):
     read_secret(str(home))
     for name in ("old", "recent"):
-        MeetingPlace(str(home), name).claim(Term(1, "a:1"))
+        MeetingPlace(str(home), name).bid(Term(1, "a:1"))
     for name in ("secret.0123456789abcdef", "notes"):
         (home / name).touch()
     for name in set(os.listdir(home)) - {"recent.swarm"}:

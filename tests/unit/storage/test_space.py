@@ -36,7 +36,7 @@ def small_cache(root, room_bytes, **options):
 
 def test_a_file_that_fits_is_not_refused_for_the_failed_eviction_of_another(root):
     cache = small_cache(root, MIB)
-    cache.account.claim = Demand(FileVersion(b"/nfs/huge", 2 * MIB, 1), 2 * MIB)
+    cache.account.evicting_for = Demand(FileVersion(b"/nfs/huge", 2 * MIB, 1), 2 * MIB)
 
     cache.begin(FileVersion(b"/nfs/small", 100, 1), CHUNK_BYTES)
 

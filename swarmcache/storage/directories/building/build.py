@@ -5,7 +5,7 @@ a changed file is replaced atomically. The steps are
 
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
 2. admit: reserve the room, or raise NoSpace;
-3. start: claim the names (``ledgers/owners.py``), and mark the copy incomplete;
+3. start: record the sighting (``ledgers/owners.py``), and mark the copy incomplete;
 4. unpack the packs, while the client gets the large files as replicas (``writer.py``). A file that
    a site copy has becomes a link to that (``site_files.py``);
 5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.

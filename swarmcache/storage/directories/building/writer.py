@@ -361,7 +361,7 @@ class Writer:
                 self._disk.editor.remove(self._files, path)
 
     def remove(self, path: bytes) -> None:
-        """Remove a surplus file or empty directory, unless a later request has claimed it."""
+        """Remove a surplus file or empty directory, unless a later request has sighted it."""
         with self._disk.replicas.lock:
             if owner_of(self._disk, self._view, path, self._files.status(path)) is Owner.THIS:
                 self._disk.editor.remove(self._files, path)

@@ -70,7 +70,7 @@ class Protection:
         self.disks: Sequence[Protection] = [self]
         self.holders: Mapping[bytes, int] = {}
 
-    def claim(
+    def seize(
         self, directory_id: bytes, newest_s: float, *, even_pinned: bool
     ) -> CachedDirectory | None:
         """Make a copy busy for its eviction; None if pinned, held or used after ``newest_s``."""

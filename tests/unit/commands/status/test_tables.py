@@ -48,7 +48,7 @@ def large_status(node_count: int) -> dict[str, Any]:
     download = {"version_id": "ab" * 32, "from_file_server_bytes": 10 * GIB, **sizes}
     leases = [{"node": each["node"]} for each in members[:8]]
     server = {"slots_max": 8, "slots_used": 8, "waiting": 12, "read_bytes": 900 * GIB}
-    swarm = {"version_id": "ab" * 32, "size_bytes": 400 * GIB, "members": 64, "complete": 3}
+    torrent = {"version_id": "ab" * 32, "size_bytes": 400 * GIB, "members": 64, "complete": 3}
     return {
         "node": {
             "address": members[0]["node"],
@@ -64,7 +64,7 @@ def large_status(node_count: int) -> dict[str, Any]:
             "file_servers": [
                 server | {"name": name, "leases": leases} for name in (LUSTRE, "nfs01:/export/home")
             ],
-            "swarms": [swarm | {"chunk_count": 100, "unread_chunks": 20, "waiting": True}],
+            "swarms": [torrent | {"chunk_count": 100, "unread_chunks": 20, "waiting": True}],
         },
     }
 

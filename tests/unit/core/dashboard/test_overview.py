@@ -110,7 +110,7 @@ def test_a_transfer_has_the_progress_of_the_nodes_that_report_it(bench):
     assert (transfer.percents, transfer.done_percent) == ([100, 50, 0], 50)
 
 
-def test_a_large_swarm_is_summed_up_by_quantiles(bench):
+def test_a_large_torrent_is_summed_up_by_quantiles(bench):
     for percent in range(PERCENTS_MAX + 6):
         bench.connect(str(percent))
         bench.join(str(percent))

@@ -16,7 +16,7 @@ from swarmcache.core.directories.pack_groups import (
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind, Segment
 from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import nominal_size_bytes
-from swarmcache.core.node.swarming.open_members import OpenMembers
+from swarmcache.core.node.torrenting.open_members import OpenMembers
 from swarmcache.storage.downloads.member_buffers import MemberBuffers
 
 KIB = 1 << 10
@@ -49,8 +49,8 @@ def test_each_chunk_is_whole_files_of_one_pack_and_the_tracker_counts_as_many(si
 
     files = []
     for chunk in range(at_tracker.chunk_count):
-        (span,) = layout.spans(chunk)
-        part = segment_of_read(segments, [span])
+        (fragment,) = layout.fragments(chunk)
+        part = segment_of_read(segments, [fragment])
         assert part.pack_bytes == layout.length_bytes(chunk)
         files += part.files_by_offset().values()
 
@@ -63,16 +63,16 @@ def test_the_reads_of_a_range_have_all_its_files_and_each_fits_a_segment_and_a_b
     shapes = [[1024 * KIB] * 7, [0, 110 * KIB] * 20, [200] * 700, [200] * 50, [5]]
     group, segments = group_of(rng.choices(shapes, k=12))
     first = rng.randrange(group.layout.chunk_count // 2)
-    spans = group.layout.spans(first, group.layout.chunk_count - first)
+    fragments = group.layout.fragments(first, group.layout.chunk_count - first)
 
-    reads = [segment_of_read(segments, read) for read in reads_of(segments, spans)]
+    reads = [segment_of_read(segments, read) for read in reads_of(segments, fragments)]
 
     def files(segments):
         return [file for segment in segments for file in segment.files_by_offset().values()]
 
-    assert files(reads) == files(segment_of_read(segments, [span]) for span in spans)
+    assert files(reads) == files(segment_of_read(segments, [fragment]) for fragment in fragments)
     assert max(read.pack_bytes for read in reads) <= READ_MAX_BYTES
-    assert len(reads) < len(spans)
+    assert len(reads) < len(fragments)
 
 
 @settings(max_examples=30)
@@ -91,21 +91,21 @@ def test_parts_in_any_allowed_order_give_the_members_in_bounded_memory(sizes, li
     begun = set()
     while missing := full_mask(layout.chunk_count) & ~held:
         chunk = rng.choice(chunks_in(members.allowed(missing)))
-        (span,) = layout.spans(chunk)
+        (fragment,) = layout.fragments(chunk)
         members.begin(1 << chunk)
         if rng.random() < 0.3:
             members.cancel(1 << chunk)
             continue
 
-        assert buffers.find(span) is None
-        whole = buffers.put(span, memoryview(contents[span.member])[span.in_member])
+        assert buffers.find(fragment) is None
+        whole = buffers.put(fragment, memoryview(contents[fragment.member])[fragment.in_member])
         if whole is not None:
-            complete[span.member] = bytes(whole)
+            complete[fragment.member] = bytes(whole)
         held |= 1 << chunk
         members.arrived(chunk, held)
         members.check()
 
-        begun.add(span.member)
+        begun.add(fragment.member)
         open_bytes = sum(len(contents[member]) for member in begun - complete.keys())
         assert open_bytes < limit_bytes + max(map(len, contents))
 

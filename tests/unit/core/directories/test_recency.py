@@ -4,15 +4,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.core.directories import recency
-from swarmcache.core.directories.recency import Claim, Owner, Recency, owner_among
+from swarmcache.core.directories.recency import Owner, Recency, Sighting, owner_among
 from swarmcache.core.directories.snapshot import Entry, Kind
 
 PATH = b"/d/sub/f"
 
 
-def claim(root, entries, began_s, ended_s, whole=True, digest=b"digest"):
+def sighting(root, entries, began_s, ended_s, whole=True, digest=b"digest"):
     by_name = {entry.name: entry for entry in entries}
-    return Claim(root, whole, digest, by_name.get, began_s, ended_s)
+    return Sighting(root, whole, digest, by_name.get, began_s, ended_s)
 
 
 def file(name, version, **fields):
@@ -21,7 +21,7 @@ def file(name, version, **fields):
 
 def owner(ours, theirs, path=PATH):
     known = Recency()
-    known.claim(b"theirs", theirs)
+    known.add_sighting(b"theirs", theirs)
     return owner_among(ours, known.rivals(b"ours", ours), path)
 
 
@@ -40,32 +40,32 @@ def test_a_name_never_returns_to_an_older_state(requests):
     for root, (began_s, seen_s, ended_s), evicted in requests:
         if began_s < latest.get(root, 0):
             continue  # the scans of one directory are ordered by its record
-        ours = claim(
+        ours = sighting(
             root, [file(PATH[len(root) + 1 :], seen_s)], began_s, ended_s, True, b"%d" % seen_s
         )
         owned = owner_among(ours, known.rivals(root, ours), PATH) is Owner.THIS
         if owned and not known.is_marked(PATH, began_s, ours.digest):
             assert seen_s >= version
             version, latest[root] = seen_s, ended_s
-            known.claim(root, ours)
+            known.add_sighting(root, ours)
             if evicted:
                 known.withdraw(root)
 
 
 def test_only_a_scan_that_is_not_certainly_older_and_disagrees_is_a_rival():
-    ours = claim(b"/d", [file(b"sub/f", 1)], 10, 20)
+    ours = sighting(b"/d", [file(b"sub/f", 1)], 10, 20)
     times = {(1, 9): Owner.THIS, (1, 11): Owner.UNKNOWN, (11, 12): Owner.LATER}
     for (began_s, ended_s), expected in times.items():
-        assert owner(ours, claim(b"/d/sub", [file(b"f", 2)], began_s, ended_s)) is expected
-        assert owner(ours, claim(b"/d/sub", [], began_s, ended_s)) is expected
-        assert owner(ours, claim(b"/d/sub", [file(b"f", 1)], began_s, ended_s)) is Owner.THIS
+        assert owner(ours, sighting(b"/d/sub", [file(b"f", 2)], began_s, ended_s)) is expected
+        assert owner(ours, sighting(b"/d/sub", [], began_s, ended_s)) is expected
+        assert owner(ours, sighting(b"/d/sub", [file(b"f", 1)], began_s, ended_s)) is Owner.THIS
 
 
 def test_a_list_says_nothing_of_other_names():
-    ours = claim(b"/d", [file(b"sub/f", 1)], 1, 2)
+    ours = sighting(b"/d", [file(b"sub/f", 1)], 1, 2)
 
-    assert owner(ours, claim(b"/d", [file(b"g", 1)], 3, 4, whole=False)) is Owner.THIS
-    assert owner(ours, claim(b"/d", [file(b"sub/f", 2)], 3, 4, whole=False)) is Owner.LATER
+    assert owner(ours, sighting(b"/d", [file(b"g", 1)], 3, 4, whole=False)) is Owner.THIS
+    assert owner(ours, sighting(b"/d", [file(b"sub/f", 2)], 3, 4, whole=False)) is Owner.LATER
 
 
 def test_snapshots_with_different_roots_agree_on_links():
@@ -75,10 +75,10 @@ def test_snapshots_with_different_roots_agree_on_links():
         (Entry(b"sub/f", Kind.SYMLINK, target=b"../x"), Entry(b"f", Kind.SYMLINK, target=b"/d/x")),
     ]
     for outer, inner in pairs:
-        later = claim(b"/d/sub", [inner], 3, 4)
-        assert owner(claim(b"/d", [file(b"a", 1), outer], 1, 2), later) is Owner.THIS
+        later = sighting(b"/d/sub", [inner], 3, 4)
+        assert owner(sighting(b"/d", [file(b"a", 1), outer], 1, 2), later) is Owner.THIS
         expected = Owner.LATER if inner.kind is Kind.FILE else Owner.THIS
-        assert owner(claim(b"/d", [file(b"a", 0), outer], 1, 2), later) is expected
+        assert owner(sighting(b"/d", [file(b"a", 0), outer], 1, 2), later) is expected
 
 
 def test_a_forgotten_mark_still_protects_its_path(monkeypatch):
@@ -92,11 +92,11 @@ def test_a_forgotten_mark_still_protects_its_path(monkeypatch):
 
 def test_a_linked_directory_is_copied_unless_its_parent_has_changed_since_the_scan():
     linked = Entry(b"link", Kind.DIRECTORY, source=b"/d/target")
-    known, ours = Recency(), claim(b"/d/sub", [linked], 2, 4, digest=b"ours")
-    known.claim(b"parent", claim(b"/d", [], 0, 1))
+    known, ours = Recency(), sighting(b"/d/sub", [linked], 2, 4, digest=b"ours")
+    known.add_sighting(b"parent", sighting(b"/d", [], 0, 1))
 
-    known.claim(b"parent", claim(b"/d", [], 3, 5))
+    known.add_sighting(b"parent", sighting(b"/d", [], 3, 5))
     assert known.may_copy_target(ours, linked)
 
-    known.claim(b"parent", claim(b"/d", [], 5, 6, digest=b"changed"))
+    known.add_sighting(b"parent", sighting(b"/d", [], 5, 6, digest=b"changed"))
     assert not known.may_copy_target(ours, linked)

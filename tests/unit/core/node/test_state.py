@@ -68,10 +68,10 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.core.node.fetching import ABANDON_S
 from swarmcache.core.node.state import NodeState
-from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
-from swarmcache.core.node.swarming.neighbours import LINGER_S
-from swarmcache.core.node.swarming.seeding import CHECK_AGAIN_S
-from swarmcache.core.node.swarms import DISTRUST_S
+from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
+from swarmcache.core.node.torrenting.partners import LINGER_S
+from swarmcache.core.node.torrenting.seeding import CHECK_AGAIN_S
+from swarmcache.core.node.torrents import DISTRUST_S
 from swarmcache.protocol.control import (
     BetweenNodes,
     FromTracker,
@@ -119,7 +119,7 @@ def digest(chunk: int) -> bytes:
 def have(file: FileVersion, *chunks: int, complete: bool = False, first: bool = False) -> Have:
     digests = b"".join(digest(chunk) for chunk in chunks)
     return Have(
-        file.version_id, list(chunks), digests, complete, CHUNK_BYTES, first=first, runs=True
+        file.version_id, list(chunks), digests, complete, CHUNK_BYTES, first=first, spans=True
     )
 
 
@@ -191,7 +191,7 @@ class Bench:
         self.apply(FileWanted(request, file, "nfs", "ada", CHUNK_BYTES, can_read))
 
     def begin(self, file: FileVersion, request: int = 1, *, can_read: bool = True) -> None:
-        """Request a file, reserve its space and join its swarm."""
+        """Request a file, reserve its space and join its torrent."""
         self.want(file, request, can_read=can_read)
         self.apply(SpaceReserved(file.version_id, CHUNK_BYTES))
         self.apply(ChunksRecovered(file.version_id, {}))
@@ -661,7 +661,7 @@ def test_an_added_replica_serves_requests_that_came_in_the_meantime() -> None:
     assert of(AnswerCached, effects) == [AnswerCached(2, file.version_id)]
 
 
-def test_a_neighbour_introduced_while_a_replica_is_added_is_greeted_and_released() -> None:
+def test_a_partner_introduced_while_a_replica_is_added_is_greeted_and_released() -> None:
     """Otherwise both nodes have the whole file and stay connected forever."""
     bench = Bench()
     file = version()
@@ -914,7 +914,7 @@ def test_a_holders_query_gets_exactly_one_reply() -> None:
     ]
 
 
-# --- neighbours -----------------------------------------------------------------------------------
+# --- partners -------------------------------------------------------------------------------------
 
 
 def test_only_the_lower_node_id_dials() -> None:
@@ -946,7 +946,7 @@ def test_redials_back_off() -> None:
     assert waits_s == [1, 2, 4, 8, 16, 30, 30]
 
 
-def test_a_dead_neighbour_is_disconnected_and_gets_no_requests() -> None:
+def test_a_dead_partner_is_disconnected_and_gets_no_requests() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -964,7 +964,7 @@ def test_a_dead_neighbour_is_disconnected_and_gets_no_requests() -> None:
     assert [fetch.address for fetch in of(FetchChunk, bench.seen)] == [LOWER]
 
 
-def test_a_dead_neighbour_is_redialled_rarely_and_immediately_when_it_is_back() -> None:
+def test_a_dead_partner_is_redialled_rarely_and_immediately_when_it_is_back() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -981,7 +981,7 @@ def test_a_dead_neighbour_is_redialled_rarely_and_immediately_when_it_is_back() 
     assert of(DialPeer, bench.apply(NodesChanged([HIGHER.node], []))) == []
 
 
-def test_a_connection_or_an_introduction_revives_a_dead_neighbour() -> None:
+def test_a_connection_or_an_introduction_revives_a_dead_partner() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1012,7 +1012,7 @@ def test_a_saturated_peer_ranks_last() -> None:
         assert first.address != busy
 
 
-def test_a_reconnected_neighbour_gets_announcements_of_chunks_it_may_have_lost() -> None:
+def test_a_reconnected_partner_gets_announcements_of_chunks_it_may_have_lost() -> None:
     """This node has not noticed yet that the previous connection broke."""
     bench = Bench()
     file = version()
@@ -1032,7 +1032,7 @@ def test_a_reconnected_neighbour_gets_announcements_of_chunks_it_may_have_lost()
     assert told_of.chunks == [0]
 
 
-def test_a_connection_that_no_swarm_needs_is_closed_after_a_while() -> None:
+def test_a_connection_that_no_torrent_needs_is_closed_after_a_while() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1043,14 +1043,14 @@ def test_a_connection_that_no_swarm_needs_is_closed_after_a_while() -> None:
     assert of(HangUp, bench.wait_until(101.0 + LINGER_S)) == [HangUp(HIGHER.node)]
 
 
-def test_an_incoming_connection_without_a_swarm_is_closed() -> None:
+def test_an_incoming_connection_without_a_torrent_is_closed() -> None:
     bench = Bench()
     bench.apply(PeerConnected(HIGHER))
 
     assert of(HangUp, bench.wait_until(101.0 + LINGER_S)) == [HangUp(HIGHER.node)]
 
 
-def test_a_neighbour_of_a_dropped_replica_is_hung_up() -> None:
+def test_a_partner_of_a_dropped_replica_is_hung_up() -> None:
     bench = Bench()
     file = version(chunks=1)
     bench.meet(HIGHER, file)
@@ -1112,7 +1112,7 @@ def test_a_repair_without_a_source_stays_on_disk_for_the_next_client() -> None:
     assert of(DropPartial, effects) == [DropPartial(file.version_id, keep=True)]
 
 
-def test_a_repair_that_finds_all_chunks_intact_needs_no_swarm() -> None:
+def test_a_repair_that_finds_all_chunks_intact_needs_no_torrent() -> None:
     bench = Bench()
     file = version()
     bench.want(file)
@@ -1135,7 +1135,7 @@ def test_a_repair_does_not_replace_a_client_download() -> None:
     assert len(of(ReserveSpace, bench.seen)) == 1
 
 
-def test_a_dial_that_succeeds_after_the_last_swarm_has_gone_is_hung_up() -> None:
+def test_a_dial_that_succeeds_after_the_last_torrent_has_gone_is_hung_up() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1147,7 +1147,7 @@ def test_a_dial_that_succeeds_after_the_last_swarm_has_gone_is_hung_up() -> None
     assert of(HangUp, bench.wait_until(102.0 + 2 * LINGER_S)) == [HangUp(HIGHER.node)]
 
 
-def test_a_neighbour_gets_the_held_chunks_and_then_the_new_ones() -> None:
+def test_a_partner_gets_the_held_chunks_and_then_the_new_ones() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1164,7 +1164,7 @@ def test_a_neighbour_gets_the_held_chunks_and_then_the_new_ones() -> None:
     assert chunks == [0, 1]
 
 
-def test_a_have_of_a_neighbour_that_was_introduced_late_is_not_lost() -> None:
+def test_a_have_of_a_partner_that_was_introduced_late_is_not_lost() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1178,7 +1178,7 @@ def test_a_have_of_a_neighbour_that_was_introduced_late_is_not_lost() -> None:
     assert sorted(fetch.chunk for fetch in of(FetchChunk, bench.seen)) == [0, 1]
 
 
-def test_a_seed_loads_its_digests_once_and_announces_to_every_neighbour() -> None:
+def test_a_seed_loads_its_digests_once_and_announces_to_every_partner() -> None:
     bench = Bench()
     file = version()
     bench.meet(HIGHER, file)
@@ -1195,7 +1195,7 @@ def test_a_seed_loads_its_digests_once_and_announces_to_every_neighbour() -> Non
     }
 
 
-def test_two_complete_nodes_leave_their_swarm() -> None:
+def test_two_complete_nodes_leave_their_torrent() -> None:
     """Otherwise each believes that it serves the other, and they stay connected."""
     bench = Bench()
     file = version()
@@ -1207,9 +1207,9 @@ def test_two_complete_nodes_leave_their_swarm() -> None:
     assert HangUp(HIGHER.node) in bench.wait_until(bench.now_s + LINGER_S)
 
 
-def test_a_complete_node_replies_gone_to_a_complete_neighbour() -> None:
+def test_a_complete_node_replies_gone_to_a_complete_partner() -> None:
     """This happens if a connection broke while only one of them was fetching, or if the earlier
-    announcement preceded the neighbour's download."""
+    announcement preceded the partner's download."""
     bench = Bench()
     left, sent = version("a"), version("b")
     bench.meet(HIGHER, sent)
@@ -1221,7 +1221,7 @@ def test_a_complete_node_replies_gone_to_a_complete_neighbour() -> None:
 
 
 def test_an_ignored_announcement_is_requested_again() -> None:
-    """The neighbour announced its chunks before this node began to fetch."""
+    """The partner announced its chunks before this node began to fetch."""
     bench = Bench()
     file, other = version("a"), version("b")
     bench.meet(HIGHER, other)
@@ -1251,7 +1251,7 @@ def test_announcements_from_an_earlier_connection_are_not_requested_again() -> N
     assert greeting.message == have(file, first=True)
 
 
-def test_a_restarted_neighbour_gets_announcements_of_chunks_it_once_had() -> None:
+def test_a_restarted_partner_gets_announcements_of_chunks_it_once_had() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1276,7 +1276,7 @@ def test_a_download_repeats_its_announcements_on_request() -> None:
     greeting.again = True
 
     assert bench.from_peer(HIGHER, greeting) == [SendToPeer(HIGHER.node, have(file, 0))]
-    assert bench.from_peer(LOWER, greeting) == [], "it is no neighbour"
+    assert bench.from_peer(LOWER, greeting) == [], "it is no partner"
 
 
 def test_a_seed_repeats_its_announcements_on_request() -> None:
@@ -1345,7 +1345,7 @@ def test_a_seed_with_another_chunk_size_leaves_instead_of_being_distrusted(
     assert sent(Leave, effects) == [Leave(file.version_id)]
 
 
-def test_a_seed_without_digests_leaves_the_swarm() -> None:
+def test_a_seed_without_digests_leaves_the_torrent() -> None:
     bench = Bench()
     file = version()
     bench.meet(HIGHER, file)
@@ -1355,7 +1355,7 @@ def test_a_seed_without_digests_leaves_the_swarm() -> None:
     assert sent(Leave, effects) == [Leave(file.version_id)]
 
 
-def test_a_finished_download_serves_incomplete_neighbours_and_leaves_complete_ones() -> None:
+def test_a_finished_download_serves_incomplete_partners_and_leaves_complete_ones() -> None:
     bench = Bench()
     file = version()
     bench.begin(file)
@@ -1377,7 +1377,7 @@ def test_a_finished_download_serves_incomplete_neighbours_and_leaves_complete_on
 # --- corrupt peers, limits ------------------------------------------------------------------------
 
 
-def test_a_peer_with_corrupt_data_is_avoided_for_a_while_in_all_swarms() -> None:
+def test_a_peer_with_corrupt_data_is_avoided_for_a_while_in_all_torrents() -> None:
     bench = Bench()
     file, other, third = version(), version("other"), version("third")
     bench.begin(file)

@@ -1,7 +1,7 @@
 """Writes and reads share the slots of a file server.
 
-These tests run the node's and the tracker's state machine alone; ``tests/simulation/test_swarm.py``
-runs whole clusters.
+These tests run the node's and the tracker's state machine alone;
+``tests/simulation/test_torrents.py`` runs whole clusters.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The slot ledger: the limit holds, and no claim starves."""
+"""The slot ledger: the limit holds, and no ticket starves."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from swarmcache.core.tracker.slot_ledger import SlotLedger
 
 SLOTS = 3
-claims = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
+tickets = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 users = st.sampled_from(["ada", "bob", "eve"])
 
 
@@ -27,21 +27,21 @@ class Ledger(RuleBasedStateMachine):
         self.out: dict[int, float] = {}
         self.standing: dict[tuple[bytes, str], None] = {}
 
-    @rule(claim=claims, user=users)
-    def claim(self, claim: bytes, user: str) -> None:
-        self.ledger.claim(claim, user)
-        self.standing.setdefault((claim, user))
+    @rule(ticket=tickets, user=users)
+    def enqueue(self, ticket: bytes, user: str) -> None:
+        self.ledger.enqueue(ticket, user)
+        self.standing.setdefault((ticket, user))
 
-    @rule(claim=claims, user=users)
-    def withdraw(self, claim: bytes, user: str) -> None:
-        self.ledger.withdraw(claim, user)
-        self.standing.pop((claim, user), None)
+    @rule(ticket=tickets, user=users)
+    def withdraw(self, ticket: bytes, user: str) -> None:
+        self.ledger.withdraw(ticket, user)
+        self.standing.pop((ticket, user), None)
 
     @precondition(lambda self: self.ledger.free and self.standing)
     @rule(lease_s=st.integers(1, 5))
     def grant(self, lease_s: int) -> None:
-        claim, user = next(self.ledger.waiting())
-        self.ledger.grant(self.next_id, claim, "node", user, self.now_s + lease_s)
+        ticket, user = next(self.ledger.waiting())
+        self.ledger.grant(self.next_id, ticket, "node", user, self.now_s + lease_s)
         self.out[self.next_id] = self.now_s + lease_s
         self.next_id += 1
 
@@ -95,43 +95,43 @@ def served(ledger: SlotLedger, count: int) -> list[tuple[bytes, str]]:
     """The order of the next grants if each is released immediately."""
     turns = []
     for lease_id in range(count):
-        claim, user = next(ledger.waiting())
-        turns.append((claim, user))
-        ledger.grant(lease_id, claim, "node", user, 1.0)
+        ticket, user = next(ledger.waiting())
+        turns.append((ticket, user))
+        ledger.grant(lease_id, ticket, "node", user, 1.0)
         ledger.release(lease_id)
     return turns
 
 
-def test_users_take_turns_whatever_the_number_of_their_claims() -> None:
+def test_users_take_turns_whatever_the_number_of_their_tickets() -> None:
     ledger = SlotLedger(1)
     for number in range(50):
-        ledger.claim(b"ada %d" % number, "ada")
-    ledger.claim(b"bob", "bob")
-    ledger.claim(b"eve", "eve")
+        ledger.enqueue(b"ada %d" % number, "ada")
+    ledger.enqueue(b"bob", "bob")
+    ledger.enqueue(b"eve", "eve")
 
     users_served = [user for _, user in served(ledger, 9)]
 
     assert users_served == ["ada", "bob", "eve"] * 3
 
 
-def test_claims_of_one_user_are_fifo() -> None:
+def test_tickets_of_one_user_are_fifo() -> None:
     ledger = SlotLedger(1)
-    for claim in (b"second", b"first", b"third"):
-        ledger.claim(claim, "ada")
-    ledger.claim(b"second", "ada")
+    for ticket in (b"second", b"first", b"third"):
+        ledger.enqueue(ticket, "ada")
+    ledger.enqueue(b"second", "ada")
 
-    assert [claim for claim, _ in ledger.waiting()] == [b"second", b"first", b"third"]
+    assert [ticket for ticket, _ in ledger.waiting()] == [b"second", b"first", b"third"]
     ledger.withdraw(b"second", "ada")
     assert next(ledger.waiting()) == (b"first", "ada")
 
 
-def test_no_claim_starves_under_churn() -> None:
+def test_no_ticket_starves_under_churn() -> None:
     ledger = SlotLedger(1)
-    ledger.claim(b"patient", "bob")
+    ledger.enqueue(b"patient", "bob")
     waited = 0
     for number in range(20):
-        claim = b"%d" % number
-        ledger.claim(claim, f"user {number}")
+        ticket = b"%d" % number
+        ledger.enqueue(ticket, f"user {number}")
         first, user = next(ledger.waiting())
         ledger.grant(number, first, "node", user, 1.0)
         ledger.release(number)
@@ -143,12 +143,12 @@ def test_no_claim_starves_under_churn() -> None:
     assert waited <= 1
 
 
-def test_waiting_lists_all_claims_round_robin() -> None:
+def test_waiting_lists_all_tickets_round_robin() -> None:
     ledger = SlotLedger(1)
-    for claim, user in [(b"a1", "ada"), (b"a2", "ada"), (b"a3", "ada"), (b"b1", "bob")]:
-        ledger.claim(claim, user)
+    for ticket, user in [(b"a1", "ada"), (b"a2", "ada"), (b"a3", "ada"), (b"b1", "bob")]:
+        ledger.enqueue(ticket, user)
 
-    assert [claim for claim, _ in ledger.waiting()] == [b"a1", b"b1", b"a2", b"a3"]
+    assert [ticket for ticket, _ in ledger.waiting()] == [b"a1", b"b1", b"a2", b"a3"]
 
 
 def test_adopted_leases_may_exceed_the_limit() -> None:

@@ -35,7 +35,7 @@ from swarmcache.core.tracker.grants import (
 from swarmcache.core.tracker.handover import LEASE_S
 from swarmcache.core.tracker.nodes import NODE_SILENT_S, REJECTED_S
 from swarmcache.core.tracker.state import TrackerState
-from swarmcache.core.tracker.swarms import QUERY_S
+from swarmcache.core.tracker.torrents import QUERY_S
 from swarmcache.protocol import control as messages
 from swarmcache.protocol.control import (
     LOCATE_MAX,
@@ -181,7 +181,7 @@ class Bench:
     def join(
         self, *names: str, file: bytes = FILE, chunks: int = 8, held: int = 0, user: str = "ada"
     ) -> None:
-        """Nodes join the swarm of a file with 1 MiB chunks."""
+        """Nodes join the torrent of a file with 1 MiB chunks."""
         for name in names:
             size_bytes = chunks * MIB
             self.say(name, Join(file, SERVER, user, size_bytes, MIB, mask_to_bytes(held)))
@@ -342,7 +342,7 @@ def test_peers_messages_include_the_rack() -> None:
     assert {each.rack for told in bench.messages(Peers, "b") for each in told.peers} == {"r1"}
 
 
-def test_slot_limit_holds_across_swarms_and_users_take_turns() -> None:
+def test_slot_limit_holds_across_torrents_and_users_take_turns() -> None:
     bench = Bench(slots_max=3)
     names = [f"n{number}" for number in range(8)]
     bench.connect(*names)
@@ -412,7 +412,7 @@ def test_member_that_cannot_read_gets_no_lease() -> None:
     assert {bench.holder(lease) for lease in bench.out()} == {"b"}
 
 
-def test_lost_node_is_not_chosen_as_reader_in_its_other_swarms() -> None:
+def test_lost_node_is_not_chosen_as_reader_in_its_other_torrents() -> None:
     """Found in simulation: the tracker ended with a KeyError."""
     bench = Bench(slots_max=1)
     bench.connect("a", "b")
@@ -423,7 +423,7 @@ def test_lost_node_is_not_chosen_as_reader_in_its_other_swarms() -> None:
     for name in ("a", "b"):
         bench.say(name, Join(FILE, SERVER, "ada", 4 * MIB, MIB, can_read=False))
 
-    bench.lose("a")  # frees the slot that both swarms wait for
+    bench.lose("a")  # frees the slot that both torrents wait for
 
     assert bench.out() == []
 
@@ -599,7 +599,7 @@ def test_a_silent_connection_is_closed() -> None:
     assert bench.closed == [1]
 
 
-def test_renewal_lists_swarms_that_wait_for_a_slot() -> None:
+def test_renewal_lists_torrents_that_wait_for_a_slot() -> None:
     bench = Bench(slots_max=1)
     bench.connect("a", "b")
     bench.join("a")
@@ -849,7 +849,7 @@ def test_full_announcement_drops_unrepeated_replicas() -> None:
     assert [peer.node for peers in bench.messages(Peers, "c") for peer in peers.peers] == ["a"]
 
 
-def test_holder_that_joins_again_stays_in_the_swarm() -> None:
+def test_holder_that_joins_again_stays_in_the_torrent() -> None:
     bench = Bench()
     bench.connect("a")
     bench.say("a", Replicas([FILE]), Replicas([], more=True))
@@ -857,8 +857,8 @@ def test_holder_that_joins_again_stays_in_the_swarm() -> None:
 
     bench.say("a", Replicas([], more=False))
 
-    swarms: Any = bench.state.status(bench.now_s)["swarms"]
-    assert [swarm["members"] for swarm in swarms] == [1]
+    torrents: Any = bench.state.status(bench.now_s)["swarms"]
+    assert [torrent["members"] for torrent in torrents] == [1]
     assert replica_counts(bench) == {"a": 0}
 
 
@@ -894,8 +894,8 @@ def test_waiting_nodes_are_told_that_a_file_is_unreadable() -> None:
     assert [each.unreadable for each in bench.messages(Revoked, "b")] == [True]
 
 
-def test_missing_chunks_reintroduce_the_neighbour() -> None:
-    """The neighbour gave up when it could not reach the node, which still waits to be dialled."""
+def test_missing_chunks_reintroduce_the_partner() -> None:
+    """The partner gave up when it could not reach the node, which still waits to be dialled."""
     bench = Bench()
     bench.connect("a", "b")
     bench.say("a", Replicas([FILE]))
@@ -924,8 +924,8 @@ def test_all_members_missing_a_chunk_are_introduced_to_its_guardian() -> None:
     assert after == {"a": 2, "b": 1, "c": 1}
 
 
-def test_stalled_member_gets_one_more_neighbour() -> None:
-    """Found in simulation: with a low degree limit, some members had only one busy neighbour."""
+def test_stalled_member_gets_one_more_partner() -> None:
+    """Found in simulation: with a low degree limit, some members had only one busy partner."""
     bench = Bench(peers_max=4)
     names = [f"n{number:02}" for number in range(12)]
     bench.connect("holder", *names)
@@ -946,7 +946,7 @@ def test_stalled_member_gets_one_more_neighbour() -> None:
     assert len(met(starved)) == 4, "and no more than it may have"
 
 
-def test_leaving_member_loses_its_neighbours_and_leases() -> None:
+def test_leaving_member_loses_its_partners_and_leases() -> None:
     bench = Bench(slots_max=1)
     bench.connect("a", "b")
     bench.join("a", "b", chunks=4)
@@ -1054,12 +1054,12 @@ def test_distrusted_member_reads_nothing_while_another_can() -> None:
     assert read["a"] + read["c"] == 8
 
 
-# --- neighbours -----------------------------------------------------------------------------------
+# --- partners -------------------------------------------------------------------------------------
 
 
 def graph(bench: Bench, file: bytes = FILE) -> dict[str, set[str]]:
-    swarm = bench.state._swarms[file]
-    return {name: set(swarm.neighbourhood.of(name)) for name in swarm.members}
+    torrent = bench.state._torrents[file]
+    return {name: set(torrent.partner_graph.of(name)) for name in torrent.members}
 
 
 def connected(edges: dict[str, set[str]]) -> int:
@@ -1076,7 +1076,7 @@ def connected(edges: dict[str, set[str]]) -> int:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("count", "peers_max"), [(2, 40), (12, 40), (41, 40), (60, 8)])
-def test_neighbours_are_symmetric_limited_and_connected(
+def test_partners_are_symmetric_limited_and_connected(
     seed: int, count: int, peers_max: int
 ) -> None:
     bench = Bench(peers_max=peers_max, seed=seed)
@@ -1094,7 +1094,7 @@ def test_neighbours_are_symmetric_limited_and_connected(
 
 
 @pytest.mark.slow
-def test_every_member_of_a_big_swarm_is_connected_and_has_many_neighbours() -> None:
+def test_every_member_of_a_big_torrent_is_connected_and_has_many_partners() -> None:
     bench = Bench()
     names = [f"n{number:03}" for number in range(300)]
     for name in names:

@@ -19,12 +19,12 @@ from swarmcache.protocol.control import NodeIncrease, NodeTotals
 from tests.support.local_daemons import LocalDaemons
 
 SLOTS = 2
-claims = st.sampled_from([b"a", b"b", b"c", b"d"])
+tickets = st.sampled_from([b"a", b"b", b"c", b"d"])
 
 
 class Waiting(RuleBasedStateMachine):
-    """For any sequence of claims and grants, the waits equal those of a model with one stopwatch
-    per claim."""
+    """For any sequence of tickets and grants, the waits equal those of a model with one stopwatch
+    per ticket."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,40 +38,40 @@ class Waiting(RuleBasedStateMachine):
 
     def look(self) -> None:
         """Start and stop the stopwatches according to the ledger."""
-        served = {lease.claim for lease in self.ledger.leases.values()}
-        standing = {claim for claim, _ in self.ledger.waiting()}
-        for claim in list(self.watches_s):
-            if claim not in standing or claim in served:
-                waited_s = self.now_s - self.watches_s.pop(claim)
-                if claim in served and waited_s:
+        served = {lease.ticket for lease in self.ledger.leases.values()}
+        standing = {ticket for ticket, _ in self.ledger.waiting()}
+        for ticket in list(self.watches_s):
+            if ticket not in standing or ticket in served:
+                waited_s = self.now_s - self.watches_s.pop(ticket)
+                if ticket in served and waited_s:
                     self.waits_s.append(waited_s)
-        for claim in standing - served:
-            self.watches_s.setdefault(claim, self.now_s)
+        for ticket in standing - served:
+            self.watches_s.setdefault(ticket, self.now_s)
 
     @rule(seconds=st.integers(1, 5))
     def let_time_pass(self, seconds: int) -> None:
         self.now_s += seconds
         self.statistics.at(self.now_s)
 
-    @rule(claim=claims)
-    def claim(self, claim: bytes) -> None:
-        self.ledger.claim(claim, "ada")
+    @rule(ticket=tickets)
+    def enqueue(self, ticket: bytes) -> None:
+        self.ledger.enqueue(ticket, "ada")
         self.look()
 
-    @rule(claim=claims)
-    def withdraw(self, claim: bytes) -> None:
-        self.ledger.withdraw(claim, "ada")
+    @rule(ticket=tickets)
+    def withdraw(self, ticket: bytes) -> None:
+        self.ledger.withdraw(ticket, "ada")
         self.look()
 
     @precondition(lambda self: self.ledger.free and any(self.ledger.waiting()))
     @rule(last=st.booleans())
     def grant(self, last: bool) -> None:
-        claim, user = next(self.ledger.waiting())
-        self.ledger.grant(self.next_id, claim, "node", user, self.now_s + 3)
+        ticket, user = next(self.ledger.waiting())
+        self.ledger.grant(self.next_id, ticket, "node", user, self.now_s + 3)
         self.next_id += 1
         self.look()
         if last:
-            self.ledger.withdraw(claim, user)
+            self.ledger.withdraw(ticket, user)
             self.look()
 
     @precondition(lambda self: self.ledger.leases)
@@ -218,12 +218,12 @@ def test_longest_wait_is_reset_for_each_interval() -> None:
     nfs = statistics.of_server("nfs")
     found: list[Any] = []
     for number, wait_s in enumerate((7.0, 2.0)):
-        nfs.queued(b"claim")
+        nfs.queued(b"ticket")
         statistics.at(statistics.now_s + wait_s)
-        nfs.held(b"claim")
+        nfs.held(b"ticket")
         nfs.write_begins()
-        nfs.withdrawn(b"claim")
-        nfs.released(b"claim")
+        nfs.withdrawn(b"ticket")
+        nfs.released(b"ticket")
         statistics.at(100.0 * (number + 1))
         found.append(statistics.take_report(1))
 
@@ -241,9 +241,9 @@ def test_log_line_has_every_counter() -> None:
     statistics.holders_changed(0, 1)
     nfs = statistics.of_server("nfs01:/export")
     statistics.of_server("idle:/export")
-    nfs.queued(b"claim")
+    nfs.queued(b"ticket")
     statistics.at(3.0)
-    nfs.held(b"claim")
+    nfs.held(b"ticket")
     nfs.read_begins()
     nfs.read(4096)
     nfs.ran_out()

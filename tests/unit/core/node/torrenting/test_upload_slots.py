@@ -5,7 +5,12 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.swarming.upload_slots import LAG_CHUNKS, WAITING_MAX, Upload, UploadSlots
+from swarmcache.core.node.torrenting.upload_slots import (
+    LAG_CHUNKS,
+    WAITING_MAX,
+    Upload,
+    UploadSlots,
+)
 
 A, B = b"a" * 32, b"b" * 32
 

@@ -1,35 +1,35 @@
-"""Which neighbours hear of a chunk, and when."""
+"""Which partners hear of a chunk, and when."""
 
 import math
 from random import Random
 
 import pytest
 
-from swarmcache.core.node.swarming.announcer import DELAY_MAX_S, FANOUT, Announcer
-from swarmcache.core.node.swarming.peer_view import PeerView
+from swarmcache.core.node.torrenting.announcer import DELAY_MAX_S, FANOUT, Announcer
+from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.protocol.control import NodeAddress
 
 
-def with_neighbours(count):
+def with_partners(count):
     peers = {str(number): PeerView(NodeAddress(str(number), 1)) for number in range(count)}
     return Announcer(peers, Random(1))
 
 
-@pytest.mark.parametrize("neighbours", [8, 9, 40])
-def test_a_run_costs_the_same_messages_with_any_number_of_neighbours(neighbours):
-    announcer = with_neighbours(neighbours)
+@pytest.mark.parametrize("partners", [8, 9, 40])
+def test_a_span_costs_the_same_messages_with_any_number_of_partners(partners):
+    announcer = with_partners(partners)
     told = []
     for chunk in range(20):
         announcer.add(1 << chunk, urgent=False)
         told += announcer.take_round((2 << chunk) - 1, 0.04, 0.01 * chunk)
 
     assert len(told) == 20 * FANOUT
-    assert len({peer.address for peer, _ in told}) == neighbours
+    assert len({peer.address for peer, _ in told}) == partners
     assert sum(chunks for peer, chunks in told if peer is told[-1][0]) == (1 << 20) - 1
 
 
-def test_an_urgent_chunk_goes_to_all_neighbours_with_the_delayed_ones():
-    announcer = with_neighbours(FANOUT + 3)
+def test_an_urgent_chunk_goes_to_all_partners_with_the_delayed_ones():
+    announcer = with_partners(FANOUT + 3)
     announcer.add(0b01, urgent=False)
     announcer.take_round(0b01, 1.0, 0.0)
 
@@ -41,8 +41,8 @@ def test_an_urgent_chunk_goes_to_all_neighbours_with_the_delayed_ones():
 
 
 @pytest.mark.parametrize(("request_s", "delay_s"), [(0.02, 0.02), (5.0, DELAY_MAX_S)])
-def test_the_last_neighbour_hears_sooner_on_a_fast_link_and_never_late(request_s, delay_s):
-    announcer = with_neighbours(3 * FANOUT)
+def test_the_last_partner_hears_sooner_on_a_fast_link_and_never_late(request_s, delay_s):
+    announcer = with_partners(3 * FANOUT)
     announcer.add(1, urgent=False)
     times_s = []
     while announcer.wake_at_s() < math.inf:

@@ -1,13 +1,13 @@
-"""Seeding: offering complete replicas to the neighbours that want them.
+"""Seeding: offering complete replicas to the partners that want them.
 
-A replica has no state here until such a neighbour connects. Then its manifest is loaded once, and
-all chunks are announced to every neighbour.
+A replica has no state here until such a partner connects. Then its manifest is loaded once, and
+all chunks are announced to every partner.
 
-A swarm may use another chunk size than the replica, if the setting has changed. Peers would then
-find every chunk corrupt and distrust this node, so it leaves that swarm.
+A torrent may use another chunk size than the replica, if the setting has changed. Peers would then
+find every chunk corrupt and distrust this node, so it leaves that torrent.
 
-Invariant: a seed has at least one neighbour; once the digests are loaded, all chunks have been
-announced to each neighbour, and its swarm uses the replica's chunk size.
+Invariant: a seed has at least one partner; once the digests are loaded, all chunks have been
+announced to each partner, and its torrent uses the replica's chunk size.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ CHECKED_MAX = 1024
 @dataclass(slots=True)
 class Seed:
     """A replica that is being offered. ``digests``: None until loaded. ``nodes``: the interested
-    neighbours and their swarm's chunk size (0: unknown)."""
+    partners and their torrent's chunk size (0: unknown)."""
 
     digests: Sequence[bytes] | None = None
     chunk_size_bytes: int = 0
@@ -41,7 +41,7 @@ class Seed:
 
 
 class Seeds:
-    """All seeds of one node. Only connected neighbours appear here."""
+    """All seeds of one node. Only connected partners appear here."""
 
     def __init__(self) -> None:
         self._seeds: dict[bytes, Seed] = {}
@@ -52,7 +52,7 @@ class Seeds:
         return list(self._seeds)
 
     def nodes(self, version_id: bytes) -> list[str]:
-        """The neighbours of a seed; empty if there is no such seed."""
+        """The partners of a seed; empty if there is no such seed."""
         seed = self._seeds.get(version_id)
         return sorted(seed.nodes) if seed is not None else []
 
@@ -71,7 +71,7 @@ class Seeds:
         chunk_size_bytes: int,
         effects: list[NodeEffect],
     ) -> None:
-        """Keep serving a finished download to an incomplete neighbour that has had all
+        """Keep serving a finished download to an incomplete partner that has had all
         announcements."""
         seed = self._seeds.setdefault(version_id, Seed(digests, chunk_size_bytes))
         seed.nodes[node] = chunk_size_bytes
@@ -80,7 +80,7 @@ class Seeds:
     def greet(
         self, version_id: bytes, node: str, wanted_bytes: int, effects: list[NodeEffect]
     ) -> bool:
-        """Offer a replica to a neighbour. False if the chunk sizes differ and the seed must end."""
+        """Offer a replica to a partner. False if the chunk sizes differ and the seed must end."""
         seed = self._seeds.get(version_id)
         if seed is None:
             self._seeds[version_id] = Seed(nodes={node: wanted_bytes})
@@ -109,7 +109,7 @@ class Seeds:
 
     def verify(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         """Verify a replica that peers report as corrupt. Rate-limited, because peers that distrust
-        this node repeat the report in every swarm."""
+        this node repeat the report in every torrent."""
         if now_s < self._checked_s.get(version_id, -math.inf) + CHECK_AGAIN_S:
             return
         if len(self._checked_s) >= CHECKED_MAX:
@@ -120,7 +120,7 @@ class Seeds:
     # --- ending seeds -----------------------------------------------------------------------------
 
     def part(self, version_id: bytes, node: str) -> None:
-        """Remove a neighbour. The seed ends with its last one."""
+        """Remove a partner. The seed ends with its last one."""
         seed = self._seeds.get(version_id)
         if seed is not None:
             seed.nodes.pop(node, None)
@@ -128,22 +128,22 @@ class Seeds:
                 del self._seeds[version_id]
 
     def send_gone(self, version_id: bytes, effects: list[NodeEffect]) -> None:
-        """Send ``Gone`` to the seed's neighbours. Otherwise they would still consider this node
+        """Send ``Gone`` to the seed's partners. Otherwise they would still consider this node
         complete and announce nothing to it."""
         effects.extend(SendToPeer(node, Gone(version_id)) for node in self.nodes(version_id))
 
     def check(self) -> None:
         """Assert the invariant."""
         for seed in self._seeds.values():
-            assert seed.nodes, "a seed without neighbours"
+            assert seed.nodes, "a seed without partners"
             for wanted_bytes in seed.nodes.values():
                 right = seed.digests is None or seed.has_chunk_size(wanted_bytes)
-                assert right, "offered to a swarm with another chunk size"
+                assert right, "offered to a torrent with another chunk size"
 
     # --- internals --------------------------------------------------------------------------------
 
     def _offer(self, node: str, version_id: bytes, seed: Seed, effects: list[NodeEffect]) -> bool:
-        """Announce all chunks to a neighbour. False if its swarm uses another chunk size."""
+        """Announce all chunks to a partner. False if its torrent uses another chunk size."""
         if not seed.has_chunk_size(seed.nodes[node]):
             self.send_gone(version_id, effects)
             return False
@@ -153,6 +153,6 @@ class Seeds:
             part = digests[start : start + HAVE_CHUNKS_MAX]
             chunks = list(range(start, start + len(part)))
             last = start + len(part) == len(digests)
-            have = Have(version_id, chunks, b"".join(part), last, chunk_size_bytes, runs=True)
+            have = Have(version_id, chunks, b"".join(part), last, chunk_size_bytes, spans=True)
             effects.append(SendToPeer(node, have))
         return True

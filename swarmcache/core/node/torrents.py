@@ -1,10 +1,10 @@
-"""The node's swarm membership: connects neighbours with downloads and seeds.
+"""The node's torrent membership: connects partners with downloads and seeds.
 
-The node is in the swarm of every file version that it fetches, and of every replica that a
-neighbour wants. ``Downloads`` owns the downloads; this module adds and removes their peers. It also
-tracks the peers that are distrusted (they sent corrupt data) or unreachable, across all swarms.
+The node is in the torrent of every file version that it fetches, and of every replica that a
+partner wants. ``Downloads`` owns the downloads; this module adds and removes their peers. It also
+tracks the peers that are distrusted (they sent corrupt data) or unreachable, across all torrents.
 
-Invariant: this node's chunks are announced to each connected neighbour in a swarm as soon as they
+Invariant: this node's chunks are announced to each connected partner in a torrent as soon as they
 are known; a file version is either fetched or seeded, never both.
 """
 
@@ -24,10 +24,10 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.session import Session
-from swarmcache.core.node.swarming.download import Download
-from swarmcache.core.node.swarming.neighbours import Neighbour, Neighbours
-from swarmcache.core.node.swarming.reachability import Outage, UnreachablePeers
-from swarmcache.core.node.swarming.seeding import Seeds
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrenting.partners import Partner, Partners
+from swarmcache.core.node.torrenting.reachability import Outage, UnreachablePeers
+from swarmcache.core.node.torrenting.seeding import Seeds
 from swarmcache.protocol.control import (
     LOADS_MAX,
     Gone,
@@ -43,8 +43,8 @@ from swarmcache.protocol.control import (
 DISTRUST_S = 600.0
 
 
-class Swarms:
-    """All swarms of the node with the id ``node``."""
+class Torrents:
+    """All torrents of the node with the id ``node``."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Swarms:
         self._wanted = wanted
         self._session = session
         self._is_saturated = is_saturated
-        self._neighbours = Neighbours(node)
+        self._partners = Partners(node)
         self._seeds = Seeds()
         self.unreachable = UnreachablePeers()
 
@@ -70,9 +70,9 @@ class Swarms:
             del self._distrusted[node]
         return self._distrusted.keys()
 
-    def neighbours(self, now_s: float) -> Iterator[tuple[str, bool, bool]]:
-        """Every neighbour as (node, connected, distrusted)."""
-        known = {each.address.node: each.up for each in self._neighbours.all()}
+    def partners(self, now_s: float) -> Iterator[tuple[str, bool, bool]]:
+        """Every partner as (node, connected, distrusted)."""
+        known = {each.address.node: each.up for each in self._partners.all()}
         distrusted = self.distrusted(now_s)
         for node in sorted({*known, *distrusted}):
             yield node, known.get(node, False), node in distrusted
@@ -85,10 +85,10 @@ class Swarms:
         return self._seeds.held(version_id)
 
     def is_seeded(self, version_id: bytes) -> bool:
-        """Whether a neighbour wants this complete file version."""
+        """Whether a partner wants this complete file version."""
         return bool(self._seeds.nodes(version_id))
 
-    # --- neighbours -----------------------------------------------------------------------------
+    # --- partners ---------------------------------------------------------------------------------
 
     def meet(
         self,
@@ -98,38 +98,38 @@ class Swarms:
         effects: list[NodeEffect],
         chunk_size_bytes: int = 0,
     ) -> None:
-        """Add a node to a swarm's neighbours."""
+        """Add a node to a torrent's partners."""
         if address.node == self._node:
             return
         if version_id in self._wanted and address.node in self.distrusted(now_s):
             self._session.send(ReportCorrupt(version_id, address.node), effects)
-        neighbour = self._neighbours.meet(address, version_id, chunk_size_bytes, now_s, effects)
-        if neighbour.up:
-            self._greet(neighbour, version_id, now_s, effects)
+        partner = self._partners.meet(address, version_id, chunk_size_bytes, now_s, effects)
+        if partner.up:
+            self._greet(partner, version_id, now_s, effects)
 
     def greet_all(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
-        """Announce all held chunks to every connected neighbour in this swarm."""
-        for neighbour in self._neighbours.of(version_id):
-            if neighbour.up:
-                self._greet(neighbour, version_id, now_s, effects)
+        """Announce all held chunks to every connected partner in this torrent."""
+        for partner in self._partners.of(version_id):
+            if partner.up:
+                self._greet(partner, version_id, now_s, effects)
 
     def receive_have(
         self, node: str, message: Have, now_s: float, effects: list[NodeEffect]
     ) -> Download | None:
-        """Handle a neighbour's announcement. Returns the download that can use it, if any.
+        """Handle a partner's announcement. Returns the download that can use it, if any.
 
-        ``message.again``: the neighbour asks for this node's announcements once more.
+        ``message.again``: the partner asks for this node's announcements once more.
         ``Have.first``: it restarts its own, and may have lost chunks.
         """
-        neighbour = self._neighbours.get(node)
-        if neighbour is None:
+        partner = self._partners.get(node)
+        if partner is None:
             return None
         version_id = message.version_id
-        if message.again and version_id in neighbour.versions:
-            self._greet(neighbour, version_id, now_s, effects)
+        if message.again and version_id in partner.versions:
+            self._greet(partner, version_id, now_s, effects)
         fetching = self._wanted.get(version_id)
         if fetching is None and message.complete:
-            # Both are complete, and the neighbour waits for this node to say so. An earlier
+            # Both are complete, and the partner waits for this node to say so. An earlier
             # announcement may have preceded its download, or used another chunk size.
             effects.append(SendToPeer(node, Gone(version_id)))
             self.part(node, version_id, now_s)
@@ -137,27 +137,27 @@ class Swarms:
         if (
             fetching is None
             or fetching.download is None
-            # One of the two nodes does not know the swarm's chunk size yet.
+            # One of the two nodes does not know the torrent's chunk size yet.
             or message.chunk_size_bytes not in (0, fetching.chunk_size_bytes)
         ):
-            neighbour.ignored_have(version_id)
+            partner.ignored_have(version_id)
             return None
         if node not in fetching.download.peers:
             # Its introduction arrived before this node's.
-            self.meet(neighbour.address, version_id, now_s, effects)
+            self.meet(partner.address, version_id, now_s, effects)
         elif message.first and fetching.download.peer_restarted(node):
-            self._greet(neighbour, version_id, now_s, effects)
+            self._greet(partner, version_id, now_s, effects)
         return fetching.download
 
     def unchoke(self, node: str, version_id: bytes, effects: list[NodeEffect]) -> None:
-        """Tell a refused neighbour of a free upload slot, if both are still in the swarm."""
-        neighbour = self._neighbours.get(node)
-        if neighbour is not None and neighbour.up and version_id in neighbour.versions:
+        """Tell a refused partner of a free upload slot, if both are still in the torrent."""
+        partner = self._partners.get(node)
+        if partner is not None and partner.up and version_id in partner.versions:
             effects.append(SendToPeer(node, Have(version_id, [], b"", unchoke=True)))
 
     def part(self, node: str, version_id: bytes, now_s: float) -> None:
-        """Remove a neighbour from one swarm."""
-        self._neighbours.part(node, version_id, now_s)
+        """Remove a partner from one torrent."""
+        self._partners.part(node, version_id, now_s)
         fetching = self._wanted.get(version_id)
         if fetching is not None and fetching.download is not None:
             fetching.download.remove_peer(node)
@@ -168,14 +168,14 @@ class Swarms:
     ) -> None:
         """Stop using a peer that delivered corrupt data of this file version.
 
-        The tracker gets a report for each shared swarm, since this node needs other sources for
+        The tracker gets a report for each shared torrent, since this node needs other sources for
         that peer's chunks.
         """
         if node in self.distrusted(now_s):
             return
         self._distrusted[node] = now_s + DISTRUST_S
-        neighbour = self._neighbours.get(node)
-        shared = neighbour.versions if neighbour is not None else {}
+        partner = self._partners.get(node)
+        shared = partner.versions if partner is not None else {}
         for other_id, fetching in self._wanted.items():
             if fetching.download is not None:
                 fetching.download.distrust(node)
@@ -184,24 +184,24 @@ class Swarms:
         effects.append(DistrustPeer(node))
 
     def _greet(
-        self, neighbour: Neighbour, version_id: bytes, now_s: float, effects: list[NodeEffect]
+        self, partner: Partner, version_id: bytes, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """Announce all held chunks of a file version to one neighbour."""
-        node = neighbour.address.node
+        """Announce all held chunks of a file version to one partner."""
+        node = partner.address.node
         fetching = self._wanted.get(version_id)
         if fetching is not None:
             if fetching.download is not None:
-                again = version_id in neighbour.ignored
-                neighbour.ignored.pop(version_id, None)
+                again = version_id in partner.ignored
+                partner.ignored.pop(version_id, None)
                 messages = fetching.download.add_peer(
-                    neighbour.address,
+                    partner.address,
                     source=node not in self.distrusted(now_s),
                     busy=self._is_saturated(node),
                     again=again,
                 )
                 effects.extend(messages)
             return
-        if not self._seeds.greet(version_id, node, neighbour.versions[version_id], effects):
+        if not self._seeds.greet(version_id, node, partner.versions[version_id], effects):
             self._end_seed(version_id, now_s, effects)
 
     # --- connections ----------------------------------------------------------------------------
@@ -212,7 +212,7 @@ class Swarms:
         now_s: float,
         effects: list[NodeEffect],
     ) -> Iterator[bytes]:
-        """Handle a change of connections or liveness. Yields each swarm whose sources have
+        """Handle a change of connections or liveness. Yields each torrent whose sources have
         changed."""
         match event:
             case PeerConnected():
@@ -221,29 +221,29 @@ class Swarms:
                 yield from self._lost(event.node, event.reason, now_s)
             case NodesChanged():
                 for node in event.dead:
-                    if self._neighbours.died(node, effects):
+                    if self._partners.died(node, effects):
                         yield from self._lost(node, "other nodes report it dead", now_s)
                 for node in event.alive:
-                    self._neighbours.came_back(node, effects)
+                    self._partners.came_back(node, effects)
 
     def _connected(
         self, address: NodeAddress, now_s: float, effects: list[NodeEffect]
     ) -> Iterator[bytes]:
-        former = self._neighbours.get(address.node)
+        former = self._partners.get(address.node)
         replaced = former is not None and former.up
-        neighbour = self._neighbours.connected(address, now_s)
+        partner = self._partners.connected(address, now_s)
         self.unreachable.reached(address.node, data_port=False)
-        for version_id in sorted(neighbour.versions):
+        for version_id in sorted(partner.versions):
             fetching = self._wanted.get(version_id)
             if replaced and fetching is not None and fetching.download is not None:
-                # The old connection broke unnoticed, and the neighbour may have lost chunks in a
+                # The old connection broke unnoticed, and the partner may have lost chunks in a
                 # crash since. It announces the rest again.
                 fetching.download.remove_peer(address.node)
-            self._greet(neighbour, version_id, now_s, effects)
+            self._greet(partner, version_id, now_s, effects)
             yield version_id
 
     def _lost(self, node: str, reason: str, now_s: float) -> Iterator[bytes]:
-        for version_id in self._neighbours.lost(node, reason, self._wanted, now_s):
+        for version_id in self._partners.lost(node, reason, self._wanted, now_s):
             fetching = self._wanted.get(version_id)
             if fetching is None:
                 self._seeds.part(version_id, node)
@@ -254,26 +254,26 @@ class Swarms:
     # --- unreachable peers ----------------------------------------------------------------------
 
     def all_unreachable(self, version_id: bytes, now_s: float) -> bool:
-        """Whether earlier downloads have found every neighbour in this swarm unreachable."""
+        """Whether earlier downloads have found every partner in this torrent unreachable."""
         known = self.unreachable.current(now_s)
-        neighbours = self._neighbours.of(version_id) if known else []
-        return bool(neighbours) and all(each.address.node in known for each in neighbours)
+        partners = self._partners.of(version_id) if known else []
+        return bool(partners) and all(each.address.node in known for each in partners)
 
     def outages(self, fetching: Fetching, now_s: float) -> dict[str, Outage]:
-        """The neighbours of a download that are unreachable, by node."""
+        """The partners of a download that are unreachable, by node."""
         known = self.unreachable.current(now_s)
         views = fetching.download.peers if fetching.download is not None else {}
         before_s = now_s - fetching.unreachable_after_s
         outages = {}
-        for neighbour in self._neighbours.of(fetching.version.version_id):
-            node = neighbour.address.node
+        for partner in self._partners.of(fetching.version.version_id):
+            node = partner.address.node
             view = views.get(node)
-            if not neighbour.up and neighbour.down_since_s <= before_s:
-                error = neighbour.error or "it has not connected, or does not respond"
+            if not partner.up and partner.down_since_s <= before_s:
+                error = partner.error or "it has not connected, or does not respond"
                 reason = f"no control connection: {error}"
-                outages[node] = Outage(reason, data_port=False, lost=neighbour.was_up)
+                outages[node] = Outage(reason, data_port=False, lost=partner.was_up)
             elif view is not None and view.error and view.failing_since_s <= before_s:
-                port = neighbour.address.data_port
+                port = partner.address.data_port
                 outages[node] = Outage(f"data port {port}: {view.error}", data_port=True)
             elif node in known:
                 outages[node] = known[node]
@@ -284,7 +284,7 @@ class Swarms:
     ) -> None:
         """No peer has delivered for a while. If one is unreachable, ask to read its chunks.
 
-        Neighbours that have not replied yet are named too: if the firewall is on this node, trying
+        Partners that have not replied yet are named too: if the firewall is on this node, trying
         them all would take longer than the client waits. Soon after a chunk that is unlikely, so
         what they offer is not asked for yet.
         """
@@ -297,10 +297,10 @@ class Swarms:
             self.unreachable.add(node, outage, now_s, effects)
         version_id = fetching.version.version_id
         nodes = dict.fromkeys(outages)
-        for neighbour in self._neighbours.of(version_id):
-            view = download.peers.get(neighbour.address.node)
+        for partner in self._partners.of(version_id):
+            view = download.peers.get(partner.address.node)
             if view is None or not view.responsive:
-                nodes[neighbour.address.node] = None
+                nodes[partner.address.node] = None
         self._report(fetching, stranded, nodes, effects)
 
     def delivered(
@@ -331,7 +331,7 @@ class Swarms:
         self, version_id: bytes, fetching: Fetching, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Turn a finished download, already removed from ``wanted``, into a seed for its incomplete
-        neighbours."""
+        partners."""
         download = fetching.download
         assert download is not None, "complete without a download"
         for node in list(download.peers):
@@ -344,17 +344,17 @@ class Swarms:
                 )
 
     def leave(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
-        """Leave a swarm and notify its neighbours."""
-        for neighbour in self._neighbours.of(version_id):
-            node = neighbour.address.node
-            if neighbour.up:
+        """Leave a torrent and notify its partners."""
+        for partner in self._partners.of(version_id):
+            node = partner.address.node
+            if partner.up:
                 effects.append(SendToPeer(node, Gone(version_id)))
             self.part(node, version_id, now_s)
 
     # --- replicas -------------------------------------------------------------------------------
 
     def load(self, event: ManifestLoaded, now_s: float, effects: list[NodeEffect]) -> None:
-        """Handle the manifest of a replica that neighbours want."""
+        """Handle the manifest of a replica that partners want."""
         version_id, chunk_size_bytes = event.version_id, event.chunk_size_bytes
         if not self._seeds.loaded(version_id, event.digests or (), chunk_size_bytes, effects):
             self._end_seed(version_id, now_s, effects)
@@ -380,7 +380,7 @@ class Swarms:
             self._seeds.verify(version_id, now_s, effects)
 
     def _end_seed(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
-        """End a seed that the swarm cannot use, and notify the tracker."""
+        """End a seed that the torrent cannot use, and notify the tracker."""
         self.stop_serving(version_id, now_s)
         self._session.send(Leave(version_id), effects)
 
@@ -388,18 +388,18 @@ class Swarms:
 
     def wake_at_s(self) -> float | None:
         """When ``tick`` is next due."""
-        return self._neighbours.wake_at_s()
+        return self._partners.wake_at_s()
 
     def tick(self, now_s: float, effects: list[NodeEffect]) -> None:
         """Handle the connection timers."""
-        self._neighbours.tick(now_s, effects)
+        self._partners.tick(now_s, effects)
 
     def check(self) -> None:
         """Assert the invariant."""
-        self._neighbours.check()
+        self._partners.check()
         self._seeds.check()
         for version_id in self._seeds.version_ids():
             assert version_id not in self._wanted, "a complete file is fetched"
             for node in self._seeds.nodes(version_id):
-                neighbour = self._neighbours.get(node)
-                assert neighbour is not None and neighbour.up, "a seed for a disconnected neighbour"
+                partner = self._partners.get(node)
+                assert partner is not None and partner.up, "a seed for a disconnected partner"

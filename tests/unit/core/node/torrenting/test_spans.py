@@ -1,4 +1,4 @@
-"""Runs of chunks: their length, their choice, and how a download requests them."""
+"""Spans of chunks: their length, their choice, and how a download requests them."""
 
 from __future__ import annotations
 
@@ -7,50 +7,50 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
-from swarmcache.core.node.events import AnswerOriginal, RunProgressed
-from swarmcache.core.node.swarming.download import HEDGE_MIN_S
-from swarmcache.core.node.swarming.runs import (
-    RUN_MAX_BYTES,
+from swarmcache.core.node.events import AnswerOriginal, SpanProgressed
+from swarmcache.core.node.torrenting.download import HEDGE_MIN_S
+from swarmcache.core.node.torrenting.spans import (
+    SPAN_MAX_BYTES,
     RateMeter,
     commit_interval_s,
-    run_around,
-    run_bytes,
-    run_length,
+    span_around,
+    span_bytes,
+    span_length,
 )
 from swarmcache.net.chunk_connections import Timeout
-from tests.unit.core.node.swarming.test_download import CHUNK_BYTES, WINDOW, fresh, right
 from tests.unit.core.node.test_state import LOWER, Bench, of, version
+from tests.unit.core.node.torrenting.test_download import CHUNK_BYTES, WINDOW, fresh, right
 
 
-def offer(download, node, chunks, *, runs=True):
-    download.peer_has(node, list(chunks), b"".join(map(right, chunks)), runs=runs)
+def offer(download, node, chunks, *, spans=True):
+    download.peer_has(node, list(chunks), b"".join(map(right, chunks)), spans=spans)
 
 
-def with_runs(chunk_count, length, peers="a"):
+def with_spans(chunk_count, length, peers="a"):
     download = fresh(chunk_count, peers=peers)
-    download.run_length = length
+    download.span_length = length
     return download
 
 
 @given(st.integers(1, 2**70), st.integers(1, 12), st.data())
-def test_a_run_has_the_chosen_chunk_and_only_candidates(candidates, count_max, data):
+def test_a_span_has_the_chosen_chunk_and_only_candidates(candidates, count_max, data):
     chunk = data.draw(st.sampled_from(chunks_in(candidates)))
 
-    first, count = run_around(chunk, candidates, count_max)
+    first, count = span_around(chunk, candidates, count_max)
 
     assert first <= chunk < first + count <= first + count_max
     assert not range_mask(first, count) & ~candidates
     assert count == count_max or not candidates >> (first + count) & 1
 
 
-def test_runs_follow_the_link_and_the_size_of_the_swarm():
+def test_spans_follow_the_link_and_the_size_of_the_torrent():
     def lengths(bytes_per_s, chunk_size_bytes=CHUNK_SIZE_MIN_BYTES):
-        sizes_bytes = [run_bytes(bytes_per_s, 256 << 20, neighbours) for neighbours in (24, 9, 3)]
-        return [run_length(size_bytes, chunk_size_bytes) for size_bytes in sizes_bytes]
+        sizes_bytes = [span_bytes(bytes_per_s, 256 << 20, partners) for partners in (24, 9, 3)]
+        return [span_length(size_bytes, chunk_size_bytes) for size_bytes in sizes_bytes]
 
     assert lengths(0) == lengths(10e6) == [1, 1, 1]
     assert lengths(125e6) == [1, 2, 16]
-    assert lengths(12e9) == [RUN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 3
+    assert lengths(12e9) == [SPAN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 3
     assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1, 1]
 
 
@@ -87,8 +87,8 @@ def test_a_few_preempted_responses_do_not_lower_the_rate():
     assert meter.bytes_per_s == 1e9
 
 
-def test_a_file_arrives_in_whole_runs():
-    download = with_runs(30, 8)
+def test_a_file_arrives_in_whole_spans():
+    download = with_spans(30, 8)
     offer(download, "a", range(30))
 
     requests = download.requests(0.0, WINDOW)
@@ -107,14 +107,14 @@ def test_a_file_arrives_in_whole_runs():
 
 
 def test_a_released_daemon_is_asked_for_single_chunks():
-    download = with_runs(30, 8)
-    offer(download, "a", range(30), runs=False)
+    download = with_spans(30, 8)
+    offer(download, "a", range(30), spans=False)
 
     assert [each.count for each in download.requests(0.0, WINDOW)] == [1] * WINDOW
 
 
-def test_a_failed_run_is_requested_again_except_for_what_was_read():
-    download = with_runs(8, 8, "ab")
+def test_a_failed_span_is_requested_again_except_for_what_was_read():
+    download = with_spans(8, 8, "ab")
     offer(download, "a", range(8))
     (request,) = download.requests(0.0, WINDOW)
     offer(download, "b", range(8))
@@ -127,12 +127,12 @@ def test_a_failed_run_is_requested_again_except_for_what_was_read():
     assert (again.address.node, again.chunk, again.count) == ("b", 1, 7)
 
 
-def test_a_late_run_is_repeated_only_at_a_peer_that_serves_all_of_it():
-    download = with_runs(8, 8, "abcd")
+def test_a_late_span_is_repeated_only_at_a_peer_that_serves_all_of_it():
+    download = with_spans(8, 8, "abcd")
     offer(download, "a", range(8))
     download.requests(0.0, WINDOW)
     offer(download, "b", range(7))
-    offer(download, "c", range(8), runs=False)
+    offer(download, "c", range(8), spans=False)
     assert not download.requests(HEDGE_MIN_S, WINDOW)
 
     offer(download, "d", range(8))
@@ -141,8 +141,8 @@ def test_a_late_run_is_repeated_only_at_a_peer_that_serves_all_of_it():
     assert (hedge.address.node, hedge.chunk, hedge.count) == ("d", 0, 8)
 
 
-def test_a_run_ends_where_an_older_copy_differs():
-    download = with_runs(8, 8)
+def test_a_span_ends_where_an_older_copy_differs():
+    download = with_spans(8, 8)
     download.older = (tuple(bytes(32) if chunk == 3 else right(chunk) for chunk in range(8)),)
     offer(download, "a", range(8))
 
@@ -151,14 +151,14 @@ def test_a_run_ends_where_an_older_copy_differs():
     assert sorted((each.chunk, each.count) for each in requests) == [(0, 3), (3, 1), (4, 4)]
 
 
-def test_a_run_that_is_still_arriving_keeps_the_job_waiting():
+def test_a_span_that_is_still_arriving_keeps_the_job_waiting():
     bench, file = Bench(), version()
     bench.begin(file)
     bench.meet(LOWER, file)
 
     for _ in range(10):
         bench.wait_until(bench.now_s + 4)
-        bench.apply(RunProgressed(file.version_id, LOWER.node))
+        bench.apply(SpanProgressed(file.version_id, LOWER.node))
     assert not of(AnswerOriginal, bench.seen)
 
     assert of(AnswerOriginal, bench.wait_until(bench.now_s + 5))
@@ -171,7 +171,7 @@ def test_bytes_from_a_peer_that_has_failed_are_no_progress():
 
     bench.state.fetching(file.version_id).download.peers[LOWER.node].error = "too slow"
     bench.wait_until(bench.now_s + 4)
-    bench.apply(RunProgressed(file.version_id, LOWER.node))
+    bench.apply(SpanProgressed(file.version_id, LOWER.node))
     assert of(AnswerOriginal, bench.wait_until(bench.now_s + 1.1))
 
 
@@ -187,7 +187,7 @@ def test_a_few_bytes_are_progress():
 
 
 def test_a_peer_that_has_failed_is_asked_for_single_chunks():
-    download = with_runs(8, 8)
+    download = with_spans(8, 8)
     offer(download, "a", range(8))
     download.requests(0.0, WINDOW)
 
@@ -196,19 +196,19 @@ def test_a_peer_that_has_failed_is_asked_for_single_chunks():
     assert {each.count for each in download.requests(60.0, WINDOW)} == {1}
 
 
-@pytest.mark.parametrize(("neighbours", "count"), [(2, 25), (9, 16)])
-def test_a_large_swarm_shortens_the_runs_of_a_slower_peer_more(neighbours, count):
-    download = with_runs(200, 1, peers="abcdefghi"[:neighbours])
+@pytest.mark.parametrize(("partners", "count"), [(2, 25), (9, 16)])
+def test_a_large_torrent_shortens_the_spans_of_a_slower_peer_more(partners, count):
+    download = with_spans(200, 1, peers="abcdefghi"[:partners])
     for chunk, node, elapsed_s in ((0, "a", 0.0001), (1, "b", 0.02)):
         offer(download, node, [chunk])
         download.requests(0.0, 1)
         download.chunk_arrived(chunk, node, elapsed_s)
-    download.run_length = 32
+    download.span_length = 32
     offer(download, "b", range(8, 200))
 
     assert download.requests(1.0, 1)[0].count == count
 
 
-def test_only_a_reader_that_could_fill_a_run_waits_longer_for_it():
+def test_only_a_reader_that_could_fill_a_span_waits_longer_for_it():
     assert commit_interval_s(0.0) == commit_interval_s(125e6) == 0.05
     assert commit_interval_s(1.25e9) == 0.25

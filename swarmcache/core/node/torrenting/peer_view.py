@@ -1,4 +1,4 @@
-"""What a download knows of one neighbour."""
+"""What a download knows of one partner."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ ALL = -1  # the mask of all chunks
 
 @dataclass(slots=True)
 class PeerView:
-    """A download's view of one neighbour.
+    """A download's view of one partner.
 
-    * ``mask``: the chunks that it has announced. ``complete``: it has all. ``runs``: it serves
-      runs, which daemons up to 0.3.0 do not.
+    * ``mask``: the chunks that it has announced. ``complete``: it has all. ``spans``: it serves
+      spans, which daemons up to 0.3.0 do not.
     * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
       without delay; the peers of another rack share them round-robin. ``waiting_since_s``: since
       when there are chunks to announce to it.
@@ -34,7 +34,7 @@ class PeerView:
     announced: int = 0
     waiting_since_s: float = math.inf
     complete: bool = False
-    runs: bool = False
+    spans: bool = False
     source: bool = True
     busy: bool = False
     choked: bool = False

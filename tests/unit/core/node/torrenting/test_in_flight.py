@@ -7,7 +7,7 @@ from collections import Counter
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, FileVersion
 from swarmcache.config import TransferSettings
 from swarmcache.core.node.events import ChunkArrived, ChunksRecovered, FetchChunk, SpaceReserved
-from swarmcache.core.node.swarming.in_flight import STREAMS_MAX
+from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.protocol.control import Have, NodeAddress
 from tests.unit.core.node.test_state import CHUNK_BYTES, HIGHER, Bench, digest, have, of, version
 

@@ -1,11 +1,11 @@
-"""The chunks that neighbours are fetching into a rack."""
+"""The chunks that partners are fetching into a rack."""
 
 from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.swarming.rack_view import COMING_S, RackView
+from swarmcache.core.node.torrenting.rack_view import COMING_S, RackView
 
 
 def test_only_nodes_with_the_same_non_empty_label_are_near() -> None:
@@ -30,7 +30,7 @@ def test_an_incoming_chunk_lasts_until_it_is_withdrawn_or_expires() -> None:
     assert rack.coming(11.0 + COMING_S) == 0 and rack.wake_at_s() is None
 
 
-def test_removing_a_neighbour_removes_its_incoming_chunks() -> None:
+def test_removing_a_partner_removes_its_incoming_chunks() -> None:
     rack = RackView("r1")
     for node in ("a", "b"):
         rack.meet(node, "r1")

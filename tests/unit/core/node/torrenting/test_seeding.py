@@ -1,4 +1,4 @@
-"""Announcing replicas, and leaving swarms with another chunk size."""
+"""Announcing replicas, and leaving torrents with another chunk size."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.core.node.events import LoadManifest, NodeEffect, SendToPeer
-from swarmcache.core.node.swarming.seeding import Seeds
+from swarmcache.core.node.torrenting.seeding import Seeds
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Gone, Have
 
 FILE = b"a" * 32
@@ -15,7 +15,7 @@ NODES = ["a:1", "b:1", "c:1"]
 
 
 def sent(effects: list[NodeEffect]) -> list[tuple[str, int, bool]]:
-    """How many chunks were announced to each neighbour, and whether as complete."""
+    """How many chunks were announced to each partner, and whether as complete."""
     return [
         (effect.node, len(effect.message.chunks), effect.message.complete)
         for effect in effects
@@ -34,7 +34,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_all_chunks_are_announced_to_every_neighbour_once_the_digests_are_loaded(
+def test_all_chunks_are_announced_to_every_partner_once_the_digests_are_loaded(
     steps: list[tuple[str, str, int]],
 ) -> None:
     seeds = Seeds()
@@ -80,7 +80,7 @@ def test_a_large_replica_takes_several_messages_and_the_last_is_marked_complete(
     assert sent(effects) == [(NODES[0], HAVE_CHUNKS_MAX, False), (NODES[0], 1, True)]
 
 
-def test_a_chunk_size_mismatch_sends_gone_to_all_neighbours() -> None:
+def test_a_chunk_size_mismatch_sends_gone_to_all_partners() -> None:
     seeds = Seeds()
     effects: list[NodeEffect] = []
     for node in NODES[:2]:
@@ -92,7 +92,7 @@ def test_a_chunk_size_mismatch_sends_gone_to_all_neighbours() -> None:
     assert effects == [SendToPeer(node, Gone(FILE)) for node in NODES]
 
 
-def test_a_finished_download_keeps_serving_incomplete_neighbours() -> None:
+def test_a_finished_download_keeps_serving_incomplete_partners() -> None:
     seeds = Seeds()
     effects: list[NodeEffect] = []
     for node in NODES[:2]:

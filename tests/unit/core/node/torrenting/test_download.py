@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from swarmcache.chunks import ChunkLayout, FileVersion, chunks_in, full_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
-from swarmcache.core.node.swarming.announcer import ANNOUNCE_INTERVAL_S, OTHER_TURNS_S
-from swarmcache.core.node.swarming.download import (
+from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, OTHER_TURNS_S
+from swarmcache.core.node.torrenting.download import (
     Download,
 )
-from swarmcache.core.node.swarming.rack_view import COMING_S
+from swarmcache.core.node.torrenting.rack_view import COMING_S
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
 CHUNK_BYTES = 100
@@ -90,7 +90,7 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
     def peer_comes(self, node: str, source: bool) -> None:
         rack = self.racks["abcd".index(node) + 1]
         sent = self.download.add_peer(address(node, rack), source=source)
-        assert sent, "even who holds nothing says that it is in the swarm"
+        assert sent, "even who holds nothing says that it is in the torrent"
         assert {apply.node for apply in sent} == {node}
         assert {chunk for _, chunk in told_chunks(sent)} <= self.held
         if node not in self.announced:
@@ -809,7 +809,7 @@ def test_requests_to_other_racks_and_their_failures_are_announced_in_the_rack() 
     assert told_chunks(sent) == Counter({("a", 0): 1, ("b", 0): 1})
 
 
-def test_an_incoming_chunk_is_left_to_its_neighbour_until_that_fails_or_leaves() -> None:
+def test_an_incoming_chunk_is_left_to_its_partner_until_that_fails_or_leaves() -> None:
     download = in_racks(3, near="ab", far="x")
     announce(download, "x", 0, 1, 2)
     download.peer_brings("a", [0, 1], 0.0)
@@ -825,7 +825,7 @@ def test_an_incoming_chunk_is_left_to_its_neighbour_until_that_fails_or_leaves()
     assert asked(download, wake_at_s) == [(0, "x")]
 
 
-def test_chunks_of_a_failing_rack_neighbour_are_requested_from_other_racks() -> None:
+def test_chunks_of_a_failing_rack_partner_are_requested_from_other_racks() -> None:
     download = in_racks(2, near="a", far="x")
     announce(download, "a", 0)
     announce(download, "x", 0)

@@ -1,16 +1,16 @@
-"""Decides when a download announces which chunks to which neighbours.
+"""Decides when a download announces which chunks to which partners.
 
-A node can upload to only a few neighbours at a time. So each run that arrives starts a *round*, in
-which the ``FANOUT`` neighbours that have waited longest hear of everything that is new to them. The
-messages per run thus do not grow with the neighbours. A chunk that no neighbour has is *urgent*,
-and goes to all at once; that happens about once per chunk in the whole swarm.
+A node can upload to only a few partners at a time. So each span that arrives starts a *round*, in
+which the ``FANOUT`` partners that have waited longest hear of everything that is new to them. The
+messages per span thus do not grow with the partners. A chunk that no partner has is *urgent*,
+and goes to all at once; that happens about once per chunk in the whole torrent.
 
-The neighbours in another rack divide the chunks among them, so that they need not agree on which of
+The partners in another rack divide the chunks among them, so that they need not agree on which of
 them fetches one. Each hears of the others' chunks a little later, in case that one does not.
 
-A *run* is the consecutive chunks that arrive in one request.
+A *span* is the consecutive chunks that arrive in one request.
 
-Invariant: a neighbour that lacks a held chunk hears of it within ``DELAY_MAX_S``, or in another
+Invariant: a partner that lacks a held chunk hears of it within ``DELAY_MAX_S``, or in another
 rack ``OTHER_TURNS_S`` later.
 """
 
@@ -19,14 +19,14 @@ from __future__ import annotations
 import math
 from random import Random
 
-from swarmcache.core.node.swarming.peer_view import ALL, PeerView
+from swarmcache.core.node.torrenting.peer_view import ALL, PeerView
 
 FANOUT = 4
-# The least time between two rounds. Runs that arrive meanwhile share the next.
+# The least time between two rounds. Spans that arrive meanwhile share the next.
 ANNOUNCE_INTERVAL_S = 0.005
-# Without new runs, rounds go on at this fraction of a request's time: half of their usual rate.
+# Without new spans, rounds go on at this fraction of a request's time: half of their usual rate.
 IDLE_ROUND_FRACTION = 0.5
-DELAY_MAX_S = 0.3  # well below the second after which a neighbour reports chunks as missing
+DELAY_MAX_S = 0.3  # well below the second after which a partner reports chunks as missing
 OTHER_TURNS_S = 0.1
 
 
@@ -42,9 +42,9 @@ class Announcer:
         self._rng = rng
         self._urgent = 0
         self._round_s = -math.inf
-        self._next_round_s = math.inf  # for the neighbours that the last round has left out
+        self._next_round_s = math.inf  # for the partners that the last round has left out
         self._takes_turns = False
-        self._in_turns = 0  # the chunks of which only one neighbour per other rack hears
+        self._in_turns = 0  # the chunks of which only one partner per other rack hears
         self._turns_end_s = math.inf
 
     def add(self, chunks: int, *, urgent: bool) -> None:
@@ -54,7 +54,7 @@ class Announcer:
             self._urgent |= chunks
 
     def take_turns(self, rack: str, chunk_count: int) -> None:
-        """Divide the chunks among the neighbours in another rack, round-robin."""
+        """Divide the chunks among the partners in another rack, round-robin."""
         others = sorted(node for node, peer in self._peers.items() if peer.address.rack == rack)
         # One bit in every group of len(others) bits: all ones, divided by one group of ones.
         groups = -(-chunk_count // max(len(others), 1))
@@ -64,14 +64,14 @@ class Announcer:
         self._takes_turns = any(peer.turns != ALL for peer in self._peers.values())
 
     def wake_at_s(self) -> float:
-        """When the next round is due; infinite if all neighbours are up to date."""
+        """When the next round is due; infinite if all partners are up to date."""
         earliest_s = self._round_s + ANNOUNCE_INTERVAL_S
         if self.fresh:
             return earliest_s
         return max(earliest_s, min(self._next_round_s, self._turns_end_s))
 
     def take_round(self, held: int, request_s: float, now_s: float) -> list[tuple[PeerView, int]]:
-        """The neighbours to tell now, each with its chunks. At an infinite time, all of them.
+        """The partners to tell now, each with its chunks. At an infinite time, all of them.
 
         ``request_s``: how long a request of this download takes, or 0.
         """
@@ -93,7 +93,7 @@ class Announcer:
         return chosen
 
     def _advance_turns(self, now_s: float) -> None:
-        """Limit fresh chunks to one neighbour per other rack, and lift that limit when due."""
+        """Limit fresh chunks to one partner per other rack, and lift that limit when due."""
         if self._takes_turns and self.fresh:
             self._in_turns |= self.fresh
             self._turns_end_s = min(self._turns_end_s, now_s + OTHER_TURNS_S)
@@ -102,9 +102,9 @@ class Announcer:
             self._turns_end_s = math.inf
 
     def _waiting(self, held: int, now_s: float) -> list[tuple[float, float, PeerView, int]]:
-        """The neighbours with chunks to hear of, as (waiting since, tie-breaker, peer, chunks).
+        """The partners with chunks to hear of, as (waiting since, tie-breaker, peer, chunks).
 
-        The longest wait comes first. Ties are broken at random, or the oldest neighbours would
+        The longest wait comes first. Ties are broken at random, or the oldest partners would
         fill each other's upload slots.
         """
         waiting = []

@@ -1,4 +1,4 @@
-"""The tracker's swarms: members, neighbours and guardians."""
+"""The tracker's torrents: members, partners and guardians."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarmcache.chunks import ChunkLayout, full_mask, mask_to_bytes
 from swarmcache.core.tracker.events import SendMessage, TrackerEffect
 from swarmcache.core.tracker.nodes import Node, TrackerNodes
 from swarmcache.core.tracker.slot_ledger import SlotLedger
-from swarmcache.core.tracker.swarms import QUERIED_MIN, QUERY_S, Swarm, TrackerSwarms
+from swarmcache.core.tracker.torrents import QUERIED_MIN, QUERY_S, Torrent, TrackerTorrents
 from swarmcache.protocol.control import DiskStatus, Holding, Join, Missing, NodeAddress, Query
 from swarmcache.protocol.control import ReportCorrupt as Corrupt
 
@@ -21,13 +21,13 @@ SERVER = "nfs01:/export"
 
 
 class Bench:
-    """Swarms of one file, read in whole chunk masks."""
+    """Torrents of one file, read in whole chunk masks."""
 
     def __init__(self, *, peers_max: int = 40, chunks: int = 8, seed: int = 1) -> None:
         self.nodes = TrackerNodes()
         self.ledger = SlotLedger(2)
         self.holders: list[str] = []
-        self.swarms = TrackerSwarms(
+        self.torrents = TrackerTorrents(
             Random(seed),
             self.nodes,
             lambda _: self.ledger,
@@ -41,8 +41,8 @@ class Bench:
         self._names: dict[int, str] = {}
 
     @property
-    def swarm(self) -> Swarm:
-        return self.swarms[FILE]
+    def torrent(self) -> Torrent:
+        return self.torrents[FILE]
 
     def connect(self, *names: str) -> None:
         for name in names:
@@ -60,28 +60,28 @@ class Bench:
         for mask in self.leased.values():
             assert not leased & mask, "a chunk is read twice"
             leased |= mask
-        self.swarms.check({FILE: leased} if self.swarms.get(FILE) else {})
+        self.torrents.check({FILE: leased} if self.torrents.get(FILE) else {})
 
     def join(self, *names: str, held: int = 0) -> None:
         for name in names:
             size_bytes = self.layout.size_bytes
             message = Join(FILE, SERVER, "ada", size_bytes, 1, mask_to_bytes(held))
-            swarm = self.swarms.get(FILE)
-            if swarm is None:
-                swarm = self.swarms.create(message, self.layout)
+            torrent = self.torrents.get(FILE)
+            if torrent is None:
+                torrent = self.torrents.create(message, self.layout)
             effects: list[TrackerEffect] = []
-            self.swarms.join(swarm, name, message, self.now_s, effects)
+            self.torrents.join(torrent, name, message, self.now_s, effects)
             self.done(effects)
 
     def read(self, name: str, mask: int) -> None:
         """A member starts reading the unread ones of these chunks."""
-        self.leased[name] = mask & self.swarm.unread
-        self.swarms.reading_begins(self.swarm, name, self.leased[name], self.now_s)
+        self.leased[name] = mask & self.torrent.unread
+        self.torrents.reading_begins(self.torrent, name, self.leased[name], self.now_s)
         self.done([])
 
     def has_read(self, name: str, held: int) -> None:
         """The read ends with these chunks."""
-        self.swarms.reading_ends(self.swarm, name, self.leased.pop(name), held)
+        self.torrents.reading_ends(self.torrent, name, self.leased.pop(name), held)
         self.done([])
 
     def lose(self, name: str) -> None:
@@ -89,13 +89,13 @@ class Bench:
         self.nodes.disconnect(session)
         reading = self.leased.pop(name, 0)
         effects: list[TrackerEffect] = []
-        self.swarms.lose_node(name, {FILE: reading}, self.now_s, effects)
+        self.torrents.lose_node(name, {FILE: reading}, self.now_s, effects)
         self.done(effects)
 
     def answer(self, name: str, query: Query, held: int) -> None:
         effects: list[TrackerEffect] = []
         message = Holding(FILE, query.query_id, mask_to_bytes(held))
-        self.swarms.holding(name, message, self.now_s, effects)
+        self.torrents.holding(name, message, self.now_s, effects)
         self.done(effects)
 
     def queries(self, name: str) -> list[Query]:
@@ -105,7 +105,7 @@ class Bench:
         """Advance time until unanswered searches have timed out."""
         effects: list[TrackerEffect] = []
         self.now_s += QUERY_S
-        self.swarms.end_searches(self.now_s, effects)
+        self.torrents.end_searches(self.now_s, effects)
         self.done(effects)
 
 
@@ -115,15 +115,15 @@ def test_lost_readers_chunks_are_searched_and_then_unread() -> None:
     bench.join("a", "b", "c")
     bench.read("a", 0xFF)
     bench.has_read("a", 0x0F)
-    assert bench.swarm.unread == 0xF0
+    assert bench.torrent.unread == 0xF0
     bench.lose("a")
-    assert bench.swarm.unread == 0xF0
+    assert bench.torrent.unread == 0xF0
 
     (query,) = bench.queries("b")
     bench.answer("b", query, 0x03)
-    assert (bench.swarm.members["b"].guarded, bench.swarm.unread) == (0x03, 0xF0)
+    assert (bench.torrent.members["b"].guarded, bench.torrent.unread) == (0x03, 0xF0)
     bench.wait()
-    assert bench.swarm.unread == 0xFC
+    assert bench.torrent.unread == 0xFC
     assert bench.nodes["c"].silent and not bench.nodes["b"].silent
 
 
@@ -132,26 +132,26 @@ def test_trusted_complete_member_guards_unread_chunks() -> None:
     bench.connect("a", "b")
     bench.holders = ["b"]
     bench.join("a")
-    assert (bench.swarm.unread, bench.swarm.members["b"].guarded) == (0, 0xFF)
+    assert (bench.torrent.unread, bench.torrent.members["b"].guarded) == (0, 0xFF)
 
     effects: list[TrackerEffect] = []
-    bench.swarms.distrust(Corrupt(FILE, "b"), 0.0, effects)
+    bench.torrents.distrust(Corrupt(FILE, "b"), 0.0, effects)
     bench.done(effects)
     bench.wait()
-    assert bench.swarm.unread == 0xFF
+    assert bench.torrent.unread == 0xFF
 
 
-def test_swarm_and_claim_end_with_the_last_download() -> None:
+def test_torrent_and_ticket_end_with_the_last_download() -> None:
     bench = Bench()
     bench.connect("a", "b")
     bench.join("a", "b")
     assert list(bench.ledger.waiting()) == [(FILE, "ada")]
     bench.lose("a")
-    bench.swarms.leave(FILE, "b", 0.0, [])
+    bench.torrents.leave(FILE, "b", 0.0, [])
     bench.done([])
 
-    assert bench.swarms.get(FILE) is None and list(bench.ledger.waiting()) == []
-    assert bench.swarms.wake_at_s() is None and not bench.swarms.of("b")
+    assert bench.torrents.get(FILE) is None and list(bench.ledger.waiting()) == []
+    assert bench.torrents.wake_at_s() is None and not bench.torrents.of("b")
 
 
 STEPS = st.lists(
@@ -172,33 +172,33 @@ def test_no_chunk_is_ever_lost(steps: list[tuple[str, str, int]], peers_max: int
     bench = Bench(peers_max=peers_max)
     bench.connect(*"abcd")
     for step, name, mask in steps:
-        swarm = bench.swarms.get(FILE)
-        member = swarm.members.get(name) if swarm is not None else None
+        torrent = bench.torrents.get(FILE)
+        member = torrent.members.get(name) if torrent is not None else None
         effects: list[TrackerEffect] = []
         if step == "join":
             bench.join(name, held=mask)
         elif step == "wait":
             bench.wait()
-        elif step == "complete" and swarm is not None:
-            bench.swarms.completed(swarm, name, effects)
-        elif swarm is None or member is None:
+        elif step == "complete" and torrent is not None:
+            bench.torrents.completed(torrent, name, effects)
+        elif torrent is None or member is None:
             continue
         elif step == "lose":
             bench.lose(name)
             bench.connect(name)
-        elif step == "read" and name not in bench.leased and swarm.unread & mask:
+        elif step == "read" and name not in bench.leased and torrent.unread & mask:
             bench.read(name, mask)
         elif step == "has read" and name in bench.leased:
             bench.has_read(name, mask)
         elif step == "ran out" and name in bench.leased:
             chunks = bench.leased.pop(name)
-            bench.swarms.reading_ran_out(swarm, name, chunks, bench.now_s, bench.now_s, effects)
+            bench.torrents.reading_ran_out(torrent, name, chunks, bench.now_s, bench.now_s, effects)
         elif step == "missing":
-            bench.swarms.missing(name, Missing(FILE, mask_to_bytes(mask)), bench.now_s, effects)
+            bench.torrents.missing(name, Missing(FILE, mask_to_bytes(mask)), bench.now_s, effects)
         elif step == "lies":
-            bench.swarms.distrust(Corrupt(FILE, name), bench.now_s, effects)
+            bench.torrents.distrust(Corrupt(FILE, name), bench.now_s, effects)
         bench.done(effects)
-        if bench.swarms.get(FILE) is None:
+        if bench.torrents.get(FILE) is None:
             bench.leased.clear()
 
 
@@ -208,27 +208,27 @@ def test_another_holder_is_added_when_the_chosen_ones_are_silent() -> None:
     bench.holders = ["x", "y", "z"]
     bench.connect("a", *bench.holders)
     bench.join("a")
-    chosen = sorted(bench.swarm.members.keys() - {"a"})
+    chosen = sorted(bench.torrent.members.keys() - {"a"})
     assert len(chosen) == 2
     (other,) = set(bench.holders) - set(chosen)
 
     def misses_everything() -> None:
         effects: list[TrackerEffect] = []
         everything = mask_to_bytes(full_mask(bench.layout.chunk_count))
-        bench.swarms.missing("a", Missing(FILE, everything), bench.now_s, effects)
+        bench.torrents.missing("a", Missing(FILE, everything), bench.now_s, effects)
         bench.done(effects)
 
     for _ in chosen:
         misses_everything()
         bench.wait()
-    assert other in bench.swarm.members
+    assert other in bench.torrent.members
 
     misses_everything()
-    assert other in bench.swarm.neighbourhood.of("a")
-    assert not bench.swarm.unread
+    assert other in bench.torrent.partner_graph.of("a")
+    assert not bench.torrent.unread
 
 
-def test_search_includes_other_members_when_neighbours_are_few() -> None:
+def test_search_includes_other_members_when_partners_are_few() -> None:
     """Found in simulation: three nodes died together, and a fourth with all chunks was not
     queried."""
     bench = Bench(peers_max=4)
@@ -237,24 +237,24 @@ def test_search_includes_other_members_when_neighbours_are_few() -> None:
     bench.join(*names)
     bench.read("n00", 0xFF)
     bench.has_read("n00", 0xFF)
-    neighbours = bench.swarm.neighbourhood.of("n00") & set(names)
-    assert len(neighbours) < QUERIED_MIN
+    partners = bench.torrent.partner_graph.of("n00") & set(names)
+    assert len(partners) < QUERIED_MIN
     bench.lose("n00")
 
     asked = [name for name in names if bench.queries(name)]
-    assert neighbours < set(asked) and len(asked) == QUERIED_MIN
-    (other, *_) = set(asked) - neighbours
+    assert partners < set(asked) and len(asked) == QUERIED_MIN
+    (other, *_) = set(asked) - partners
     (query,) = bench.queries(other)
     bench.answer(other, query, 0xFF)
-    assert (bench.swarm.members[other].guarded, bench.swarm.unread) == (0xFF, 0)
+    assert (bench.torrent.members[other].guarded, bench.torrent.unread) == (0xFF, 0)
 
 
 @pytest.mark.parametrize("count", [2, 12, 60])
-def test_every_new_member_gets_a_neighbour(count: int) -> None:
+def test_every_new_member_gets_a_partner(count: int) -> None:
     bench = Bench(peers_max=8)
     names = [f"n{number:02}" for number in range(count)]
     bench.connect(*names)
     for name in names:
         bench.join(name)
 
-    assert all(bench.swarm.neighbourhood.of(name) for name in names)
+    assert all(bench.torrent.partner_graph.of(name) for name in names)

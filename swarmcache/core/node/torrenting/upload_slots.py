@@ -5,7 +5,7 @@ and the simulator send the bytes.
 
 A node keeps asking the peer that has just served it, so slots stay with the same receivers while
 there is something to send. If every node has as many slots as requests in flight, this pairs a
-swarm's uplinks and downlinks evenly. With 300 simulated nodes they run at 98 % of capacity after
+torrent's uplinks and downlinks evenly. With 300 simulated nodes they run at 98 % of capacity after
 the first second, against 94 % if every request goes to another peer.
 
 A receiver without a slot would starve, however. So one extra request may wait, if its receiver lags

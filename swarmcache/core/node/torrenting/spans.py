@@ -1,9 +1,9 @@
-"""Runs: consecutive chunks that travel in one request.
+"""Spans: consecutive chunks that travel in one request.
 
 Python's cost is per request, not per byte: a thread hand-off, a write, a journal record, an event
-and an announcement. A run is therefore as long as what the node receives in some milliseconds. A
-node can pass a chunk on only when its whole run has arrived, so long runs slow a swarm down, the
-more the larger it is. On a slow link a run is one chunk.
+and an announcement. A span is therefore as long as what the node receives in some milliseconds. A
+node can pass a chunk on only when its whole span has arrived, so long spans slow a torrent down,
+the more the larger it is. On a slow link a span is one chunk.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from collections import deque
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, range_mask
 
-# The time in which the node's link delivers a run. The shortest bounds the requests per second.
-RUN_SHORT_S = 0.004
-RUN_LONG_S = 0.05
-# In between, a download with n neighbours has this many runs, times n squared. The last node of a
-# swarm finishes about 5 runs after the first with 7 neighbours, and 70 with 25, which is then 3 %.
-RUNS_FACTOR = 4
+# The time in which the node's link delivers a span. The shortest bounds the requests per second.
+SPAN_SHORT_S = 0.004
+SPAN_LONG_S = 0.05
+# In between, a download with n partners has this many spans, times n squared. The last node of a
+# torrent finishes about 5 spans after the first with 7 partners, and 70 with 25, which is then 3 %.
+SPANS_FACTOR = 4
 # Each stream has a buffer of this size. Python then costs less than hashing.
-RUN_MAX_BYTES = 8 << 20
-# A peer may have to assemble all packs of a run before it answers.
-RUN_PACKS_MAX = 4
-RUN_OF_PACKS_MAX_BYTES = 24 << 20  # which most runs of so many packs fit
+SPAN_MAX_BYTES = 8 << 20
+# A peer may have to assemble all packs of a span before it answers.
+SPAN_PACKS_MAX = 4
+SPAN_OF_PACKS_MAX_BYTES = 24 << 20  # which most spans of so many packs fit
 # For a peer that is much slower than the link. A stream of a node that is short of CPU time must
 # stay within it.
-RUN_MAX_S = 2.0
+SPAN_MAX_S = 2.0
 COMMIT_MIN_S = 0.05
 COMMIT_MAX_S = 0.25
-RUN_CHUNKS_MAX = 255  # the count of a request has one byte
+SPAN_CHUNKS_MAX = 255  # the count of a request has one byte
 # The throughput is sampled whenever requests have been outstanding for this long.
 SAMPLE_S = 0.01
 BURST_RATE_FIRST_BYTES_PER_S = 25e6  # a slow link, until more is known
@@ -39,7 +39,7 @@ class RateMeter:
     """Estimates the rate of a node's link from two measurements, and takes the higher.
 
     The *throughput* is that from all peers while requests are outstanding. A node that is short of
-    CPU time has a low one, and short runs would keep it low. The *burst rate* is that from the
+    CPU time has a low one, and short spans would keep it low. The *burst rate* is that from the
     first to the last byte of a response. It is the median of the latest ones, since a response that
     was waiting in the socket seems to arrive at any rate, and a preempted thread seems slow.
     """
@@ -74,47 +74,47 @@ class RateMeter:
             self._burst_rate = sorted(self._burst_rates)[(len(self._burst_rates) - 1) // 2]
 
 
-def shortest_run_bytes(bytes_per_s: float) -> int:
-    """The size of a run in a swarm of any size, on a link of this rate."""
-    return int(min(bytes_per_s * RUN_SHORT_S, RUN_MAX_BYTES))
+def shortest_span_bytes(bytes_per_s: float) -> int:
+    """The size of a span in a torrent of any size, on a link of this rate."""
+    return int(min(bytes_per_s * SPAN_SHORT_S, SPAN_MAX_BYTES))
 
 
-def run_max_bytes(file_workers: int, *, of_packs: bool) -> int:
-    """The longest run of a node. With file workers it has the cores and the memory for more."""
-    longest_bytes = RUN_OF_PACKS_MAX_BYTES if of_packs else CHUNK_SIZE_MAX_BYTES
-    return min(RUN_MAX_BYTES * max(file_workers, 1), longest_bytes)
+def span_max_bytes(file_workers: int, *, of_packs: bool) -> int:
+    """The longest span of a node. With file workers it has the cores and the memory for more."""
+    longest_bytes = SPAN_OF_PACKS_MAX_BYTES if of_packs else CHUNK_SIZE_MAX_BYTES
+    return min(SPAN_MAX_BYTES * max(file_workers, 1), longest_bytes)
 
 
-def run_bytes(
-    bytes_per_s: float, work_bytes: int, neighbours: int, max_bytes: int = RUN_MAX_BYTES
+def span_bytes(
+    bytes_per_s: float, work_bytes: int, partners: int, max_bytes: int = SPAN_MAX_BYTES
 ) -> int:
-    """The size of a run, for a node that receives ``work_bytes`` in all at this rate."""
-    harmless_bytes = work_bytes / (RUNS_FACTOR * max(neighbours, 1) ** 2)
-    size_bytes = max(harmless_bytes, shortest_run_bytes(bytes_per_s))
-    return int(min(size_bytes, bytes_per_s * RUN_LONG_S, max_bytes))
+    """The size of a span, for a node that receives ``work_bytes`` in all at this rate."""
+    harmless_bytes = work_bytes / (SPANS_FACTOR * max(partners, 1) ** 2)
+    size_bytes = max(harmless_bytes, shortest_span_bytes(bytes_per_s))
+    return int(min(size_bytes, bytes_per_s * SPAN_LONG_S, max_bytes))
 
 
-def run_length(size_bytes: int, chunk_size_bytes: int) -> int:
-    """The chunks in a run of at most this size.
+def span_length(size_bytes: int, chunk_size_bytes: int) -> int:
+    """The chunks in a span of at most this size.
 
-    A run that one node has cut stays cut for the nodes behind it. With powers of two, nodes of
+    A span that one node has cut stays cut for the nodes behind it. With powers of two, nodes of
     similar rates agree, and the others leave no odd remainders.
     """
-    count = min(max(size_bytes // chunk_size_bytes, 1), RUN_CHUNKS_MAX)
+    count = min(max(size_bytes // chunk_size_bytes, 1), SPAN_CHUNKS_MAX)
     return 1 << (count.bit_length() - 1)
 
 
 def commit_interval_s(peak_bytes_per_s: float) -> float:
-    """How long chunks that were read from a file server wait for the rest of a longest run.
+    """How long chunks that were read from a file server wait for the rest of a longest span.
 
-    A commit is announced and then requested as one run. A reader whose peak rate would fill a run
-    in time is only short of CPU time, and short runs would keep it so.
+    A commit is announced and then requested as one span. A reader whose peak rate would fill a span
+    in time is only short of CPU time, and short spans would keep it so.
     """
-    return COMMIT_MAX_S if peak_bytes_per_s * COMMIT_MIN_S >= RUN_MAX_BYTES else COMMIT_MIN_S
+    return COMMIT_MAX_S if peak_bytes_per_s * COMMIT_MIN_S >= SPAN_MAX_BYTES else COMMIT_MIN_S
 
 
-def run_around(chunk: int, candidates: int, count_max: int) -> tuple[int, int]:
-    """The first chunk and the length of a run of ``candidates`` that contains ``chunk``.
+def span_around(chunk: int, candidates: int, count_max: int) -> tuple[int, int]:
+    """The first chunk and the length of a span of ``candidates`` that contains ``chunk``.
 
     A longer stretch of candidates is divided from its start, which leaves few short remainders.
     """

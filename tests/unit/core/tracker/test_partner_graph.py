@@ -1,4 +1,4 @@
-"""Neighbour selection."""
+"""Partner selection."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.neighbourhood import ACTIVE_PART, FAR_PART, Neighbourhood
+from swarmcache.core.tracker.partner_graph import ACTIVE_PART, FAR_PART, PartnerGraph
 
 PEERS_MAX = 40
-# The largest swarm that is a full mesh with rack labels.
+# The largest torrent that is a full mesh with rack labels.
 SMALL = PEERS_MAX // 2 + 1
 
 LAYOUTS: dict[str, Callable[[int], str]] = {
@@ -28,31 +28,31 @@ LAYOUTS: dict[str, Callable[[int], str]] = {
 
 
 class Bench:
-    """Members get neighbours when they join, and again when they have too few."""
+    """Members get partners when they join, and again when they have too few."""
 
     def __init__(self, seed: int = 1, peers_max: int = PEERS_MAX) -> None:
-        self.neighbourhood = Neighbourhood(Random(seed), peers_max)
+        self.partner_graph = PartnerGraph(Random(seed), peers_max)
         self.members: list[str] = []
 
     def introduce(self, name: str) -> None:
-        for other in self.neighbourhood.choose(name, self.members):
-            self.neighbourhood.link(name, other)
+        for other in self.partner_graph.choose(name, self.members):
+            self.partner_graph.link(name, other)
 
     def come(self, name: str, rack: str) -> None:
         self.members.append(name)
-        self.neighbourhood.add(name, rack)
+        self.partner_graph.add(name, rack)
         self.introduce(name)
 
     def go(self, name: str) -> None:
         self.members.remove(name)
-        for other in self.neighbourhood.remove(name):
-            if self.neighbourhood.lacks(other):
+        for other in self.partner_graph.remove(name):
+            if self.partner_graph.lacks(other):
                 self.introduce(other)
 
     def near(self, name: str) -> int:
-        rack = self.neighbourhood.rack_of(name)
-        others = self.neighbourhood.of(name)
-        return sum(bool(rack) and self.neighbourhood.rack_of(other) == rack for other in others)
+        rack = self.partner_graph.rack_of(name)
+        others = self.partner_graph.of(name)
+        return sum(bool(rack) and self.partner_graph.rack_of(other) == rack for other in others)
 
     def reached(self, within: Iterable[str] | None = None) -> int:
         """The number of members reachable from the first one through ``within``."""
@@ -62,7 +62,7 @@ class Bench:
         count = 0
         while waiting:
             count += 1
-            found = left.intersection(self.neighbourhood.of(waiting.pop()))
+            found = left.intersection(self.partner_graph.of(waiting.pop()))
             left -= found
             waiting += found
         return count
@@ -74,50 +74,50 @@ def test_graph_is_connected_for_any_rack_layout(layout: str, count: int) -> None
     bench = Bench()
     for number in range(count):
         bench.come(f"n{number:03}", LAYOUTS[layout](number))
-    bench.neighbourhood.check()
+    bench.partner_graph.check()
 
     assert bench.reached() == count
-    known = [len(bench.neighbourhood.of(name)) for name in bench.members]
+    known = [len(bench.partner_graph.of(name)) for name in bench.members]
     for name, degree in zip(bench.members, known, strict=True):
-        limit = PEERS_MAX if bench.neighbourhood.rack_of(name) else ACTIVE_PART * PEERS_MAX
+        limit = PEERS_MAX if bench.partner_graph.rack_of(name) else ACTIVE_PART * PEERS_MAX
         assert min(count - 1, limit // 4) <= degree <= limit
 
 
-def test_a_member_gets_the_neighbours_that_it_has_in_other_swarms() -> None:
+def test_a_member_gets_the_partners_that_it_has_in_other_torrents() -> None:
     bench = Bench()
     for number in range(100):
         bench.come(f"n{number:03}", "")
-    bench.neighbourhood.add("new", "")
+    bench.partner_graph.add("new", "")
     familiar = bench.members[-6:]
 
-    assert bench.neighbourhood.choose("new", bench.members, ["absent", *familiar]) == familiar
+    assert bench.partner_graph.choose("new", bench.members, ["absent", *familiar]) == familiar
 
 
 @pytest.mark.parametrize(("downloads", "rack", "count"), [(4, "", 8), (5, "", 3), (5, "rack", 8)])
-def test_a_node_with_many_downloads_gets_few_neighbours_in_each(downloads, rack, count) -> None:
+def test_a_node_with_many_downloads_gets_few_partners_in_each(downloads, rack, count) -> None:
     bench = Bench()
     for number in range(8):
         bench.come(f"n{number}", rack)
-    bench.neighbourhood.add("new", rack)
+    bench.partner_graph.add("new", rack)
 
-    chosen = bench.neighbourhood.choose("new", [*bench.members, "new"], ["n5"], downloads)
+    chosen = bench.partner_graph.choose("new", [*bench.members, "new"], ["n5"], downloads)
 
     assert len(chosen) == count
     assert "n5" in chosen
 
 
 @pytest.mark.parametrize("layout", ["racks of sixteen", "racks of sixty", "by turns"])
-def test_most_neighbours_are_in_the_same_rack_and_a_few_are_not(layout: str) -> None:
+def test_most_partners_are_in_the_same_rack_and_a_few_are_not(layout: str) -> None:
     bench = Bench()
     for number in range(240):
         bench.come(f"n{number:03}", LAYOUTS[layout](number))
 
     near = sum(bench.near(name) for name in bench.members)
-    known = sum(len(bench.neighbourhood.of(name)) for name in bench.members)
+    known = sum(len(bench.partner_graph.of(name)) for name in bench.members)
     assert near > known / 2
     for name in bench.members[60:]:  # the earlier ones had no other racks to choose from
-        assert len(bench.neighbourhood.of(name)) - bench.near(name) >= PEERS_MAX // FAR_PART
-    for rack in bench.neighbourhood.racks.values():
+        assert len(bench.partner_graph.of(name)) - bench.near(name) >= PEERS_MAX // FAR_PART
+    for rack in bench.partner_graph.racks.values():
         assert bench.reached(rack) == len(rack), "a rack that falls apart fetches chunks twice"
 
 
@@ -129,7 +129,7 @@ def test_rack_of_twenty_is_a_full_mesh() -> None:
     assert {bench.near(name) for name in bench.members} == {19}
 
 
-def test_lost_neighbours_in_other_racks_are_replaced() -> None:
+def test_lost_partners_in_other_racks_are_replaced() -> None:
     bench = Bench()
     for number in range(64):
         bench.come(f"n{number:03}", LAYOUTS["racks of sixteen"](number))
@@ -137,7 +137,7 @@ def test_lost_neighbours_in_other_racks_are_replaced() -> None:
         bench.go(f"n{number:03}")
 
     for name in bench.members:
-        assert len(bench.neighbourhood.of(name)) - bench.near(name) >= PEERS_MAX // FAR_PART
+        assert len(bench.partner_graph.of(name)) - bench.near(name) >= PEERS_MAX // FAR_PART
     assert bench.reached() == 32
 
 
@@ -156,7 +156,7 @@ def test_churn_keeps_the_graph_symmetric_and_no_member_isolated(
             bench.come(name, f"rack {rack}" if rack else "")
         elif not comes and name in bench.members:
             bench.go(name)
-        bench.neighbourhood.check()
+        bench.partner_graph.check()
     if peers_max >= 8:
         for name in bench.members:
-            assert bench.neighbourhood.of(name) or len(bench.members) == 1
+            assert bench.partner_graph.of(name) or len(bench.members) == 1

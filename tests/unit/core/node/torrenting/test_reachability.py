@@ -7,7 +7,7 @@ from swarmcache.core.node.events import ChunkArrived, FetchChunk, PeerUnreachabl
 from swarmcache.core.node.fetching import UNREACHABLE_AFTER_MAX_S
 from swarmcache.protocol.control import Missing
 from tests.unit.core.node.test_state import HIGHER, LOWER, ME, Bench, have, of, sent, version
-from tests.unit.core.tracker import test_swarms as tracker_tests
+from tests.unit.core.tracker import test_torrents as tracker_tests
 
 FILE = version(chunks=4)
 CHUNKS = {LOWER: (0, 1), HIGHER: (2, 3)}
@@ -43,8 +43,8 @@ def chunks_to_read_again(node, peers):
         tracker.has_read(peer.node, chunks_of([peer]))
     for report in sent(Missing, node.seen):
         message = Missing(tracker_tests.FILE, report.wanted, report.unreachable)
-        tracker.swarms.missing(ME.node, message, tracker.now_s, [])
-    stranded = tracker.swarm.stranded.get(ME.node)
+        tracker.torrents.missing(ME.node, message, tracker.now_s, [])
+    stranded = tracker.torrent.stranded.get(ME.node)
     return stranded.chunks if stranded else 0
 
 

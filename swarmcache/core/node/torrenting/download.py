@@ -4,14 +4,14 @@
 ``announcer.py`` times the announcements.
 
 A chunk is missing, in flight (requested from one or more peers), being read (in a range leased to
-this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a run of
-chunks (``runs.py``), is named by the first of them, and succeeds or fails as a whole.
+this node) or held (on disk and verified). Sets of chunks are bit masks. A request is for a span of
+chunks (``spans.py``), is named by the first of them, and succeeds or fails as a whole.
 
 A *stream* is a pipeline of requests to one peer on one connection. To *hedge* a request is to
 repeat it at a second peer.
 
 If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
-for chunks that no neighbour in this rack has or is fetching (``rack_view.py``); these are the
+for chunks that no partner in this rack has or is fetching (``rack_view.py``); these are the
 rarest, so they come first.
 
 A *retry* is a request to a peer whose last one failed, and will probably time out too. So that it
@@ -39,22 +39,22 @@ from swarmcache.chunks import (
     range_mask,
 )
 from swarmcache.core.node.events import FetchChunk, SendToPeer
-from swarmcache.core.node.swarming.announcer import Announcer
-from swarmcache.core.node.swarming.chunk_picker import ChunkPicker
-from swarmcache.core.node.swarming.open_members import open_members_of
-from swarmcache.core.node.swarming.peer_view import ALL, PeerView
-from swarmcache.core.node.swarming.rack_view import RackView
-from swarmcache.core.node.swarming.runs import (
-    RUN_MAX_BYTES,
-    RUN_MAX_S,
-    RUN_PACKS_MAX,
-    run_around,
-    run_bytes,
-    run_length,
+from swarmcache.core.node.torrenting.announcer import Announcer
+from swarmcache.core.node.torrenting.chunk_picker import ChunkPicker
+from swarmcache.core.node.torrenting.open_members import open_members_of
+from swarmcache.core.node.torrenting.peer_view import ALL, PeerView
+from swarmcache.core.node.torrenting.rack_view import RackView
+from swarmcache.core.node.torrenting.spans import (
+    SPAN_MAX_BYTES,
+    SPAN_MAX_S,
+    SPAN_PACKS_MAX,
     smooth,
+    span_around,
+    span_bytes,
+    span_length,
 )
-from swarmcache.core.node.swarming.streams import Stream, pipeline_depth
-from swarmcache.core.node.swarming.upload_slots import LAG_CHUNKS
+from swarmcache.core.node.torrenting.streams import Stream, pipeline_depth
+from swarmcache.core.node.torrenting.upload_slots import LAG_CHUNKS
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
 
 # The peer that has just delivered is preferred, unless it is this many times slower than average.
@@ -77,12 +77,12 @@ BUSY_BACKOFF_MIN_S = 0.002
 BUSY_BACKOFF_MAX_S = 0.15
 FAILURE_BACKOFF_S = 1.0
 FAILURE_BACKOFF_MAX_S = 30.0
-# The digest of a chunk that no neighbour has announced.
+# The digest of a chunk that no partner has announced.
 UNKNOWN = b""
 
 
 class Download:
-    """The chunks of one file version, and the neighbours that have them."""
+    """The chunks of one file version, and the partners that have them."""
 
     def __init__(
         self,
@@ -101,9 +101,9 @@ class Download:
         self.layout = layout
         self.chunk_count = layout.chunk_count
         self.open_members = open_members_of(version)
-        self._run_max_bytes = RUN_MAX_BYTES
+        self._span_max_bytes = SPAN_MAX_BYTES
         self.peers: dict[str, PeerView] = {}
-        self._neighbours_most = 0  # the peak, since complete neighbours leave
+        self._partners_most = 0  # the peak, since complete partners leave
 
         self.held = 0
         self.from_peers_bytes = 0
@@ -116,11 +116,11 @@ class Download:
         self._full = full_mask(self.chunk_count)
         self._missing = self._full
         self._reading = 0
-        # By the first chunk of each run in flight: when it was requested from each peer.
+        # By the first chunk of each span in flight: when it was requested from each peer.
         self._flights: dict[int, dict[str, float]] = {}
-        self._run_lengths: dict[int, int] = {}  # by first chunk too
+        self._span_lengths: dict[int, int] = {}  # by first chunk too
         self._retried = 0  # the chunks in flight that were requested in a retry
-        self.run_length = 1  # of new requests, at most
+        self.span_length = 1  # of new requests, at most
         self.older: tuple[tuple[bytes, ...], ...] = ()  # the digests of older copies on this node
         self._streams: dict[int, Stream] = {}
         self._stream_of: dict[tuple[int, str], Stream] = {}
@@ -135,7 +135,7 @@ class Download:
 
         self._rack = RackView(rack)
         self._bringing = 0  # requested from other racks, not yet announced in this one
-        self._claimed = 0  # ``_bringing``, as this rack was last told
+        self._told_bringing = 0  # ``_bringing``, as this rack was last told
         self._announcer = Announcer(self.peers, rng)
         self._service_s = 0.0  # a stream's time per chunk
         self._request_s = 0.0  # and per request
@@ -155,7 +155,7 @@ class Download:
         return tuple(self._digests)
 
     def unreachable(self, now_s: float) -> int:
-        """Mask of the missing chunks that no usable neighbour has."""
+        """Mask of the missing chunks that no usable partner has."""
         reach = 0
         for peer in self.peers.values():
             if peer.source and peer.not_before_s <= now_s:
@@ -173,12 +173,12 @@ class Download:
                 stranded &= ~peer.mask
         return stranded
 
-    # --- neighbours -----------------------------------------------------------------------------
+    # --- partners ---------------------------------------------------------------------------------
 
     def add_peer(
         self, address: NodeAddress, *, source: bool, busy: bool = False, again: bool = False
     ) -> list[SendToPeer]:
-        """Add a neighbour (again) and announce all held chunks to it.
+        """Add a partner (again) and announce all held chunks to it.
 
         ``source``: chunks may be requested from it. ``busy``: it has no free upload slot.
         ``again``: ask it to repeat its own announcements, which were ignored.
@@ -192,14 +192,14 @@ class Download:
                 address, source=source, busy=busy, streams=streams, near=near
             )
             self._take_turns(address.rack)
-            self._neighbours_most = max(self._neighbours_most, len(self.peers))
+            self._partners_most = max(self._partners_most, len(self.peers))
         self.peers[address.node].announced = told = self.held & ~self._announcer.fresh
         haves = self._haves(told)
         haves[0].again, haves[0].first = again, is_new
         return [SendToPeer(address.node, have) for have in haves]
 
     def remove_peer(self, node: str) -> None:
-        """Remove a neighbour. Its requests in flight end in their own events."""
+        """Remove a partner. Its requests in flight end in their own events."""
         peer = self.peers.pop(node, None)
         if peer is not None:
             self._forget_chunks(peer, peer.mask)
@@ -208,7 +208,7 @@ class Download:
             self._take_turns(peer.address.rack)
 
     def distrust(self, node: str) -> None:
-        """Stop requesting chunks from this neighbour. It may still request them from this node."""
+        """Stop requesting chunks from this partner. It may still request them from this node."""
         peer = self.peers.get(node)
         if peer is not None and peer.source:
             self._forget_chunks(peer, peer.mask)
@@ -216,7 +216,7 @@ class Download:
             self._stop_preferring(peer)
 
     def peer_restarted(self, node: str) -> bool:
-        """Discard a neighbour's announcements. Returns whether there were any: those chunks were
+        """Discard a partner's announcements. Returns whether there were any: those chunks were
         never announced to it."""
         peer = self.peers[node]
         has_announced = peer.complete or peer.mask != 0
@@ -226,18 +226,18 @@ class Download:
         return has_announced
 
     def peer_has(
-        self, node: str, chunks: Sequence[int], digests: bytes, *, runs: bool = False
+        self, node: str, chunks: Sequence[int], digests: bytes, *, spans: bool = False
     ) -> bool:
-        """Record a neighbour's announcement; ``digests`` are in the order of ``chunks``.
+        """Record a partner's announcement; ``digests`` are in the order of ``chunks``.
 
-        The first digest announced for a chunk holds until all its announcers are gone. A neighbour
+        The first digest announced for a chunk holds until all its announcers are gone. A partner
         with a different digest does not count as a holder. Returns whether there may be something
         new to request.
         """
         peer = self.peers.get(node)
         if peer is None:
             return False
-        peer.runs |= runs
+        peer.spans |= spans
         known = self._digests
         mask = 0
         start = 0
@@ -266,24 +266,24 @@ class Download:
         return may_request and bool(mask & (self._missing | self._retried))
 
     def peer_brings(self, node: str, chunks: Sequence[int], now_s: float) -> None:
-        """A neighbour in this rack has requested chunks from another rack; see ``RackView``."""
+        """A partner in this rack has requested chunks from another rack; see ``RackView``."""
         here = [chunk for chunk in chunks if chunk < self.chunk_count]
         self._rack.brings(node, here, now_s)
 
     def peer_completed(self, node: str) -> None:
-        """The neighbour has announced that it holds every chunk."""
+        """The partner has announced that it holds every chunk."""
         peer = self.peers.get(node)
         if peer is not None:
             peer.complete = True
 
     def peer_unchoked(self, node: str) -> None:
-        """The neighbour has a free upload slot again."""
+        """The partner has a free upload slot again."""
         peer = self.peers.get(node)
         if peer is not None:
             peer.choked = False
 
     def peer_is_complete(self, node: str) -> bool:
-        """This neighbour holds every chunk."""
+        """This partner holds every chunk."""
         peer = self.peers.get(node)
         return peer is not None and (peer.complete or peer.mask == self._full)
 
@@ -331,9 +331,9 @@ class Download:
         *,
         reused: bool = False,
     ) -> None:
-        """Hold a run that is now on disk, and update the peer's speed and pipeline depth."""
+        """Hold a span that is now on disk, and update the peer's speed and pipeline depth."""
         assert node in self._flights.get(chunk, {}), "a chunk arrived that was not asked for"
-        count = self._run_lengths[chunk]
+        count = self._span_lengths[chunk]
         for each in range(chunk, chunk + count):
             self._hold(each)
         request_s = self._stream_of[chunk, node].service_s(
@@ -364,13 +364,13 @@ class Download:
                 peer.depth = 1
 
     def chunk_absent(self, chunk: int, node: str, now_s: float) -> None:
-        """The peer does not have the run after all."""
-        run = self._run(chunk)
+        """The peer does not have the span after all."""
+        span = self._span(chunk)
         self._end_request(chunk, node, now_s)
         peer = self.peers.get(node)
         if peer is not None:
             peer.replied()
-            self._forget_chunks(peer, peer.mask & run)
+            self._forget_chunks(peer, peer.mask & span)
 
     def peer_busy(self, chunk: int, node: str, now_s: float) -> None:
         """The peer has no free upload slot: wait until it reports one, and for a backoff."""
@@ -414,17 +414,17 @@ class Download:
 
     # --- scheduling -------------------------------------------------------------------------------
 
-    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int = RUN_MAX_BYTES) -> None:
-        """Size the following runs for the rate at which this node receives.
+    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int = SPAN_MAX_BYTES) -> None:
+        """Size the following spans for the rate at which this node receives.
 
         Its other ``downloads`` count as further work of this size.
         """
         work_bytes = self.layout.size_bytes * downloads
-        self._run_max_bytes = max_bytes
-        size_bytes = run_bytes(bytes_per_s, work_bytes, self._neighbours_most, max_bytes)
+        self._span_max_bytes = max_bytes
+        size_bytes = span_bytes(bytes_per_s, work_bytes, self._partners_most, max_bytes)
         if self.open_members is not None and self.open_members.unpacks:
-            size_bytes += size_bytes // 2  # packs vary in size, and a run that is too long is cut
-        self.run_length = run_length(size_bytes, self.layout.chunk_size_bytes)
+            size_bytes += size_bytes // 2  # packs vary in size, and a span that is too long is cut
+        self.span_length = span_length(size_bytes, self.layout.chunk_size_bytes)
 
     def share_window(self, other_streams: int, other_downloads: int) -> None:
         """Limit the streams to an equal share of the window, or to what the others leave of it.
@@ -455,13 +455,13 @@ class Download:
 
     def announcements(self, now_s: float) -> list[SendToPeer]:
         """The announcements to send now. At an infinite time, all that are left."""
-        messages = self._claims() if self._bringing != self._claimed else []
+        messages = self._tell_rack() if self._bringing != self._told_bringing else []
         announcer = self._announcer
         if now_s < announcer.wake_at_s():
             return messages
 
         self._bringing &= ~announcer.fresh  # announced chunks are no longer incoming
-        self._claimed &= ~announcer.fresh
+        self._told_bringing &= ~announcer.fresh
         haves: dict[int, list[Have]] = {}
         for peer, chunks in announcer.take_round(self.held, self._request_s, now_s):
             if chunks not in haves:
@@ -519,15 +519,15 @@ class Download:
                 part,
                 b"".join([self._digests[chunk] for chunk in part]),
                 chunk_size_bytes=self.layout.chunk_size_bytes,
-                runs=True,
+                spans=True,
             )
             for start in range(0, max(len(chunks), 1), HAVE_CHUNKS_MAX)
             for part in (chunks[start : start + HAVE_CHUNKS_MAX],)
         ]
 
-    def _claims(self) -> list[SendToPeer]:
+    def _tell_rack(self) -> list[SendToPeer]:
         """Announce to this rack the chunks that this node is fetching from other racks."""
-        self._claimed = self._bringing
+        self._told_bringing = self._bringing
         have = Have(self._version_id, [], b"", coming=chunks_in(self._bringing))
         return [SendToPeer(node, have) for node, peer in self.peers.items() if peer.near]
 
@@ -544,7 +544,7 @@ class Download:
         self._missing &= ~bit
         self._reading &= ~bit
         if not self.peers:
-            self._bringing &= ~bit  # a new neighbour gets the full list anyway
+            self._bringing &= ~bit  # a new partner gets the full list anyway
         else:
             is_only_holder = bool(self._bringing & bit) or not self._picker.holders(chunk)
             self._announcer.add(bit, urgent=is_only_holder)
@@ -560,9 +560,9 @@ class Download:
         if since_s is None:
             return 0.0
         if not flights:
-            lacking = self._run(chunk) & ~self.held
-            self._retried &= ~self._run(chunk)
-            del self._flights[chunk], self._run_lengths[chunk]
+            lacking = self._span(chunk) & ~self.held
+            self._retried &= ~self._span(chunk)
+            del self._flights[chunk], self._span_lengths[chunk]
             self._bringing &= ~lacking
             if lacking := lacking & ~self._reading:
                 self._missing |= lacking
@@ -582,13 +582,13 @@ class Download:
             self.open_members.cancel(mask)
 
     def _wanted(self) -> int:
-        """Mask of the missing chunks that a neighbour offers, and for which there is memory."""
+        """Mask of the missing chunks that a partner offers, and for which there is memory."""
         offered = self._missing & self._picker.available
         return offered if self.open_members is None else self.open_members.allowed(offered)
 
-    def _run(self, first: int) -> int:
-        """Mask of the run that is requested from this chunk on."""
-        return range_mask(first, self._run_lengths.get(first, 0))
+    def _span(self, first: int) -> int:
+        """Mask of the span that is requested from this chunk on."""
+        return range_mask(first, self._span_lengths.get(first, 0))
 
     def _forget_chunks(self, peer: PeerView, mask: int) -> None:
         """Stop counting a peer as a holder of these chunks."""
@@ -615,7 +615,7 @@ class Download:
             heapq.heappush(self._backoff_ends_s, until_s)
 
     def _wanted_elsewhere(self, wanted: int, now_s: float) -> int:
-        """The wanted chunks that no neighbour in this rack has or is fetching."""
+        """The wanted chunks that no partner in this rack has or is fetching."""
         if not self._rack:
             return wanted
         here = self._rack.coming(now_s)
@@ -685,45 +685,45 @@ class Download:
     def _ask_rarest(
         self, peer: PeerView, wanted: int, now_s: float, stream: Stream | None = None
     ) -> FetchChunk:
-        """Request a run around the rarest wanted chunk that the peer has."""
+        """Request a span around the rarest wanted chunk that the peer has."""
         chunk = self._picker.pick(wanted & peer.mask)
         assert chunk is not None, "the peer has no wanted chunk"
-        count = self._run_length_of(peer)
+        count = self._span_length_of(peer)
         members = self.open_members
         if count > 1:
             if members is not None and members.unpacks:
-                wanted &= members.block_of(chunk, RUN_PACKS_MAX)
-            chunk, count = run_around(chunk, wanted & peer.mask, count)
+                wanted &= members.block_of(chunk, SPAN_PACKS_MAX)
+            chunk, count = span_around(chunk, wanted & peer.mask, count)
 
-        for digests in self.older:  # an older copy has all of a run or none of it
+        for digests in self.older:  # an older copy has all of a span or none of it
             pairs = zip(
                 digests[chunk : chunk + count], self._digests[chunk : chunk + count], strict=False
             )
             same = [old == new for old, new in pairs]
             if any(same) and not all(same):
                 count = same.index(not same[0])
-        while count > 1 and self.layout.run_bytes(chunk, count) > self._run_max_bytes:
+        while count > 1 and self.layout.run_bytes(chunk, count) > self._span_max_bytes:
             count -= 1  # the chunks of a group differ in size
 
         self._missing ^= range_mask(chunk, count)
         if members is not None:
             members.begin(range_mask(chunk, count))
-        self._run_lengths[chunk] = count
+        self._span_lengths[chunk] = count
         return self._ask(chunk, peer, now_s, stream)
 
-    def _run_length_of(self, peer: PeerView) -> int:
+    def _span_length_of(self, peer: PeerView) -> int:
         """The most chunks to request from this peer at once.
 
-        A slow peer gets shorter runs. One that has failed may have missed a run's deadline.
+        A slow peer gets shorter spans. One that has failed may have missed a span's deadline.
 
-        A short run takes longer per chunk, so a peer that was unlucky once would keep looking
-        slow. So it may also take its share of ``RUN_MAX_S``, which is less in a large swarm.
+        A short span takes longer per chunk, so a peer that was unlucky once would keep looking
+        slow. So it may also take its share of ``SPAN_MAX_S``, which is less in a large torrent.
         """
-        count = self.run_length if peer.runs and not peer.failures else 1
+        count = self.span_length if peer.spans and not peer.failures else 1
         if count > 1 and peer.service_s:
             usual_s = count * self._service_s
-            allowed_s = max(SLOW_FACTOR * usual_s, RUN_MAX_S / self._neighbours_most**2)
-            count = min(count, int(min(allowed_s, RUN_MAX_S) / peer.service_s))
+            allowed_s = max(SLOW_FACTOR * usual_s, SPAN_MAX_S / self._partners_most**2)
+            count = min(count, int(min(allowed_s, SPAN_MAX_S) / peer.service_s))
         return max(count, 1)
 
     def _next_hedge(self, now_s: float) -> FetchChunk | None:
@@ -737,12 +737,12 @@ class Download:
             if since_s <= overdue_s or self._retried >> chunk & 1
         ]
         for since_s, chunk in sorted(late):
-            asked, run = self._flights[chunk], self._run(chunk)
+            asked, span = self._flights[chunk], self._span(chunk)
             others = [
                 peer
-                for peer in self._usable(now_s, run, run)
-                if peer.address.node not in asked and peer.mask & run == run
-                if peer.runs or run == 1 << chunk
+                for peer in self._usable(now_s, span, span)
+                if peer.address.node not in asked and peer.mask & span == span
+                if peer.spans or span == 1 << chunk
                 if since_s <= overdue_s or not peer.error
             ]
             if others:
@@ -751,14 +751,14 @@ class Download:
         return None
 
     def _asked_once(self) -> list[tuple[float, int]]:
-        """The candidates for a hedge: the incomplete runs that only one peer was asked for.
+        """The candidates for a hedge: the incomplete spans that only one peer was asked for.
 
         Each is a pair: since when its stream has delivered nothing, and its first chunk.
         """
         return [
             (max(since_s, self._stream_of[chunk, node].free_since_s), chunk)
             for chunk, flights in self._flights.items()
-            if len(flights) == 1 and self._run(chunk) & ~self.held
+            if len(flights) == 1 and self._span(chunk) & ~self.held
             for node, since_s in flights.items()
         ]
 
@@ -779,8 +779,8 @@ class Download:
     def _ask(
         self, chunk: int, peer: PeerView, now_s: float, stream: Stream | None = None
     ) -> FetchChunk:
-        """Request the run from ``chunk`` on, on ``stream`` or on a new one."""
-        node, count = peer.address.node, self._run_lengths[chunk]
+        """Request the span from ``chunk`` on, on ``stream`` or on a new one."""
+        node, count = peer.address.node, self._span_lengths[chunk]
         if stream is None:
             number = next(each for each in range(self._streams_max) if each not in self._streams)
             stream = self._streams[number] = Stream(node, number)
@@ -789,9 +789,9 @@ class Download:
         self._stream_of[chunk, node] = stream
         stream.requests[chunk] = len(stream.requests) + 1
         if peer.error:
-            self._retried |= self._run(chunk)
+            self._retried |= self._span(chunk)
         if self._rack and not peer.near:
-            self._bringing |= self._run(chunk) & ~self.held
+            self._bringing |= self._span(chunk) & ~self.held
         length_bytes = self.layout.run_bytes(chunk, count)
         return FetchChunk(
             self._version_id,
@@ -811,11 +811,11 @@ class Download:
         self._rack.check()
         if self.open_members is not None:
             self.open_members.check()
-        assert self._flights.keys() == self._run_lengths.keys(), "a request has no length"
+        assert self._flights.keys() == self._span_lengths.keys(), "a request has no length"
         requested = 0
         for chunk in self._flights:
-            assert not requested & self._run(chunk), "two runs overlap"
-            requested |= self._run(chunk)
+            assert not requested & self._span(chunk), "two spans overlap"
+            requested |= self._span(chunk)
         assert not self._retried & ~requested, "a retry has no request"
         known = requested | self._announcer.fresh
         assert not self._bringing & ~known, (
@@ -823,8 +823,8 @@ class Download:
         )
         for node, peer in self.peers.items():
             streams = sum(each.node == node for each in self._streams.values())
-            assert peer.streams == streams, "a neighbour's streams are miscounted"
-            assert peer.near == (node in self._rack), "a neighbour has moved to another rack"
+            assert peer.streams == streams, "a partner's streams are miscounted"
+            assert peer.near == (node in self._rack), "a partner has moved to another rack"
             assert peer.turns == ALL or not peer.near, "announcements within the rack are delayed"
         flying = requested & ~self.held & ~self._reading
         assert not self.held & self._missing, "a held chunk is missing"

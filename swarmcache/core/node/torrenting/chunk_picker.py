@@ -77,7 +77,7 @@ class ChunkPicker:
         return None
 
     def _any_of(self, mask: int) -> int:
-        """Choose uniformly. All neighbours of a leaseholder choose among the same few chunks, and
+        """Choose uniformly. All partners of a leaseholder choose among the same few chunks, and
         should choose different ones."""
         return nth_chunk(mask, int(self._rng.random() * mask.bit_count()))
 

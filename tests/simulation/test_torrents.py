@@ -168,7 +168,7 @@ def test_the_first_node_to_join_sets_the_chunk_size():
     assert site.read_bytes == site.version.size_bytes
 
 
-def test_a_swarm_whose_last_range_is_adopted_does_not_wait_for_a_slot():
+def test_a_torrent_whose_last_range_is_adopted_does_not_wait_for_a_slot():
     def run():
         site = Site(2, MIB, slots_max=1, rate=5e5)
         holder, other = site.nodes
@@ -185,7 +185,9 @@ def test_a_swarm_whose_last_range_is_adopted_does_not_wait_for_a_slot():
 
     assert run().read_bytes == MIB
     function = "core.tracker.grants:Grants._adopt_range"
-    bug = PlantedBug("the slot request stays", function, "self._swarms.reclaim(swarm)", "pass")
+    bug = PlantedBug(
+        "the slot request stays", function, "self._torrents.update_ticket(torrent)", "pass"
+    )
     with planted(bug), pytest.raises(AssertionError):
         run()
 

@@ -20,7 +20,7 @@ from swarmcache.core.node.events import (
     PeerBusy,
     PeerUnreachable,
 )
-from swarmcache.core.node.swarming.runs import RateMeter
+from swarmcache.core.node.torrenting.spans import RateMeter
 
 STREAMS_MAX = 16
 # By default the chunk size never limits the number of streams.

@@ -1,12 +1,12 @@
-"""The tracker's view of each swarm: members, neighbours and chunk availability.
+"""The tracker's view of each torrent: members, partners and chunk availability.
 
-This module queues a swarm's claim for slots; ``grants.py`` chooses the readers.
+This module queues a torrent's ticket for slots; ``grants.py`` chooses the readers.
 
 The tracker does not know every member's chunks. It records one *guardian* per chunk: a connected
-member that has it. When a guardian is lost, a *search* queries its neighbours (only they can have
-fetched from it), and some other members if the neighbours are few. The chunk is read from the file
-server again only if none has it. A replica holder that joins guards all unread chunks. A swarm ends
-when no member is downloading.
+member that has it. When a guardian is lost, a *search* queries its partners (only they can have
+fetched from it), and some other members if the partners are few. The chunk is read from the file
+server again only if none has it. A replica holder that joins guards all unread chunks. A torrent
+ends when no member is downloading.
 
 A member that cannot reach a guardian (a firewall, a wrong advertised address) is *stranded*: it
 gets leases for that guardian's chunks, although they have been read before. Each chunk is first
@@ -14,7 +14,7 @@ re-read by one stranded member, from which the others can usually fetch it. Only
 still stranded ``REREAD_SPREAD_S`` later reads it once more.
 
 Invariants: every chunk is unread, leased, in a search, or guarded by a connected member; every
-search has a timeout; a swarm has a claim in its file server's ledger exactly if it has chunks to
+search has a timeout; a torrent has a ticket in its file server's ledger exactly if it has chunks to
 read.
 """
 
@@ -29,8 +29,8 @@ from msgspec import Struct, field
 from swarmcache.chunks import ChunkLayout, full_mask, mask_from_bytes, mask_to_bytes
 from swarmcache.core.timers import Timers
 from swarmcache.core.tracker.events import TrackerEffect
-from swarmcache.core.tracker.neighbourhood import Neighbourhood
 from swarmcache.core.tracker.nodes import TrackerNodes
+from swarmcache.core.tracker.partner_graph import PartnerGraph
 from swarmcache.core.tracker.slot_ledger import SlotLedger
 from swarmcache.core.waits import patience
 from swarmcache.protocol.control import (
@@ -50,7 +50,7 @@ from swarmcache.protocol.control import (
 
 QUERY_S = 1.0
 
-# A search queries at least this many members, if the swarm has them. A few neighbours may fail
+# A search queries at least this many members, if the torrent has them. A few partners may fail
 # together with the guardian after passing its chunks on.
 QUERIED_MIN = 8
 # The time that a re-read chunk gets to reach the other stranded members.
@@ -61,7 +61,7 @@ STRANDED_REPORT_MAX_S = 2.0
 
 
 class Member(Struct):
-    """One node in one swarm.
+    """One node in one torrent.
 
     ``trusted``: no peer has reported a corrupt chunk of this file from it. An untrusted member
     guards nothing; ``own`` then holds the chunks that it is known to have. ``reading``: its number
@@ -97,7 +97,7 @@ class Search(Struct):
     """Chunks without a guardian, and the queried nodes that have not replied yet.
 
     ``suspect`` is set when the guardian itself is queried because a member cannot get its chunks.
-    If it does not have them, its neighbours are queried next.
+    If it does not have them, its partners are queried next.
     """
 
     version_id: bytes
@@ -113,14 +113,14 @@ class Stranded(Struct):
     reported_s: float
 
 
-class Swarm(Struct):
+class Torrent(Struct):
     """The nodes that hold or download chunks of one file version.
 
     ``users``: the users that want it; it is read on the turn of any of them. ``order``: the
     members, next reader first. ``reread``: the chunks that were leased to a stranded member;
     ``reread_s``: when that set last grew. ``deferred``: a group is to bring the file, so it is not
     read yet; see ``groups.py``. ``pack_ends``: in a group of packs, the chunks in which one ends.
-    ``run_bytes``: the least that is worth one request between peers, as a reader last reported.
+    ``span_bytes``: the least that is worth one request between peers, as a reader last reported.
     """
 
     version_id: bytes
@@ -128,7 +128,7 @@ class Swarm(Struct):
     users: dict[str, None]
     layout: ChunkLayout
     unread: int
-    neighbourhood: Neighbourhood
+    partner_graph: PartnerGraph
     members: dict[str, Member] = field(default_factory=dict)
     order: list[str] = field(default_factory=list)
     downloading: int = 0  # members that are not complete
@@ -138,7 +138,7 @@ class Swarm(Struct):
     reread_s: float = -math.inf
     deferred: bool = False
     pack_ends: int = 0
-    run_bytes: int = 0
+    span_bytes: int = 0
 
     @property
     def needs_slot(self) -> bool:
@@ -174,9 +174,9 @@ class Swarm(Struct):
                 del self.stranded[name]
 
 
-class TrackerSwarms:
-    """All swarms. ``ledger`` returns a file server's ledger by name, and ``holders`` the nodes with
-    a replica of a version.
+class TrackerTorrents:
+    """All torrents. ``ledger`` returns a file server's ledger by name, and ``holders`` the nodes
+    with a replica of a version.
 
     The caller grants free slots after each call that may leave chunks unread.
     """
@@ -197,83 +197,83 @@ class TrackerSwarms:
         self._ledger = ledger
         self._holders = holders
         self._peers_max = peers_max
-        self._swarms: dict[bytes, Swarm] = {}
+        self._torrents: dict[bytes, Torrent] = {}
         self._of_node: dict[str, set[bytes]] = {}
         self._searches: dict[int, Search] = {}
         self._next_query_id = 1
         self._timers: Timers[int] = Timers()  # by query
 
     def __len__(self) -> int:
-        return len(self._swarms)
+        return len(self._torrents)
 
-    def __iter__(self) -> Iterator[Swarm]:
-        return iter(self._swarms.values())
+    def __iter__(self) -> Iterator[Torrent]:
+        return iter(self._torrents.values())
 
-    def __getitem__(self, version_id: bytes) -> Swarm:
-        return self._swarms[version_id]
+    def __getitem__(self, version_id: bytes) -> Torrent:
+        return self._torrents[version_id]
 
-    def get(self, version_id: bytes) -> Swarm | None:
-        return self._swarms.get(version_id)
+    def get(self, version_id: bytes) -> Torrent | None:
+        return self._torrents.get(version_id)
 
-    def sorted(self) -> Iterator[Swarm]:
-        return (swarm for _, swarm in sorted(self._swarms.items()))
+    def sorted(self) -> Iterator[Torrent]:
+        return (torrent for _, torrent in sorted(self._torrents.items()))
 
     def among(self, version_ids: list[bytes]) -> list[bytes]:
-        """Those of these file versions that have a swarm."""
-        return [version_id for version_id in version_ids if version_id in self._swarms]
+        """Those of these file versions that have a torrent."""
+        return [version_id for version_id in version_ids if version_id in self._torrents]
 
     def of(self, node: str) -> Collection[bytes]:
-        """The file versions whose swarms a node belongs to."""
+        """The file versions whose torrents a node belongs to."""
         return self._of_node.get(node, ())
 
     def downloads_of(self, node: str) -> int:
-        """In how many swarms a node is not complete."""
+        """In how many torrents a node is not complete."""
         return sum(not self[each].members[node].complete for each in self.of(node))
 
     # --- joining ----------------------------------------------------------------------------------
 
-    def create(self, message: Join, layout: ChunkLayout) -> Swarm:
-        """Create a swarm, seeded with a sample of the version's holders."""
+    def create(self, message: Join, layout: ChunkLayout) -> Torrent:
+        """Create a torrent, seeded with a sample of the version's holders."""
         version_id = message.version_id
         unread = full_mask(layout.chunk_count)
-        neighbourhood = Neighbourhood(self._rng, self._peers_max)
+        partner_graph = PartnerGraph(self._rng, self._peers_max)
         users = {message.user: None}
-        swarm = Swarm(version_id, message.file_server, users, layout, unread, neighbourhood)
-        swarm.pack_ends = mask_from_bytes(message.pack_ends or b"")
-        self._swarms[version_id] = swarm
+        torrent = Torrent(version_id, message.file_server, users, layout, unread, partner_graph)
+        torrent.pack_ends = mask_from_bytes(message.pack_ends or b"")
+        self._torrents[version_id] = torrent
         chosen = sorted(self._holders(version_id))
         if len(chosen) > self._peers_max // 2:
             chosen = self._rng.sample(chosen, self._peers_max // 2)
         for holder in chosen:
-            self._add_member(swarm, holder, complete=True)
-        return swarm
+            self._add_member(torrent, holder, complete=True)
+        return torrent
 
     def join(
-        self, swarm: Swarm, name: str, message: Join, now_s: float, effects: list[TrackerEffect]
+        self, torrent: Torrent, name: str, message: Join, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         """Add a downloading member, or update one that joins again, with the chunks that it
         holds."""
-        member = swarm.members.get(name)
+        member = torrent.members.get(name)
         if member is None:
-            member = self._add_member(swarm, name, complete=False)
-        swarm.users[message.user] = None
+            member = self._add_member(torrent, name, complete=False)
+        torrent.users[message.user] = None
         member.can_read = message.can_read
         member.file_workers = message.file_workers or 0
         member.paused = False
-        swarm.downloading += member.complete
+        torrent.downloading += member.complete
         member.complete = False
 
         layout = ChunkLayout(message.size_bytes, message.chunk_size_bytes)
-        held = mask_from_bytes(message.held) if layout == swarm.layout else 0
+        held = mask_from_bytes(message.held) if layout == torrent.layout else 0
         if not member.trusted:
             member.own, held = held, 0
 
         # The member now guards those of its chunks that had no guardian. The chunks that it guarded
         # and no longer has need a new one.
         lost = member.guarded & ~held
-        found = held & swarm.unread
-        swarm.unread ^= found
-        for query_id in sorted(swarm.searches):  # the queried nodes may be gone
+        found = held & torrent.unread
+        torrent.unread ^= found
+        for query_id in sorted(torrent.searches):  # the queried nodes may be gone
             search = self._searches[query_id]
             found |= held & search.wanted
             search.wanted &= ~held
@@ -281,136 +281,136 @@ class TrackerSwarms:
                 self._end_search(query_id, now_s, effects)
         member.guarded = (member.guarded | found) & held
         if lost:
-            self._take_over(swarm, lost, self._likely_holders(swarm, name), now_s, effects)
+            self._take_over(torrent, lost, self._likely_holders(torrent, name), now_s, effects)
 
-        joined = Joined(swarm.version_id, swarm.layout.chunk_size_bytes)
+        joined = Joined(torrent.version_id, torrent.layout.chunk_size_bytes)
         self._nodes.send(name, joined, effects)
-        self._introduce(swarm, name, effects)
-        self.reclaim(swarm)
+        self._introduce(torrent, name, effects)
+        self.update_ticket(torrent)
 
-    def completed(self, swarm: Swarm, name: str, effects: list[TrackerEffect]) -> None:
+    def completed(self, torrent: Torrent, name: str, effects: list[TrackerEffect]) -> None:
         """A member finished its download, or another node announced a replica."""
-        member = swarm.members.get(name)
+        member = torrent.members.get(name)
         if member is None:
-            self._add_member(swarm, name, complete=True)
-            self._introduce(swarm, name, effects)
+            self._add_member(torrent, name, complete=True)
+            self._introduce(torrent, name, effects)
         else:
-            swarm.downloading -= not member.complete
+            torrent.downloading -= not member.complete
             member.complete = True
-            swarm.stranded.pop(name, None)
+            torrent.stranded.pop(name, None)
             if member.trusted:
-                member.guarded |= swarm.unread
-                swarm.unread = 0
-        if swarm.wanted:
-            self.reclaim(swarm)
+                member.guarded |= torrent.unread
+                torrent.unread = 0
+        if torrent.wanted:
+            self.update_ticket(torrent)
         else:
-            self._dissolve(swarm)
+            self._dissolve(torrent)
 
-    def _add_member(self, swarm: Swarm, name: str, *, complete: bool) -> Member:
+    def _add_member(self, torrent: Torrent, name: str, *, complete: bool) -> Member:
         member = Member(can_read=False, complete=complete)
-        swarm.members[name] = member
-        swarm.downloading += not complete
-        swarm.order.append(name)
-        swarm.neighbourhood.add(name, self._nodes[name].address.rack)
-        self._of_node.setdefault(name, set()).add(swarm.version_id)
+        torrent.members[name] = member
+        torrent.downloading += not complete
+        torrent.order.append(name)
+        torrent.partner_graph.add(name, self._nodes[name].address.rack)
+        self._of_node.setdefault(name, set()).add(torrent.version_id)
         if complete:
-            member.guarded |= swarm.unread
-            swarm.unread = 0
+            member.guarded |= torrent.unread
+            torrent.unread = 0
         return member
 
-    # --- neighbours -----------------------------------------------------------------------------
+    # --- partners ---------------------------------------------------------------------------------
 
     def _introduce(
-        self, swarm: Swarm, name: str, effects: list[TrackerEffect], *, only_new: bool = False
+        self, torrent: Torrent, name: str, effects: list[TrackerEffect], *, only_new: bool = False
     ) -> None:
-        """Give a member new neighbours, and notify both sides of each pair, new or existing."""
-        known = [] if only_new else sorted(swarm.neighbourhood.of(name))
+        """Give a member new partners, and notify both sides of each pair, new or existing."""
+        known = [] if only_new else sorted(torrent.partner_graph.of(name))
         familiar = reversed(self._nodes[name].familiar)
         downloads = self.downloads_of(name)
-        chosen = known + swarm.neighbourhood.choose(name, swarm.order, familiar, downloads)
+        chosen = known + torrent.partner_graph.choose(name, torrent.order, familiar, downloads)
         for other in chosen:
-            self._link(swarm, name, other, effects)
+            self._link(torrent, name, other, effects)
         addresses = [self._nodes[other].address for other in chosen]
         for start in range(0, len(addresses), LOADS_MAX):
             part = addresses[start : start + LOADS_MAX]
-            peers = Peers(swarm.version_id, part, swarm.layout.chunk_size_bytes)
+            peers = Peers(torrent.version_id, part, torrent.layout.chunk_size_bytes)
             self._nodes.send(name, peers, effects)
 
-    def _link(self, swarm: Swarm, name: str, other: str, effects: list[TrackerEffect]) -> None:
-        """Make two members neighbours, and notify ``other``."""
-        swarm.neighbourhood.link(name, other)
+    def _link(self, torrent: Torrent, name: str, other: str, effects: list[TrackerEffect]) -> None:
+        """Make two members partners, and notify ``other``."""
+        torrent.partner_graph.link(name, other)
         self._nodes[name].met(other, self._peers_max)
         self._nodes[other].met(name, self._peers_max)
         address = self._nodes[name].address
-        peers = Peers(swarm.version_id, [address], swarm.layout.chunk_size_bytes)
+        peers = Peers(torrent.version_id, [address], torrent.layout.chunk_size_bytes)
         self._nodes.send(other, peers, effects)
 
     # --- leaving ----------------------------------------------------------------------------------
 
     def leave(
         self, version_id: bytes, name: str, now_s: float, effects: list[TrackerEffect]
-    ) -> Swarm | None:
-        """Remove a node from a swarm. Returns None if it was not a member."""
-        swarm = self._swarms.get(version_id)
-        if swarm is None or name not in swarm.members:
+    ) -> Torrent | None:
+        """Remove a node from a torrent. Returns None if it was not a member."""
+        torrent = self._torrents.get(version_id)
+        if torrent is None or name not in torrent.members:
             return None
-        self._remove_member(swarm, name, 0, now_s, effects)
-        return swarm
+        self._remove_member(torrent, name, 0, now_s, effects)
+        return torrent
 
     def lose_node(
         self, name: str, reading: Mapping[bytes, int], now_s: float, effects: list[TrackerEffect]
     ) -> None:
-        """Remove a lost node from all swarms. ``reading``: its leased chunks, by version."""
+        """Remove a lost node from all torrents. ``reading``: its leased chunks, by version."""
         for version_id in sorted(self.of(name)):
             orphaned = reading.get(version_id, 0)
-            self._remove_member(self._swarms[version_id], name, orphaned, now_s, effects)
+            self._remove_member(self._torrents[version_id], name, orphaned, now_s, effects)
         for query_id, search in list(self._searches.items()):
             if name in search.waiting:
                 self._handle_reply(query_id, name, 0, now_s, effects)
 
     def _remove_member(
-        self, swarm: Swarm, name: str, orphaned: int, now_s: float, effects: list[TrackerEffect]
+        self, torrent: Torrent, name: str, orphaned: int, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         """Remove a member and find new guardians for its chunks.
 
-        At this point a lost node may still be a member of other swarms.
+        At this point a lost node may still be a member of other torrents.
         """
-        member = swarm.members.pop(name)
-        swarm.downloading -= not member.complete
-        swarm.order.remove(name)
-        swarm.stranded.pop(name, None)
-        self._forget_membership(name, swarm.version_id)
-        likely = self._likely_holders(swarm, name)
-        neighbours = swarm.neighbourhood.remove(name)
-        if not swarm.wanted:
-            self._dissolve(swarm)
+        member = torrent.members.pop(name)
+        torrent.downloading -= not member.complete
+        torrent.order.remove(name)
+        torrent.stranded.pop(name, None)
+        self._forget_membership(name, torrent.version_id)
+        likely = self._likely_holders(torrent, name)
+        partners = torrent.partner_graph.remove(name)
+        if not torrent.wanted:
+            self._dissolve(torrent)
             return
-        self._take_over(swarm, member.guarded | orphaned, likely, now_s, effects)
-        for other in neighbours:
-            if swarm.neighbourhood.lacks(other):
-                self._introduce(swarm, other, effects, only_new=True)
-        self.reclaim(swarm)
+        self._take_over(torrent, member.guarded | orphaned, likely, now_s, effects)
+        for other in partners:
+            if torrent.partner_graph.lacks(other):
+                self._introduce(torrent, other, effects, only_new=True)
+        self.update_ticket(torrent)
 
-    def revoke(self, swarm: Swarm, cause: RangeFailed, effects: list[TrackerEffect]) -> None:
+    def revoke(self, torrent: Torrent, cause: RangeFailed, effects: list[TrackerEffect]) -> None:
         """The source has changed: make all downloading members discard their chunks.
 
         Replicas stay valid, because all of their chunks were read before the change.
         """
-        for name, member in sorted(swarm.members.items()):
+        for name, member in sorted(torrent.members.items()):
             if not member.complete:
-                revoked = Revoked(swarm.version_id, cause.reason, cause.unreadable)
+                revoked = Revoked(torrent.version_id, cause.reason, cause.unreadable)
                 self._nodes.send(name, revoked, effects)
-        self._dissolve(swarm)
+        self._dissolve(torrent)
 
-    def _dissolve(self, swarm: Swarm) -> None:
-        del self._swarms[swarm.version_id]
-        for user in swarm.users:
-            self._ledger(swarm.file_server).withdraw(swarm.version_id, user)
-        for query_id in swarm.searches:
+    def _dissolve(self, torrent: Torrent) -> None:
+        del self._torrents[torrent.version_id]
+        for user in torrent.users:
+            self._ledger(torrent.file_server).withdraw(torrent.version_id, user)
+        for query_id in torrent.searches:
             del self._searches[query_id]
             self._timers.set(query_id, None)
-        for name in swarm.members:
-            self._forget_membership(name, swarm.version_id)
+        for name in torrent.members:
+            self._forget_membership(name, torrent.version_id)
 
     def _forget_membership(self, name: str, version_id: bytes) -> None:
         of_node = self._of_node[name]
@@ -420,34 +420,34 @@ class TrackerSwarms:
 
     # --- reads from the file server ---------------------------------------------------------------
 
-    def reclaim(self, swarm: Swarm) -> None:
-        """Queue or withdraw the swarm's claim, depending on whether it has chunks to read."""
-        ledger = self._ledger(swarm.file_server)
-        put = ledger.claim if swarm.needs_slot else ledger.withdraw
-        for user in swarm.users:
-            put(swarm.version_id, user)
+    def update_ticket(self, torrent: Torrent) -> None:
+        """Queue or withdraw the torrent's ticket, depending on whether it has chunks to read."""
+        ledger = self._ledger(torrent.file_server)
+        put = ledger.enqueue if torrent.needs_slot else ledger.withdraw
+        for user in torrent.users:
+            put(torrent.version_id, user)
 
-    def pause_reading(self, name: str, message: PauseReading) -> Swarm | None:
+    def pause_reading(self, name: str, message: PauseReading) -> Torrent | None:
         """Record whether a member takes leases. Returns None if it is not a member."""
-        swarm = self._swarms.get(message.version_id)
-        if swarm is None or name not in swarm.members:
+        torrent = self._torrents.get(message.version_id)
+        if torrent is None or name not in torrent.members:
             return None
-        swarm.members[name].paused = message.paused
-        return swarm
+        torrent.members[name].paused = message.paused
+        return torrent
 
-    def reading_begins(self, swarm: Swarm, name: str, chunks: int, now_s: float) -> None:
+    def reading_begins(self, torrent: Torrent, name: str, chunks: int, now_s: float) -> None:
         """A member has a lease for chunks that were unread, or that it cannot get from peers."""
-        swarm.members[name].reading += 1
-        if chunks & ~swarm.unread & ~swarm.reread:
-            swarm.reread |= chunks
-            swarm.reread_s = now_s
-        swarm.unstrand(name, chunks)
-        swarm.unread &= ~chunks
-        self.reclaim(swarm)
+        torrent.members[name].reading += 1
+        if chunks & ~torrent.unread & ~torrent.reread:
+            torrent.reread |= chunks
+            torrent.reread_s = now_s
+        torrent.unstrand(name, chunks)
+        torrent.unread &= ~chunks
+        self.update_ticket(torrent)
 
-    def reading_ends(self, swarm: Swarm, name: str, chunks: int, held: int) -> None:
+    def reading_ends(self, torrent: Torrent, name: str, chunks: int, held: int) -> None:
         """A member released its lease for ``chunks``, of which it holds ``held``."""
-        member = swarm.members.get(name)
+        member = torrent.members.get(name)
         read = 0
         if member is not None:
             member.lease_ended()
@@ -456,14 +456,14 @@ class TrackerSwarms:
                 member.guarded |= read
             else:
                 member.own |= chunks & held
-        swarm.unstrand(name, chunks & held)  # a report may have crossed the lease
-        swarm.unread &= ~read
-        self._orphan(swarm, chunks & ~read)
-        self.reclaim(swarm)
+        torrent.unstrand(name, chunks & held)  # a report may have crossed the lease
+        torrent.unread &= ~read
+        self._orphan(torrent, chunks & ~read)
+        self.update_ticket(torrent)
 
     def reading_ran_out(
         self,
-        swarm: Swarm,
+        torrent: Torrent,
         name: str,
         chunks: int,
         granted_s: float,
@@ -471,20 +471,20 @@ class TrackerSwarms:
         effects: list[TrackerEffect],
     ) -> None:
         """A read lease expired. Other members may have fetched some of its chunks."""
-        member = swarm.members.get(name)
+        member = torrent.members.get(name)
         likely: list[str] = []
         if member is not None:
             member.lease_ended()
             member.read_failed(granted_s, now_s)
-            likely = self._likely_holders(swarm, name)
-        self._take_over(swarm, chunks, likely, now_s, effects)
-        self.reclaim(swarm)
+            likely = self._likely_holders(torrent, name)
+        self._take_over(torrent, chunks, likely, now_s, effects)
+        self.update_ticket(torrent)
 
     # --- guardians ------------------------------------------------------------------------------
 
     def _take_over(
         self,
-        swarm: Swarm,
+        torrent: Torrent,
         chunks: int,
         likely: list[str],
         now_s: float,
@@ -494,49 +494,51 @@ class TrackerSwarms:
         ``likely``."""
         if not chunks:
             return
-        reliable = self._complete_member(swarm) is not None or self._enlist_holder(swarm, effects)
+        reliable = self._complete_member(torrent) is not None or self._enlist_holder(
+            torrent, effects
+        )
         if reliable or not likely:
-            self._orphan(swarm, chunks)
+            self._orphan(torrent, chunks)
             return
-        self._search(swarm, chunks, likely, now_s, effects)
+        self._search(torrent, chunks, likely, now_s, effects)
 
-    def _likely_holders(self, swarm: Swarm, name: str) -> list[str]:
+    def _likely_holders(self, torrent: Torrent, name: str) -> list[str]:
         """The members to query for the chunks that ``name`` guarded."""
-        neighbours = swarm.neighbourhood.of(name)
+        partners = torrent.partner_graph.of(name)
         others: list[str] = []
-        if len(neighbours) < QUERIED_MIN:
+        if len(partners) < QUERIED_MIN:
             others = [
                 other
-                for other, member in swarm.members.items()
-                if other != name and other not in neighbours
+                for other, member in torrent.members.items()
+                if other != name and other not in partners
                 if member.trusted and not self._nodes[other].silent
             ]
-            others = self._rng.sample(others, min(len(others), QUERIED_MIN - len(neighbours)))
-        return sorted(neighbours) + others
+            others = self._rng.sample(others, min(len(others), QUERIED_MIN - len(partners)))
+        return sorted(partners) + others
 
-    def _enlist_holder(self, swarm: Swarm, effects: list[TrackerEffect]) -> bool:
-        """Add another replica holder to the swarm. Returns whether there was one."""
-        for name in sorted(self._holders(swarm.version_id)):
-            if name not in swarm.members and not self._nodes[name].silent:
-                self._add_member(swarm, name, complete=True)
-                self._introduce(swarm, name, effects)
+    def _enlist_holder(self, torrent: Torrent, effects: list[TrackerEffect]) -> bool:
+        """Add another replica holder to the torrent. Returns whether there was one."""
+        for name in sorted(self._holders(torrent.version_id)):
+            if name not in torrent.members and not self._nodes[name].silent:
+                self._add_member(torrent, name, complete=True)
+                self._introduce(torrent, name, effects)
                 return True
         return False
 
-    def _complete_member(self, swarm: Swarm) -> Member | None:
+    def _complete_member(self, torrent: Torrent) -> Member | None:
         """A trusted, responsive member that has every chunk."""
-        for name, member in swarm.members.items():
+        for name, member in torrent.members.items():
             if member.complete and member.trusted and not self._nodes[name].silent:
                 return member
         return None
 
-    def _orphan(self, swarm: Swarm, chunks: int) -> None:
+    def _orphan(self, torrent: Torrent, chunks: int) -> None:
         """Assign unguarded chunks to a complete member, or else mark them unread."""
-        member = self._complete_member(swarm)
+        member = self._complete_member(torrent)
         if member is not None:
             member.guarded |= chunks
         else:
-            swarm.unread |= chunks
+            torrent.unread |= chunks
 
     def missing(
         self,
@@ -545,51 +547,51 @@ class TrackerSwarms:
         now_s: float,
         effects: list[TrackerEffect],
         leased: int = 0,
-    ) -> Swarm | None:
+    ) -> Torrent | None:
         """A member cannot get chunks: query their guardians, and introduce these to the member.
 
         ``leased``: the chunks that are being read. Returns None if it is not a member.
         """
-        swarm = self._swarms.get(message.version_id)
-        if swarm is None or name not in swarm.members:
+        torrent = self._torrents.get(message.version_id)
+        if torrent is None or name not in torrent.members:
             return None
         wanted = mask_from_bytes(message.wanted)
-        if message.unreachable and self._strand(swarm, name, wanted, message.unreachable, now_s):
-            return swarm
+        if message.unreachable and self._strand(torrent, name, wanted, message.unreachable, now_s):
+            return torrent
         # Ignore a report of chunks that no node has read yet. While the file server pauses, every
         # member sends one each second.
-        if not wanted & (swarm.reread | ~(swarm.unread | leased)):
-            return swarm
+        if not wanted & (torrent.reread | ~(torrent.unread | leased)):
+            return torrent
 
-        searches = [self._searches[query_id] for query_id in sorted(swarm.searches)]
+        searches = [self._searches[query_id] for query_id in sorted(torrent.searches)]
         suspect: dict[str, None] = {
             search.suspect: None
             for search in searches
             if search.suspect is not None and search.wanted & wanted
         }
-        for other in list(swarm.order):
-            member = swarm.members[other]
+        for other in list(torrent.order):
+            member = torrent.members[other]
             chunks = member.guarded & wanted
             if not chunks or other == name:
                 continue
             member.guarded ^= chunks
             wanted ^= chunks
-            self._search(swarm, chunks, [other], now_s, effects, suspect=other)
+            self._search(torrent, chunks, [other], now_s, effects, suspect=other)
             suspect[other] = None
 
-        # Introduce existing neighbours again too: the dialling side may have given up while the
+        # Introduce existing partners again too: the dialling side may have given up while the
         # other still waits. Include guardians that are already being queried for another member.
-        found = [other for other in suspect if other != name and other in swarm.members]
-        if not swarm.neighbourhood.of(name).isdisjoint(found):
-            # A neighbour has the chunks but did not deliver. Another one may be less busy.
-            found += swarm.neighbourhood.choose_one(name, swarm.order)
+        found = [other for other in suspect if other != name and other in torrent.members]
+        if not torrent.partner_graph.of(name).isdisjoint(found):
+            # A partner has the chunks but did not deliver. Another one may be less busy.
+            found += torrent.partner_graph.choose_one(name, torrent.order)
         for other in found:
-            self._link(swarm, name, other, effects)
-            self._link(swarm, other, name, effects)
-        return swarm
+            self._link(torrent, name, other, effects)
+            self._link(torrent, other, name, effects)
+        return torrent
 
     def _strand(
-        self, swarm: Swarm, name: str, wanted: int, unreachable: list[str], now_s: float
+        self, torrent: Torrent, name: str, wanted: int, unreachable: list[str], now_s: float
     ) -> bool:
         """Queue a member for the wanted chunks whose guardians it cannot reach, if it can read.
 
@@ -597,48 +599,48 @@ class TrackerSwarms:
         """
         guarded = 0
         for other in unreachable:
-            if other in swarm.members:
-                guarded |= swarm.members[other].guarded
-        for query_id in swarm.searches:  # a guardian guards nothing while it is being queried
+            if other in torrent.members:
+                guarded |= torrent.members[other].guarded
+        for query_id in torrent.searches:  # a guardian guards nothing while it is being queried
             if self._searches[query_id].suspect in unreachable:
                 guarded |= self._searches[query_id].wanted
-        member = swarm.members[name]
+        member = torrent.members[name]
         if wanted & guarded and member.can_read and not member.complete:
-            swarm.stranded[name] = Stranded(wanted & guarded, now_s)
+            torrent.stranded[name] = Stranded(wanted & guarded, now_s)
         else:
-            swarm.stranded.pop(name, None)
-        self.reclaim(swarm)
-        return name in swarm.stranded
+            torrent.stranded.pop(name, None)
+        self.update_ticket(torrent)
+        return name in torrent.stranded
 
     def distrust(
         self, message: ReportCorrupt, now_s: float, effects: list[TrackerEffect]
-    ) -> Swarm | None:
-        """Handle a report of a corrupt chunk: in this swarm the sender no longer guards chunks, and
-        reads only for itself.
+    ) -> Torrent | None:
+        """Handle a report of a corrupt chunk: in this torrent the sender no longer guards chunks,
+        and reads only for itself.
 
         One report is enough, because the reporter will not ask that node again and needs another
-        source. It applies to this swarm only, or a reporter with faulty memory could exclude the
+        source. It applies to this torrent only, or a reporter with faulty memory could exclude the
         whole cluster. Returns None if the sender is not a member.
         """
         if message.node in self._nodes:
             self._nodes.send(message.node, Suspected(message.version_id), effects)
-        swarm = self._swarms.get(message.version_id)
-        member = swarm.members.get(message.node) if swarm is not None else None
-        if swarm is None or member is None:
+        torrent = self._torrents.get(message.version_id)
+        member = torrent.members.get(message.node) if torrent is not None else None
+        if torrent is None or member is None:
             return None
         member.trusted = False
         chunks, member.guarded = member.guarded, 0
         member.own |= chunks
-        likely = self._likely_holders(swarm, message.node)
-        self._take_over(swarm, chunks, likely, now_s, effects)
-        self.reclaim(swarm)
-        return swarm
+        likely = self._likely_holders(torrent, message.node)
+        self._take_over(torrent, chunks, likely, now_s, effects)
+        self.update_ticket(torrent)
+        return torrent
 
     # --- searches -------------------------------------------------------------------------------
 
     def _search(
         self,
-        swarm: Swarm,
+        torrent: Torrent,
         chunks: int,
         nodes: list[str],
         now_s: float,
@@ -648,23 +650,23 @@ class TrackerSwarms:
         """Ask nodes which of these chunks they have."""
         query_id = self._next_query_id
         self._next_query_id += 1
-        self._searches[query_id] = Search(swarm.version_id, chunks, set(nodes), suspect)
-        swarm.searches.add(query_id)
+        self._searches[query_id] = Search(torrent.version_id, chunks, set(nodes), suspect)
+        torrent.searches.add(query_id)
         self._timers.set(query_id, now_s + self._query_s)
-        query = Query(swarm.version_id, query_id, mask_to_bytes(chunks))
+        query = Query(torrent.version_id, query_id, mask_to_bytes(chunks))
         for node in nodes:
             self._nodes.send(node, query, effects)
 
     def holding(
         self, name: str, message: Holding, now_s: float, effects: list[TrackerEffect]
-    ) -> Swarm | None:
+    ) -> Torrent | None:
         """Handle a reply to a query. Returns None if the search no longer waits for it."""
         search = self._searches.get(message.query_id)
         if search is None or name not in search.waiting:
             return None
         held = mask_from_bytes(message.held)
         self._handle_reply(message.query_id, name, held, now_s, effects)
-        return self._swarms.get(search.version_id)
+        return self._torrents.get(search.version_id)
 
     def _handle_reply(
         self,
@@ -677,8 +679,8 @@ class TrackerSwarms:
         """Make a queried node the guardian of the wanted chunks that it holds."""
         search = self._searches[query_id]
         search.waiting.discard(name)
-        swarm = self._swarms[search.version_id]
-        member = swarm.members.get(name)
+        torrent = self._torrents[search.version_id]
+        member = torrent.members.get(name)
         if member is not None and member.trusted:
             member.guarded |= held & search.wanted
             search.wanted &= ~held
@@ -689,14 +691,14 @@ class TrackerSwarms:
         """End a search. Chunks that were not found must be read again."""
         search = self._searches.pop(query_id)
         self._timers.set(query_id, None)
-        swarm = self._swarms[search.version_id]
-        swarm.searches.discard(query_id)
-        if search.suspect in swarm.members:
-            likely = self._likely_holders(swarm, search.suspect)
-            self._take_over(swarm, search.wanted, likely, now_s, effects)
+        torrent = self._torrents[search.version_id]
+        torrent.searches.discard(query_id)
+        if search.suspect in torrent.members:
+            likely = self._likely_holders(torrent, search.suspect)
+            self._take_over(torrent, search.wanted, likely, now_s, effects)
         else:
-            self._orphan(swarm, search.wanted)
-        self.reclaim(swarm)
+            self._orphan(torrent, search.wanted)
+        self.update_ticket(torrent)
 
     # --- time -----------------------------------------------------------------------------------
 
@@ -714,32 +716,34 @@ class TrackerSwarms:
     def check(self, leased: Mapping[bytes, int]) -> None:
         """Assert the invariants. ``leased``: the chunks being read, by version."""
         self._timers.check()
-        for version_id, swarm in self._swarms.items():
-            assert version_id == swarm.version_id, "a swarm is indexed under the wrong id"
-            self._check_swarm(swarm, leased.get(version_id, 0))
-            waiting = self._ledger(swarm.file_server).waiting()
-            claimed = {user for claim, user in waiting if claim == version_id}
-            wanted = swarm.users.keys() if swarm.needs_slot else set()
-            assert claimed == wanted, "a claim without unread chunks, or none with some"
+        for version_id, torrent in self._torrents.items():
+            assert version_id == torrent.version_id, "a torrent is indexed under the wrong id"
+            self._check_torrent(torrent, leased.get(version_id, 0))
+            waiting = self._ledger(torrent.file_server).waiting()
+            queued = {user for ticket, user in waiting if ticket == version_id}
+            wanted = torrent.users.keys() if torrent.needs_slot else set()
+            assert queued == wanted, "a ticket without unread chunks, or none with some"
         for query_id, search in self._searches.items():
-            assert query_id in self._swarms[search.version_id].searches, "a search has no swarm"
+            assert query_id in self._torrents[search.version_id].searches, "a search has no torrent"
         for name, version_ids in self._of_node.items():
             for version_id in version_ids:
-                assert name in self._swarms[version_id].members, "a stale membership entry"
+                assert name in self._torrents[version_id].members, "a stale membership entry"
 
-    def _check_swarm(self, swarm: Swarm, leased: int) -> None:
-        known = swarm.unread | leased
-        for query_id in swarm.searches:
+    def _check_torrent(self, torrent: Torrent, leased: int) -> None:
+        known = torrent.unread | leased
+        for query_id in torrent.searches:
             known |= self._searches[query_id].wanted
             ends = self._timers.at_s(query_id) is not None
             assert ends, "a search has no timeout"
-        for node, member in swarm.members.items():
+        for node, member in torrent.members.items():
             assert node in self._nodes, "a member is not connected"
-            assert swarm.version_id in self._of_node[node], "a membership is not indexed"
+            assert torrent.version_id in self._of_node[node], "a membership is not indexed"
             known |= member.guarded
-        for node, stranded in swarm.stranded.items():
-            assert stranded.chunks and not swarm.members[node].complete, "stranded without a need"
-        swarm.neighbourhood.check()
-        assert swarm.downloading == sum(not member.complete for member in swarm.members.values())
-        assert known == full_mask(swarm.layout.chunk_count), "a chunk is lost"
-        assert sorted(swarm.order) == sorted(swarm.members), "members and their order differ"
+        for node, stranded in torrent.stranded.items():
+            assert stranded.chunks and not torrent.members[node].complete, "stranded without a need"
+        torrent.partner_graph.check()
+        assert torrent.downloading == sum(
+            not member.complete for member in torrent.members.values()
+        )
+        assert known == full_mask(torrent.layout.chunk_count), "a chunk is lost"
+        assert sorted(torrent.order) == sorted(torrent.members), "members and their order differ"

@@ -1,0 +1,1 @@
+"""The exchange of chunks with partners."""
