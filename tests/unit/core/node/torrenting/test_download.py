@@ -215,10 +215,10 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
         missing = set(chunks_in(self.download._missing))
         assert set(chunks_in(unreachable)) >= missing - reach
         wake_at_s = self.download.wake_at_s(self.now_s)
-        assert wake_at_s is None or wake_at_s > self.now_s or self._unannounced()
+        assert wake_at_s is None or wake_at_s > self.now_s or self._announcement_is_due()
 
-    def _unannounced(self) -> int:
-        return self.download._fresh | self.download._common | self.download._late
+    def _announcement_is_due(self) -> bool:
+        return self.download._announcer.wake_at_s() <= self.now_s
 
     def _mask(self, node: str) -> int:
         return self.download.peers[node].mask
