@@ -3,7 +3,7 @@
 Of the jobs that start together, one builds. The others wait for it, since importing without the
 archive would take them about as long, and load the file server.
 
-The builder holds a *claim*: the file that becomes the archive. ``code_archive.output_of`` runs each
+The builder holds a *draft*: the file that becomes the archive. ``code_archive.output_of`` runs each
 operation on it in a child process, because the file server may hang.
 """
 
@@ -23,14 +23,14 @@ _WAIT_MAX_S = 180.0  # a build has about 6,000 operations, so it takes 120 s at 
 
 def build_and_use() -> None:
     """Have this process import from a new archive. After any failure it goes on without one."""
-    claim = directory.claim_name(time.time())
+    draft = directory.draft_name(time.time())
     deadline_s = time.monotonic() + _WAIT_MAX_S
 
     with suppress(OSError):
         while time.monotonic() < deadline_s:
-            answer = code_archive.output_of(partial(directory.claim, claim))
-            if answer == directory.CLAIMED:
-                _build(claim)
+            answer = code_archive.output_of(partial(directory.create_draft, draft))
+            if answer == directory.CREATED:
+                _build(draft)
             if answer != directory.BEING_BUILT:
                 return
 
@@ -39,27 +39,27 @@ def build_and_use() -> None:
                 return
 
 
-def _build(claim: str) -> None:
-    """Build and publish the archive, as the holder of the claim."""
+def _build(draft: str) -> None:
+    """Build and publish the archive, as the holder of the draft."""
     is_built_meanwhile = code_archive.use(code_archive.CLIENT) == code_archive.IN_USE
     if is_built_meanwhile:
-        code_archive.output_of(partial(directory.withdraw, claim))
+        code_archive.output_of(partial(directory.withdraw, draft))
         return
 
     try:
-        if content := _collect(claim):
-            code_archive.output_of(partial(directory.publish, claim, content))
+        if content := _collect(draft):
+            code_archive.output_of(partial(directory.publish, draft, content))
             code_archive.use(code_archive.CLIENT)
     except KeyboardInterrupt:
-        code_archive.output_of(partial(directory.withdraw, claim))
+        code_archive.output_of(partial(directory.withdraw, draft))
         raise
 
     if not code_archive.is_in_use():
-        code_archive.output_of(partial(directory.give_up, claim))
+        code_archive.output_of(partial(directory.give_up, draft))
 
 
-def _collect(claim: str) -> bytes | None:
-    """Run the program that makes the archive's content, and renew the claim meanwhile."""
+def _collect(draft: str) -> bytes | None:
+    """Run the program that makes the archive's content, and renew the draft meanwhile."""
     # The jobs that only wait do not import these from the file server.
     from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 
@@ -72,6 +72,6 @@ def _collect(claim: str) -> bytes | None:
                 with suppress(TimeoutExpired):
                     content, _ = program.communicate(timeout=directory.HEARTBEAT_S)
                     return content if program.returncode == 0 else None
-                code_archive.output_of(partial(directory.renew, claim))
+                code_archive.output_of(partial(directory.renew, draft))
         finally:
             program.kill()

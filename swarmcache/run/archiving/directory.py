@@ -5,8 +5,8 @@ progress.
 
 That child exits at once, which closes the descriptors that these functions leave open.
 
-A job *claims* the building by creating the file that becomes the archive. The file's name has the
-number of the current period, so the claim of a killed job expires without anyone taking it over.
+A job becomes the builder by creating the *draft*, which becomes the archive. Its name has the
+number of the current period, so the draft of a killed job expires without anyone taking it over.
 
 Invariant: a file with an archive's name is complete, unless the file server has lost data.
 """
@@ -20,31 +20,31 @@ from contextlib import suppress
 
 from swarmcache.base.code_archive import BLOCK_BYTES, FILE_NAME, directory_path, open_private
 
-# The answers of ``claim``.
-CLAIMED, BEING_BUILT, GIVEN_UP = b"claimed", b"being built", b"given up"
+# The answers of ``create_draft``.
+CREATED, BEING_BUILT, GIVEN_UP = b"created", b"being built", b"given up"
 
-HEARTBEAT_S = 3.0  # the builder renews its claim's mtime
+HEARTBEAT_S = 3.0  # the builder renews its draft's mtime
 _SILENCE_MAX_S = 5 * HEARTBEAT_S  # after that, other jobs take the builder for killed
-_CLAIM_PERIOD_S = 600  # so also the pause after a failure, such as a full quota
+_DRAFT_PERIOD_S = 600  # so also the pause after a failure, such as a full quota
 _ARCHIVES_MAX = 8  # more installations than a user has in use at a time
-_CLAIM_SUFFIX = ".building"
+_DRAFT_SUFFIX = ".building"
 _PROGRESS = b"."
 
 
-def claim_name(now_s: float) -> str:
-    """The file that a job creates to claim the building at this time."""
-    return f"{FILE_NAME}.{int(now_s // _CLAIM_PERIOD_S)}{_CLAIM_SUFFIX}"
+def draft_name(now_s: float) -> str:
+    """The file that a job creates to become the builder at this time."""
+    return f"{FILE_NAME}.{int(now_s // _DRAFT_PERIOD_S)}{_DRAFT_SUFFIX}"
 
 
-def claim(name: str) -> Iterator[bytes]:
-    """Try to create the claim, and yield the answer. Raises OSError."""
+def create_draft(name: str) -> Iterator[bytes]:
+    """Try to create the draft, and yield the answer. Raises OSError."""
     directory_fd = _open_or_create(directory_path())
     try:
         os.close(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory_fd))
     except FileExistsError:
         yield BEING_BUILT if _is_being_built(name, directory_fd) else GIVEN_UP
     else:
-        yield CLAIMED
+        yield CREATED
 
 
 def _is_being_built(name: str, directory_fd: int) -> bool:
@@ -76,7 +76,7 @@ def renew(name: str) -> Iterator[bytes]:
 
 
 def publish(name: str, content: bytes) -> Iterator[bytes]:
-    """Make the claim the archive, and remove old files. Yields progress. Raises OSError."""
+    """Make the draft the archive, and remove old files. Yields progress. Raises OSError."""
     directory_fd = open_private(directory_path())
     with open(open_private(name, directory_fd, os.O_WRONLY), "wb") as file:
         for start in range(0, len(content), BLOCK_BYTES):
@@ -95,22 +95,22 @@ def publish(name: str, content: bytes) -> Iterator[bytes]:
 
 
 def obsolete(written_s: dict[str, float], now_s: float) -> list[str]:
-    """Given when each file was written: all but the newest archives, and the expired claims."""
+    """Given when each file was written: all but the newest archives, and the expired drafts."""
     newest_first = sorted(written_s, key=written_s.__getitem__, reverse=True)
     archives = [name for name in newest_first if name.endswith(".code")]
-    claims = [name for name in newest_first if name.endswith(_CLAIM_SUFFIX)]
-    expired = [name for name in claims if written_s[name] + _CLAIM_PERIOD_S < now_s]
+    drafts = [name for name in newest_first if name.endswith(_DRAFT_SUFFIX)]
+    expired = [name for name in drafts if written_s[name] + _DRAFT_PERIOD_S < now_s]
     return [*archives[_ARCHIVES_MAX:], *expired]
 
 
 def withdraw(name: str) -> Iterator[bytes]:
-    """Remove the claim, so that the next job builds. Raises OSError."""
+    """Remove the draft, so that the next job builds. Raises OSError."""
     os.unlink(name, dir_fd=open_private(directory_path()))
     yield _PROGRESS
 
 
 def give_up(name: str) -> Iterator[bytes]:
-    """Leave an empty, old claim: no job waits for it, or builds in this period. Raises OSError."""
+    """Leave an empty, old draft: no job waits for it, or builds in this period. Raises OSError."""
     directory_fd = open_private(directory_path())
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
     os.close(os.open(name, flags, 0o600, dir_fd=directory_fd))

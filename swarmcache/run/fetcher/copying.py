@@ -59,7 +59,7 @@ class Channel(Struct, frozen=True):
     rivals: int
 
 
-class _Claim(Struct, frozen=True):
+class _Input(Struct, frozen=True):
     """A directory or a set of ``files`` that needs room in the cache."""
 
     name: bytes
@@ -118,7 +118,7 @@ class Copying:
         for root in sorted(pending & self._refused):
             fetch_within(root)
 
-    def _fetch_side_by_side(self, files: list[bytes], roots: list[bytes]) -> list[_Claim]:
+    def _fetch_side_by_side(self, files: list[bytes], roots: list[bytes]) -> list[_Input]:
         """Cache the inputs that are not bulky, and return the others."""
         file_sets = self._sets_of(files)
         share_bytes: float = math.inf
@@ -136,54 +136,54 @@ class Copying:
             sizes_bytes = list(pool.map(lambda root: self._fetch_directory(root, quota), roots))
             file_request.result()
 
-        bulky += [_Claim(root, size) for root, size in zip(roots, sizes_bytes, strict=True) if size]
+        bulky += [_Input(root, size) for root, size in zip(roots, sizes_bytes, strict=True) if size]
         return bulky
 
-    def _sets_of(self, files: list[bytes]) -> list[_Claim]:
+    def _sets_of(self, files: list[bytes]) -> list[_Input]:
         """Group files that compete for room together, such as the matches of one pattern."""
         by_name: dict[bytes, list[bytes]] = defaultdict(list)
         for path in files:
             by_name[self._sources.set_names[path]].append(path)
         return [
-            _Claim(name if len(paths) > 1 else paths[0], self._size_of(paths), paths)
+            _Input(name if len(paths) > 1 else paths[0], self._size_of(paths), paths)
             for name, paths in by_name.items()
         ]
 
     def _size_of(self, files: Sequence[bytes]) -> int:
         return sum(self._sources.sizes_bytes[path] for path in files)
 
-    def _fetch_in_turn(self, bulky: list[_Claim], fetch_within: Callable[[bytes], None]) -> None:
+    def _fetch_in_turn(self, bulky: list[_Input], fetch_within: Callable[[bytes], None]) -> None:
         """Cache the bulky inputs, smallest first, each as far as the remaining room allows.
 
         ``fetch_within`` caches the inputs that lie inside a directory.
         """
-        later_bytes = sum(claim.size_bytes for claim in bulky)
-        for claim in sorted(bulky, key=lambda claim: (claim.size_bytes, claim.name)):
-            later_bytes -= claim.size_bytes
-            its_room = self._room_for(claim)
-            if claim.files:
-                sizes_bytes = {path: self._sources.sizes_bytes[path] for path in claim.files}
-                self._fetch_files([claim], room.files_that_fit(its_room, sizes_bytes))
+        later_bytes = sum(each.size_bytes for each in bulky)
+        for each in sorted(bulky, key=lambda each: (each.size_bytes, each.name)):
+            later_bytes -= each.size_bytes
+            its_room = self._room_for(each)
+            if each.files:
+                sizes_bytes = {path: self._sources.sizes_bytes[path] for path in each.files}
+                self._fetch_files([each], room.files_that_fit(its_room, sizes_bytes))
                 continue
 
-            if claim.size_bytes > its_room.available_bytes:
-                fetch_within(claim.name)  # a portion keeps what is cached
+            if each.size_bytes > its_room.available_bytes:
+                fetch_within(each.name)  # a portion keeps what is cached
 
             mounts_max = self._recipient.mounts_left()
-            quota = room.quota_of_directory(its_room, claim.size_bytes, later_bytes, mounts_max)
-            unmet_bytes = self._fetch_directory(claim.name, quota)
+            quota = room.quota_of_directory(its_room, each.size_bytes, later_bytes, mounts_max)
+            unmet_bytes = self._fetch_directory(each.name, quota)
             if unmet_bytes:
-                self._refused.add(claim.name)
-                self._note_shortage(claim.name, 0, unmet_bytes)
+                self._refused.add(each.name)
+                self._note_shortage(each.name, 0, unmet_bytes)
 
-    def _room_for(self, bulky: _Claim) -> room.Room:
+    def _room_for(self, bulky: _Input) -> room.Room:
         requests = self._channel.requests
         space = requests.space_at([os.path.realpath(path) for path in bulky.files or [bulky.name]])
         if space is None:  # the request tries the whole, and reports what is wrong with the daemon
             return room.Room(bulky.size_bytes, taken_bytes=0)
         return room.Room(space.free_bytes + space.held_bytes, requests.cached_bytes())
 
-    def _fetch_files(self, file_sets: list[_Claim], paths: list[bytes]) -> None:
+    def _fetch_files(self, file_sets: list[_Input], paths: list[bytes]) -> None:
         """Cache these paths of some sets of files, in one request."""
         answers = self._channel.get(Query(Kind.MOUNT, paths)) if paths else []
 

@@ -25,7 +25,7 @@ from swarmcache.run.reports import send_problem
 from swarmcache.run.workspace.leftovers import remove_files
 from swarmcache.run.workspace.marks import add_marks
 from swarmcache.run.workspace.removal import remove_tree
-from swarmcache.run.workspace.view_locks import claim_view
+from swarmcache.run.workspace.view_locks import take_view
 
 _DAEMON_WAIT_MAX_S = 120.0
 _RESERVED_PREFIX = OWN_DIRECTORY.encode() + b"-"
@@ -36,14 +36,14 @@ _NO_HARD_LINKS = (
 
 
 class View:
-    """A view that this job has claimed. Methods raise OSError and SwarmcacheError.
+    """A view that this job has taken. Methods raise OSError and SwarmcacheError.
 
     A ``copy`` is a shared path below ``user_directory``, and a ``path`` is one in the view.
     """
 
     def __init__(self, user_directory: bytes, link_directories: Sequence[bytes]) -> None:
         self.user_directory = user_directory
-        self.top = claim_view(user_directory, link_directories)
+        self.top = take_view(user_directory, link_directories)
         self.private_paths: set[bytes] = set()
         self.hard_links: set[bytes] = set()
         self._marks_directory = link_directories[0]

@@ -25,7 +25,7 @@ from swarmcache.run.workspace.removal import remove_tree
 # each job can choose.
 CACHE_BASE_LINK = "cache-base"
 _EMPTY_MIN_S = 60
-_CLAIMED_SUFFIX = ".killed"
+_SEIZED_SUFFIX = ".killed"
 
 
 def remove_in_background(
@@ -37,7 +37,7 @@ def remove_in_background(
     """
     agent = os.getpid()
     with ExitStack() as locks, suppress(OSError):
-        leftovers = claim(parents, locks, is_needed, swarm)
+        leftovers = seize(parents, locks, is_needed, swarm)
         if not leftovers:
             return
 
@@ -52,7 +52,7 @@ def remove_in_background(
                 os._exit(0)
 
 
-def claim(
+def seize(
     parents: Iterable[Path], locks: ExitStack, is_needed: IsNeeded, swarm: str = ""
 ) -> list[Path]:
     """Lock and rename the leftovers in ``parents``, and in the places that those link to.
@@ -60,7 +60,7 @@ def claim(
     ``swarm``: the caller's, which has no directory on this node yet. A place that has one is
     skipped: another node shares it, whose locks may not show here.
     """
-    claimed: list[Path] = []
+    seized: list[Path] = []
     places = list(dict.fromkeys(parents))
     for place in places:  # the loop appends further ones
         names = names_of_swarms(place, os.geteuid())
@@ -69,19 +69,19 @@ def claim(
         for name in names:
             with suppress(OSError):
                 if _lock_if_left_over(place / name, locks, is_needed):
-                    claimed.append(renamed(place / name))
-                    if (base := (claimed[-1] / CACHE_BASE_LINK).readlink()) not in places:
+                    seized.append(renamed(place / name))
+                    if (base := (seized[-1] / CACHE_BASE_LINK).readlink()) not in places:
                         places.append(base)
-    return claimed
+    return seized
 
 
-def remove(claimed: Sequence[Path], on_progress: Callable[[], None] = lambda: None) -> None:
-    """Remove the claimed directories.
+def remove(seized: Sequence[Path], on_progress: Callable[[], None] = lambda: None) -> None:
+    """Remove the seized directories.
 
     Those with a ``CACHE_BASE_LINK`` go last, so that the next attempt finds the rest if this one is
     killed too.
     """
-    for path in sorted(claimed, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
+    for path in sorted(seized, key=lambda path: os.path.lexists(path / CACHE_BASE_LINK)):
         remove_tree(path, on_progress)
 
 
@@ -122,8 +122,8 @@ def _lock_if_left_over(path: Path, locks: ExitStack, is_needed: IsNeeded) -> boo
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if not os.path.samestat(status, path.lstat()):
             return False
-        was_claimed = _CLAIMED_SUFFIX in path.suffixes
-        if not was_claimed and is_reserved(fd, is_needed):
+        was_seized = _SEIZED_SUFFIX in path.suffixes
+        if not was_seized and is_reserved(fd, is_needed):
             return False
         locks.enter_context(opened.pop_all())
         return True
@@ -134,8 +134,8 @@ def renamed(path: Path) -> Path:
 
     The new name has a dot, so that no client looks for a socket there.
     """
-    name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}{_CLAIMED_SUFFIX}"
+    name = f"{swarm_prefix(os.geteuid())}{os.urandom(4).hex()}{_SEIZED_SUFFIX}"
     try:
-        return path.rename(path.with_name(name + path.suffix.removeprefix(_CLAIMED_SUFFIX)))
+        return path.rename(path.with_name(name + path.suffix.removeprefix(_SEIZED_SUFFIX)))
     except OSError:  # the disk is full
         return path

@@ -65,7 +65,7 @@ def _become_remover(uid: int, errors_fd: int) -> NoReturn:
             # The swarm of a heterogeneous job is named after the first component.
             job = os.environ.get("SLURM_HET_JOB_ID") or os.environ.get("SLURM_JOB_ID", "")
             with ExitStack() as locks:
-                leftovers.remove(leftovers.claim(parents, locks, needed_unless_of(job)))
+                leftovers.remove(leftovers.seize(parents, locks, needed_unless_of(job)))
     except (OSError, KeyError) as error:
         os.write(errors_fd, f"cannot remove the files of uid {uid}: {error}".encode())
     finally:

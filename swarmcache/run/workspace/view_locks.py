@@ -1,6 +1,6 @@
 """Reserves a view (``base/views.py``) for one job.
 
-The fetcher claims it and tells the agent, which holds it until the job's files are saved. The
+The fetcher takes it and tells the agent, which holds it until the job's files are saved. The
 daemon removes it after that.
 
 A view is a job's private directory in the cache. Its lock file lists the job's directories of
@@ -25,16 +25,16 @@ _LOCK_ATTEMPTS = 20
 _LOCK_PAUSE_S = 0.05
 
 
-def claim_view(user_directory: bytes, link_directories: Sequence[bytes]) -> bytes:
+def take_view(user_directory: bytes, link_directories: Sequence[bytes]) -> bytes:
     """Lock a view until this process exits, and return its path. Raises OSError.
 
     It has the lowest free number, so that consecutive jobs get the same real paths.
     """
     views = (b"%s/%s%d" % (user_directory, VIEW_PREFIX, number) for number in itertools.count())
-    return next(view for view in views if _claim(view, link_directories))
+    return next(view for view in views if _try_to_take(view, link_directories))
 
 
-def _claim(view: bytes, link_directories: Sequence[bytes]) -> bool:
+def _try_to_take(view: bytes, link_directories: Sequence[bytes]) -> bool:
     """Try to take a view. On success its lock becomes shared, so that the agent can hold it too."""
     with ExitStack() as opened:
         fd = os.open(view + LOCK_SUFFIX, os.O_RDWR | os.O_CREAT, 0o644)
@@ -83,7 +83,7 @@ class HeldViews:
         self._lock_fds: dict[bytes, int] = {}
 
     def hold(self, view: bytes) -> None:
-        """Share the lock of a view that the fetcher has claimed."""
+        """Share the lock of a view that the fetcher has taken."""
         if view not in self._lock_fds:
             with suppress(OSError):
                 self._lock_fds[view] = os.open(view + LOCK_SUFFIX, os.O_RDWR)

@@ -40,7 +40,7 @@ def never_needed(_):
 
 def sweep(parent, swarm=""):
     with ExitStack() as locks:
-        leftovers.remove(leftovers.claim([parent], locks, never_needed, swarm))
+        leftovers.remove(leftovers.seize([parent], locks, never_needed, swarm))
 
 
 def test_only_what_no_job_has_locked_or_is_about_to_lock_is_removed(tmp_path):
@@ -65,11 +65,11 @@ def test_a_stable_name_is_free_before_its_leftover_is_removed(tmp_path):
     left = left_in(tmp_path, "stable0.cache")
 
     with ExitStack() as locks, ExitStack() as job:
-        (claimed,) = leftovers.claim([tmp_path], locks, never_needed)
+        (seized,) = leftovers.seize([tmp_path], locks, never_needed)
 
         assert stable_directory(tmp_path, ".cache", "swarm", job) == left
-        assert (claimed / "file").exists()
-        assert leftovers.claim([tmp_path], locks, never_needed) == []
+        assert (seized / "file").exists()
+        assert leftovers.seize([tmp_path], locks, never_needed) == []
 
 
 def test_a_leftover_that_cannot_be_renamed_on_a_full_disk_is_removed(tmp_path, monkeypatch):
@@ -197,7 +197,7 @@ def test_a_long_removal_outlives_the_epilog(sockets, tmp_path):
     os.mkfifo(go := tmp_path / "go")
     patch = (
         "slurm_epilog.WAIT_MAX_S, remove = 0.1, leftovers.remove\n"
-        f"leftovers.remove = lambda claimed: (open({str(go)!r}).close(), remove(claimed))"
+        f"leftovers.remove = lambda seized: (open({str(go)!r}).close(), remove(seized))"
     )
 
     assert "continues in the background" in epilog(sockets, os.geteuid(), patch)

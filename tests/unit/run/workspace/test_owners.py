@@ -127,11 +127,11 @@ def test_an_interrupted_removal_is_finished_without_asking_again(squeue, tmp_pat
     squeue(f"echo {JOB}")
     left_by(SWARM, tmp_path)
     with ExitStack() as locks:
-        (claimed,) = leftovers.claim([tmp_path], locks, owners.needed_unless_of(JOB))
+        (seized,) = leftovers.seize([tmp_path], locks, owners.needed_unless_of(JOB))
 
     start_run(tmp_path)
 
-    assert not claimed.exists()
+    assert not seized.exists()
 
 
 def gets_kept_cache(parent, job, stack):
