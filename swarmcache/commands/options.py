@@ -64,7 +64,7 @@ WritableOption = Annotated[
 ]
 
 
-def timeout_option(help_text: str, min_s: float = 0) -> Any:
+def timeout_option(help_text: str, min_s: float = 0, panel: str | None = None) -> Any:
     """An option for a time limit: seconds, a duration such as 30s, or "never"."""
 
     def parse(value: object) -> float:
@@ -76,7 +76,7 @@ def timeout_option(help_text: str, min_s: float = 0) -> Any:
             raise typer.BadParameter(f"expected at least {min_s:g} s")
         return timeout_s
 
-    return typer.Option(parser=parse, metavar="DURATION", help=help_text)
+    return typer.Option(parser=parse, metavar="DURATION", help=help_text, rich_help_panel=panel)
 
 
 def execute(prepare: Callable[..., Callable[[], int]], parameters: dict[str, Any]) -> NoReturn:

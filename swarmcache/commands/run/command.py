@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from swarmcache.commands.grouped_options import GroupedOptions
 from swarmcache.commands.options import (
     ExtractLimitOption,
     MaxStaleOption,
@@ -22,79 +23,20 @@ from swarmcache.run.task.enter import prepare_exec
 
 app = typer.Typer()
 
+# The sections of ``--help``.
+_INPUTS = "Inputs"
+_CACHE = "The cache"
+_NODES = "The nodes"
+
 CommandArgument = Annotated[list[str], typer.Argument(metavar="-- COMMAND...", show_default=False)]
-HostsOption = Annotated[
-    str | None,
-    typer.Option(metavar="A,B", help="Use these hosts, through ssh, instead of the job's nodes."),
-]
-CacheDirOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="DIR",
-        help="Put the cache below DIR. Default: the setting run.cache_dir, or else the job's"
-        " scratch directory, or else the local temporary directory with the most free"
-        " space.",
-    ),
-]
-PrefetchOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="PATH",
-        show_default=False,
-        help="Copy this file or directory to all nodes in advance, if it exists. To use the"
-        ' copy, the job must call "swarmcache get PATH" and open the printed path. May be'
-        " repeated.",
-    ),
-]
-ShareOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        help="Form one swarm with your other jobs that give this name, such as the tasks of an"
-        " array. Together they read each file once.",
-    ),
-]
-EncryptOption = Annotated[
-    bool,
-    typer.Option(
-        "--encrypt",
-        help="Encrypt the traffic between the nodes. If the job uses daemons that are already"
-        " running, fail unless their settings require encryption.",
-    ),
-]
-KeepCacheOption = Annotated[
-    bool,
-    typer.Option(
-        "--keep-cache",
-        help="Leave the copies on the nodes after the job. Your next job reuses them if it"
-        " also has this option.",
-    ),
-]
-InterfaceOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        help="The network interface between the nodes, such as ib0. Default: the setting"
-        " run.interface, or else the fastest interface that connects them. With --share,"
-        " the interface with the host name's address is used instead of the fastest.",
-    ),
-]
-StartTimeoutOption = Annotated[
-    float,
-    timeout_option(
-        "Stop waiting for a node that sends no message for this long. Once another node"
-        " has all its copies, also stop waiting for a node that makes no progress for this"
-        " long.",
-        min_s=1,
-    ),
-]
 MountOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PATH",
         show_default=False,
-        help="Cache this file, directory or Python environment, or the matches of this"
-        " pattern, and mount the copy read-only at the original path. May be repeated.",
+        rich_help_panel=_INPUTS,
+        help="Mount a read-only copy of this file, directory or Python environment at its usual"
+        " path.",
     ),
 ]
 ExcludeOption = Annotated[
@@ -102,34 +44,8 @@ ExcludeOption = Annotated[
     typer.Option(
         metavar="GLOB",
         show_default=False,
-        help="Do not mount this path, or the matching files and directories: the job reads"
-        " and writes their originals. They are normally not copied either, though some are,"
-        " for example inside a Python package. May be repeated.",
-    ),
-]
-WritableOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="GLOB",
-        show_default=False,
-        help="Let the job write this path or the matching files. With --mount it acts like"
-        " --exclude, so writes change the originals. With --data and --extract, writes"
-        " change only your copy on the node. May be repeated.",
-    ),
-]
-NoWaitOption = Annotated[
-    bool,
-    typer.Option(
-        "--no-wait",
-        help="Start COMMAND without waiting for the copies, except those of --extract and"
-        " --env. COMMAND reads each original until the copy is complete. These early reads"
-        " bypass the slots that limit the file server's load, and can slow the job.",
-    ),
-]
-VerboseOption = Annotated[
-    bool,
-    typer.Option(
-        "--verbose", help="Print how long each phase before COMMAND took: start, scan, copy, mount."
+        rich_help_panel=_INPUTS,
+        help="Do not mount what matches. The job reads and writes the originals.",
     ),
 ]
 EnvOption = Annotated[
@@ -137,8 +53,8 @@ EnvOption = Annotated[
     typer.Option(
         metavar="DIR",
         show_default=False,
-        help="Cache this venv or conda environment, and activate the copy. DIR may be an"
-        " archive, as from conda-pack.",
+        rich_help_panel=_INPUTS,
+        help="Activate a copy of this venv or conda environment, which may be packed.",
     ),
 ]
 DataOption = Annotated[
@@ -146,8 +62,8 @@ DataOption = Annotated[
     typer.Option(
         metavar="NAME=PATH",
         show_default=False,
-        help="Cache this file or directory. The path of the copy replaces {NAME} in COMMAND,"
-        " and is in the environment variable NAME. May be repeated.",
+        rich_help_panel=_INPUTS,
+        help="Put the path of a copy into the variable NAME, and in place of {NAME} in COMMAND.",
     ),
 ]
 ExtractOption = Annotated[
@@ -155,13 +71,102 @@ ExtractOption = Annotated[
     typer.Option(
         metavar="NAME=ARCHIVE",
         show_default=False,
-        help="As --data, but unpack this tar or zip file. NAME gets the path of the unpacked"
-        " directory.",
+        rich_help_panel=_INPUTS,
+        help="As --data, but unpack this tar or zip file.",
+    ),
+]
+PrefetchOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATH",
+        show_default=False,
+        rich_help_panel=_INPUTS,
+        help='Copy PATH to all nodes, for a later "swarmcache get PATH".',
+    ),
+]
+WritableOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="GLOB",
+        show_default=False,
+        rich_help_panel=_INPUTS,
+        help="Let the job write what matches: the originals with --mount, and otherwise the"
+        " copies.",
+    ),
+]
+ShareOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        rich_help_panel=_CACHE,
+        help="Share transfers and copies with your other jobs that give this name.",
+    ),
+]
+CacheDirOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="DIR",
+        rich_help_panel=_CACHE,
+        help="Put the cache below DIR. Default: the setting run.cache_dir, or else local scratch"
+        " space.",
+    ),
+]
+KeepCacheOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-cache",
+        rich_help_panel=_CACHE,
+        help="Leave the copies for your next job with this option.",
+    ),
+]
+EncryptOption = Annotated[
+    bool,
+    typer.Option(
+        "--encrypt",
+        rich_help_panel=_NODES,
+        help="Encrypt the traffic between the nodes. Daemons that run already must require that.",
+    ),
+]
+HostsOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="A,B",
+        rich_help_panel=_NODES,
+        help="Use these hosts, through ssh, instead of the job's nodes.",
+    ),
+]
+InterfaceOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        rich_help_panel=_NODES,
+        help="Use this network interface, such as ib0.",
+    ),
+]
+StartTimeoutOption = Annotated[
+    float,
+    timeout_option(
+        "Stop waiting for a node that is silent or stuck for this long.", min_s=1, panel=_NODES
+    ),
+]
+NoWaitOption = Annotated[
+    bool,
+    typer.Option(
+        "--no-wait",
+        help="Start COMMAND on the originals, except for --extract and --env. This can slow the"
+        " job.",
+    ),
+]
+VerboseOption = Annotated[
+    bool,
+    typer.Option(
+        "--verbose",
+        help="Print how long each phase before COMMAND took.",
     ),
 ]
 
 
-@app.command(context_settings={"allow_interspersed_args": False})
+@app.command(cls=GroupedOptions, context_settings={"allow_interspersed_args": False})
 def run(
     command: CommandArgument,
     mount: MountOption = None,
@@ -185,33 +190,21 @@ def run(
 ) -> None:
     """Run a job with its data on the nodes' own disks.
 
-    Starts a daemon on each node of the Slurm, PBS, Grid Engine or LSF job, or else on this machine,
-    copies the given paths to all nodes, and runs COMMAND. Then it stops those daemons and removes
-    their copies. It needs no settings and no root. If the host where you call it has a permanent
-    daemon, the job uses each node's permanent daemon instead, and the copies stay in their caches.
+    Copies the inputs to each node of the job, runs COMMAND, and removes the copies. It needs no
+    root, and uses permanent daemons if there are any. A node that cannot cache a path reads the
+    original.
 
-    With --mount, COMMAND and the tasks of srun use their usual paths, and new files go to the file
-    server. With --data, --extract and --env, the copies have other paths, which are valid on every
-    node. Files that the job writes into a copy from --data or --extract are saved at the end, in a
-    new directory below the current one. A node that cannot cache a path reads the original.
-    Problems are reported on stderr.
+    \b
+        swarmcache run --mount /nfs/corpus -- srun python train.py
 
-    Besides a file or directory, --mount and --data accept a Hugging Face model as hf://ORG/NAME, a
-    *.bundle file with one path per line, or the common start of several file names, such as
-    /nfs/hg38 for hg38.fa and hg38.dict.
+    Repeat an option to name several inputs. --mount and --data also take hf://ORG/NAME, or a
+    *.bundle file that lists paths. A mount of the working directory skips what you have changed in
+    the last 30 days. Files written into a copy from --data or --extract are saved in a new
+    directory at the end.
 
-    A job usually writes in its working directory. So if a --mount directory contains the working
-    directory, run leaves your recent work unmounted: each top-level entry of the --mount directory
-    in which you have changed something in the last 30 days. Giving --exclude or --writable turns
-    this rule off.
-
-    The exit code is normally COMMAND's. It is 2 for a usage error, 126 if COMMAND cannot be
-    executed, and 127 if it was not found.
-
-    Exit code 1 from run itself has three causes. A path of --data, --extract or --env is unusable,
-    so COMMAND was not started. Or you gave --encrypt, but a daemon that is already running does not
-    require encryption, so COMMAND was not started. Or COMMAND wrote files into a copy, and they
-    could not be saved.
+    The exit code is COMMAND's. It is 1 if an input is unusable, --encrypt cannot be met, or written
+    files cannot be saved. It is 2 for a usage error, 126 if COMMAND cannot be executed, and 127 if
+    it is not found.
     """
     execute(prepare_run, locals())
 
@@ -230,7 +223,7 @@ def exec_(command: CommandArgument) -> None:
     execute(prepare_exec, locals())
 
 
-@app.command()
+@app.command(cls=GroupedOptions)
 def start(
     prefetch: PrefetchOption = None,
     share: ShareOption = None,
@@ -243,12 +236,10 @@ def start(
 ) -> None:
     """Start a private swarm on the job's nodes.
 
-    The daemons keep running in the background, so that later lines of the job script can use
-    "swarmcache get" and "swarmcache cp". They end with "swarmcache stop" or with the job. If this
-    node has a daemon already, none is started, but the paths of --prefetch are still copied.
+    Later lines of the job script can then use "swarmcache get" and "swarmcache cp". The daemons end
+    with "swarmcache stop" or with the job. If this node has a daemon already, none is started.
 
-    Exit code 0: at least one node is ready. 1: no node is ready, or you gave --encrypt but a daemon
-    that is already running does not require encryption. 2: usage error.
+    Exit code 0: at least one node is ready. 1: none is, or --encrypt cannot be met. 2: usage error.
     """
     execute(prepare_start, locals())
 

@@ -786,6 +786,20 @@ def test_the_help_lists_each_command_once_with_its_whole_summary(capsys):
         assert f"{name} {command.help.splitlines()[0]}" in " ".join(text.split())
 
 
+@pytest.mark.parametrize("name", ["run", "start"])
+def test_the_help_of_a_job_command_lists_each_option_once_in_a_section(capsys, name):
+    app = build_app(name)
+    with pytest.raises(SystemExit):
+        app([name, "--help"], prog_name="swarmcache")
+
+    text, command = capsys.readouterr().out, typer.main.get_command(app).commands[name]
+    options = [each.opts[0] for each in command.params if each.param_type_name == "option"]
+    titles = re.findall(r"^(\S.*):$", text, re.MULTILINE)
+    assert titles[1:] == ["The cache", "The nodes", "Other options"]
+    assert sorted(re.findall(r"^  (--[a-z-]+) ", text, re.MULTILINE)) == sorted(options)
+    assert "\n  --keep-cache " in text.partition("The cache:")[2].partition("The nodes:")[0]
+
+
 def test_the_command_table_matches_the_modules():
     every = typer.main.get_command(build_app()).commands
     assert list(every) == [name for names in COMMANDS.values() for name in names]
