@@ -44,7 +44,7 @@ def words(options):
 
 
 def implementation(name):
-    return getattr(import_module(f"swarmcache.commands.{COMMANDS[name][0]}"), f"prepare_{name}")
+    return getattr(import_module(f"swarmcache.{COMMANDS[name][0]}"), f"prepare_{name}")
 
 
 def passed_by_typer(name, arguments):
@@ -91,7 +91,7 @@ def test_the_fast_parser_accepts_every_option(name):
 
 @pytest.mark.slow
 def test_no_command_that_jobs_wait_for_imports_typer():
-    modules = ", ".join(f"swarmcache.commands.{each[0]}" for each in COMMANDS.values())
+    modules = ", ".join(f"swarmcache.{each[0]}" for each in COMMANDS.values())
     helpers = "swarmcache.run.agent.supervisor, swarmcache.run.fetcher.main"
     script = f"import sys, swarmcache.cli, {modules}, {helpers}; print('typer' in sys.modules)"
 
