@@ -27,6 +27,8 @@ ARCHIVE_NAME = TOP / "archive-name"  # the name under which the release's client
 BORROWER = 61234  # a user whose copy has links to root's files, in the images from 0.6.0 on
 IMAGE_BYTES = 64 << 20
 LISTED = [SOURCES / f"list/{number:04d}" for number in range(1000)]
+SITE = SOURCES / "site"  # has the paths of a site list, in the images from 0.7.0 on
+SITE_PATHS = [SITE / "dataset", SITE / "model"]
 
 
 def write(packed):
@@ -56,7 +58,7 @@ def _write_sources():
     files |= {path: path.name.encode() for path in [*LISTED, SOURCES / "list/unlisted"]}
     files |= {data / "large": b"large\n" * 300_000, data / "tool\udcff": b"#!/bin/sh\n"}
     files |= {data / "lock.mdb": b"writable", SOURCES / "outside": b"outside"}
-    files |= {data / "builder.lock": b""}
+    files |= {data / "builder.lock": b"", SITE / "dataset/a": b"a", SITE / "model": b"weights"}
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content)
@@ -113,6 +115,12 @@ def _status(daemon):
     return json.loads(daemon.run("status", "--json").stdout)
 
 
+def _has_checked_site_list(daemon, *, fails):
+    paths = (_status(daemon)["cluster"] or {}).get("site", ())
+    counts = [(path["holders"], path["failing_holders"]) for path in paths]
+    return counts == [(1, int(fails))] * len(SITE_PATHS)
+
+
 def _unpacked(daemon):
     """The reply to a client that asks for the unpacked archive.
 
@@ -134,8 +142,16 @@ def _use(cluster, fill):
     from tests.compat.processes import wait_for
 
     settings = {"FILE_SERVERS__nfs__PATHS": SOURCES, "CACHE__MAX_AGE": "never"}
-    daemon = cluster.daemon("a", CACHE__DIR=CACHE, CACHE__MAX_USAGE="90%", **settings)
+    own = {"CACHE__DIR": CACHE, "CACHE__MAX_USAGE": "90%"}
+    if has_site_list := SITE.exists():
+        own["SITE__PATHS"] = ":".join(map(str, SITE_PATHS))
+    if has_site_list and not fill:  # an outage, so that the daemon cannot pin them anew
+        SITE.rename(SOURCES / "unreachable")
+    daemon = cluster.daemon("a", **own, **settings)
     assert daemon.address
+    if has_site_list:
+        wait_for(lambda: _has_checked_site_list(daemon, fails=not fill), "the site list's checks")
+
     if fill:
         _request(daemon)
         daemon.run("get", "--extract", ARCHIVE).check_returncode()
@@ -153,6 +169,11 @@ def _use(cluster, fill):
             row["path"] = row["copies"][0].removeprefix(str(CACHE / "root"))
     keys = ("path", "size_bytes", "pinned_by")
     observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
+    if has_site_list:
+        files = json.loads(daemon.run("ls", "--json").stdout)
+        observed["site_pins"] = {
+            file["path"]: file["pinned_by"] for file in files if SITE in Path(file["path"]).parents
+        }
     observed |= {"answers": _request(daemon), "unpacked": _unpacked(daemon)}
     observed["unpacked"]["listed_as"] = archives
     if (CACHE / str(BORROWER)).exists():

@@ -28,17 +28,19 @@ WEBSOCKET = {
 
 
 def start(cluster):
-    """Two daemons that know each other. The second one downloads slowly."""
-    first = cluster.daemon("a", DAEMON__METRICS="127.0.0.1:0")
+    """Two daemons that know each other. The first has a site list, the second downloads slowly."""
+    listed = cluster.source("listed", 1000)
+    first = cluster.daemon("a", DAEMON__METRICS="127.0.0.1:0", SITE__PATHS=listed)
     second = cluster.daemon("b", TRANSFER__DOWNLOAD_RATE_MAX="256KiB/s")
     assert first.address != second.address
 
     def joined():
         status = _json(first, "status")
         nodes = (status["cluster"] or {}).get("nodes", ())
-        return len(nodes) == 2 and len(status["members"]) == 2
+        site = (status["cluster"] or {}).get("site", ())
+        return len(nodes) == len(status["members"]) == 2 and any(path["holders"] for path in site)
 
-    processes.wait_for(joined, "both daemons to join")
+    processes.wait_for(joined, "both daemons to join, and the site copy")
     return first, second
 
 

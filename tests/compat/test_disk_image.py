@@ -82,3 +82,10 @@ def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since
     assert new["borrowed"]["part1/1"] == roots_file
     assert differences(old["borrowed"], new["borrowed"]) == []
     assert new["file_count"] == old["file_count"]
+
+
+def test_the_site_list_keeps_its_pins_while_their_sources_are_unreachable(release_since_0_7):
+    old, new = observations(release_since_0_7)
+
+    assert list(old["site_pins"].values()) == [["site.paths"]] * len(disk_image.SITE_PATHS)
+    assert new["site_pins"] == old["site_pins"]
