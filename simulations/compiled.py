@@ -63,7 +63,7 @@ MODULES = (
     "swarmcache/core/node/session.py",
     "swarmcache/core/node/state.py",
     "swarmcache/core/node/downloads.py",
-    "swarmcache/core/node/small_files.py",
+    "swarmcache/core/node/batched_files.py",
     "swarmcache/core/node/reads.py",
     "swarmcache/core/node/disk_events.py",
     "swarmcache/core/node/torrents.py",

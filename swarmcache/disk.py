@@ -520,7 +520,7 @@ class Cache:
     def begin_batch(
         self, versions: Sequence[FileVersion], chunk_size_bytes: int, user: str = ""
     ) -> list[FileBatch]:
-        """Reserve space for small files: one batch per target directory.
+        """Reserve space for tiny files: one batch per target directory.
 
         See ``CacheDir.begin_batch``. A batch that does not fit on its disk is placed like one file.
         Raises NoSpace unless all fit, DiskFailed, LocalError.

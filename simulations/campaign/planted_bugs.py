@@ -464,7 +464,7 @@ BUGS = (
     # --- batches of small files -------------------------------------------------------------------
     PlantedBug(
         "the files of a batch are not announced",
-        "core.node.small_files:SmallFiles.fetch_ended",
+        "core.node.batched_files:BatchedFiles.fetch_ended",
         "self._session.send(control.Replicas(event.version_ids), effects)",
         "pass",
     ),

@@ -264,7 +264,7 @@ class Cluster(Runtime):
             case LoadManifest():
                 self.disks.load_manifest(node, effect)
             case AnnounceReplicas():
-                held = node.disk.published() + node.machine.small_files.groups.served()
+                held = node.disk.published() + node.machine.batched_files.groups.served()
                 self.control.send_to_tracker(node, Replicas(held, more=False))
             case AnswerScan() | AnswerPacks():
                 self.directories.builds.answered(effect)

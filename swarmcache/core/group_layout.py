@@ -1,6 +1,6 @@
 """The chunks of a group, which is a concatenation of *members*: files or packs.
 
-A chunk is one member, several small ones, or a *part* of one. A node can pass on only whole chunks,
+A chunk is one member, several tiny ones, or a *part* of one. A node can pass on only whole chunks,
 so a group of few members spreads much faster in parts.
 
 Pure values. All nodes must compute the same layout for a group's id; see ``core/groups.py``.

@@ -66,19 +66,19 @@ def gains_from_split(sizes_bytes: Sequence[int]) -> bool:
 
 
 def layout_of_files(sizes_bytes: Sequence[int], *, split: bool = False) -> GroupLayout:
-    """The layout of a group of files. Small ones share a chunk, and a part of a large one consists
+    """The layout of a group of files. Tiny ones share a chunk, and a part of a large one consists
     of chunks of its own manifest."""
     group_bytes = sum(sizes_bytes)
     chunks_bytes: list[int] = []
     last_has_room = False
     for size_bytes in sizes_bytes:
-        is_small = size_bytes < MEMBER_CHUNK_BYTES
-        if is_small and last_has_room:
+        is_tiny = size_bytes < MEMBER_CHUNK_BYTES
+        if is_tiny and last_has_room:
             chunks_bytes[-1] += size_bytes
         else:
             count = part_count(size_bytes, group_bytes) if split else 1
             chunks_bytes += _part_sizes(size_bytes, count)
-        last_has_room = is_small and chunks_bytes[-1] < MEMBER_CHUNK_BYTES
+        last_has_room = is_tiny and chunks_bytes[-1] < MEMBER_CHUNK_BYTES
     return GroupLayout.of(sizes_bytes, chunks_bytes)
 
 

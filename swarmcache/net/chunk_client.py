@@ -1,4 +1,4 @@
-"""The data plane's client: receives chunks and small files from peers (see ``protocol/data.py``).
+"""The data plane's client: receives chunks and tiny files from peers (see ``protocol/data.py``).
 
 The requests of a *stream* are pipelined on one connection: each is sent immediately, and a thread
 receives the responses in order, then hashes and writes them. With enough cores a stream has several
@@ -75,10 +75,10 @@ class Timing(NamedTuple):
 
 
 class FileCorrupt(ChunkCorrupt):
-    """The small file ``version_id`` does not match the digest that its holder sent."""
+    """The tiny file ``version_id`` does not match the digest that its holder sent."""
 
     def __init__(self, version_id: bytes) -> None:
-        super().__init__(f"small file {version_id.hex()} is corrupt")
+        super().__init__(f"tiny file {version_id.hex()} is corrupt")
         self.version_id = version_id
 
 
@@ -288,7 +288,7 @@ class ChunkFetcher:
         deadline_s: float,
         stall_s: float,
     ) -> None:
-        """Fetch small files, given as (version id, size), from a peer. Blocks; thread-safe.
+        """Fetch tiny files, given as (version id, size), from a peer. Blocks; thread-safe.
 
         ``take`` is called once with the verified files that the peer has, and must not keep their
         data. Raises PeerUnavailable, PeerBusy, ChunkCorrupt or the error of ``take``.

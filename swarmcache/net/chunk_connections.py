@@ -152,7 +152,7 @@ class Connection:
         return status, length
 
     def receive_digests(self, count: int, timeout: Timeout) -> tuple[bytes, ...]:
-        """Receive the digests that precede small files. Raises AuthenticationFailed."""
+        """Receive the digests that precede tiny files. Raises AuthenticationFailed."""
         assert self._keys is not None, "answers come after the handshake"
         frame = bytearray(MAC_BYTES + count * DIGEST_BYTES)
         self._fill(memoryview(frame), timeout)

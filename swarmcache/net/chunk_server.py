@@ -1,4 +1,4 @@
-"""The data plane's server: sends chunks and small files to peers (see ``protocol/data.py``).
+"""The data plane's server: sends chunks and tiny files to peers (see ``protocol/data.py``).
 
 A bounded number of threads call ``sendfile``, or read and encrypt. Idle and unauthenticated
 connections stay in the event loop, so they cannot occupy a thread.
@@ -200,7 +200,7 @@ class _Inbound:
                 raise RemoteError(f"unknown request of kind {kind}")
             self._announced = (version_id, number)
 
-        # A request for small files is followed by their version ids.
+        # A request for tiny files is followed by their version ids.
         digest, count = self._announced
         records, size_bytes = self.records, count * DIGEST_BYTES
         ids = self.receive(size_bytes if records is None else sealed_bytes(size_bytes))
@@ -209,7 +209,7 @@ class _Inbound:
         self._announced = None
         request = FilesRequest(ids if records is None else records.open(ids))
         if request.digest != digest:
-            raise RemoteError("the ids of small files do not match their digest")
+            raise RemoteError("the ids of tiny files do not match their digest")
         return request
 
     def send_header(self, status: int, length: int, flags: int) -> None:
@@ -261,7 +261,7 @@ class _Expected:
 
 
 class ChunkServer:
-    """Serves chunks and small files in ``uploads_max`` threads, or in fewer if
+    """Serves chunks and tiny files in ``uploads_max`` threads, or in fewer if
     ``upload_rate_max_bytes_per_s`` would make that many uploads miss their deadlines.
 
     The callbacks run in these threads. ``open_source(version_id)`` returns the file or None; it is
@@ -557,12 +557,12 @@ class ChunkServer:
             data = data[piece_bytes:]
 
     def _answer_files(self, connection: _Inbound, request: FilesRequest) -> None:
-        """Send the requested small files that are cached, as many as fit into one response."""
+        """Send the requested tiny files that are cached, as many as fit into one response."""
         version_ids = request.version_ids
         try:
             files = self._read_files(version_ids)
         except (OSError, SwarmcacheError) as error:
-            _log.warning("cannot serve small files: %s", error)
+            _log.warning("cannot serve tiny files: %s", error)
             connection.send_header(ERROR, 0, 0)
             return
         included: dict[bytes, SmallFile] = {}

@@ -8,7 +8,7 @@ are sent::
     request   MAC 16 B, kind u8, version id 32 B, chunk u32, chunks held u32
     response  MAC 16 B, status u8, length u32, then ``length`` bytes
 
-Kind 2 requests a batch of small files. In place of version id and chunk it has the BLAKE3 of the
+Kind 2 requests a batch of tiny files. In place of version id and chunk it has the BLAKE3 of the
 ids that follow, and their number. The response lists one digest per file (32 zero bytes if it is
 absent) before the concatenated contents::
 
@@ -42,7 +42,7 @@ IDLE_SERVER_S = 60.0
 IDLE_CLIENT_S = 30.0  # shorter than the server's, so that the client closes first
 assert IDLE_CLIENT_S < IDLE_SERVER_S, "requests would race with the close"
 
-FILES_MAX = 1024  # small files per request
+FILES_MAX = 1024  # tiny files per request
 FILES_BYTES_MAX = CHUNK_SIZE_MAX_BYTES  # their total size; both ends hold it in memory
 
 KIND_CHUNK, KIND_FILES, KIND_SPAN = 1, 2, 3
@@ -81,7 +81,7 @@ class ChunkRequest:
 
 @dataclass(frozen=True, slots=True)
 class FilesRequest:
-    """A request for a batch of small files. ``ids``: their concatenated version ids."""
+    """A request for a batch of tiny files. ``ids``: their concatenated version ids."""
 
     ids: bytes
 

@@ -79,7 +79,7 @@ class Get(Request, tag="get"):
 class LookUp(Request, tag="look_up"):
     """Report which of the attached files are cached.
 
-    ``fetch``: first fetch the small files that peers have, for at most ``wait_s``. ``tree``: as for
+    ``fetch``: first fetch the tiny files that peers have, for at most ``wait_s``. ``tree``: as for
     ``Get``. ``group``: also fetch what can be grouped, from peers or the file server, and send
     ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it.
     """

@@ -3,7 +3,7 @@
 A manifest is a header (file version and chunk size), the chunk digests in order, and the root
 digest. Journals of partial files begin with the same header.
 
-The small files of a batch share one manifest file, a *pack*, and each has a hard link to it: a name
+The tiny files of a batch share one manifest file, a *pack*, and each has a hard link to it: a name
 is much cheaper to create and remove than a file, and the pack disappears with its last name. A pack
 lists the version ids, then the manifests' lengths, then the manifests. All numbers are
 little-endian.

@@ -176,7 +176,7 @@ class PartialStore:
     def reserve_all(
         self, files: Sequence[tuple[FileVersion, ChunkLayout]], user: str, *, may_evict: bool
     ) -> Reservation:
-        """Reserve space, in the account only, for a batch of small files.
+        """Reserve space, in the account only, for a batch of tiny files.
 
         ``PartialFiles.hand_over`` and ``give_back`` end the reservation. Raises NoSpace,
         LocalError.

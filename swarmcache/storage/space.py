@@ -30,7 +30,7 @@ from swarmcache.storage.index.cache_index import CacheIndex
 UNCOUNTED_MAX_BYTES = 8 << 20
 # Cost of a file besides its blocks and its manifest's: an index row, two inodes where they are
 # allocated on demand (XFS), and three directory entries. Measured with one directory per file: 1.9
-# KiB on ext4, 2.4 KiB on XFS. Small files have a share of a pack instead of the second inode; see
+# KiB on ext4, 2.4 KiB on XFS. Tiny files have a share of a pack instead of the second inode; see
 # manifest_files.PACKED_MAX_BYTES.
 OVERHEAD_BYTES = 4096
 # Headroom above ``min_free`` for scratch files and the directories of further users' links.
@@ -120,7 +120,7 @@ class Demand:
 
 @dataclass(slots=True, eq=False)
 class Reservation:
-    """The space reserved for a batch of small files: bytes by version id, and inodes."""
+    """The space reserved for a batch of tiny files: bytes by version id, and inodes."""
 
     sizes_bytes: dict[bytes, int]
     inodes: int

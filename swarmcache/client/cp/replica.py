@@ -12,7 +12,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.run import CopyOutcome, Run
-from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
+from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import open_source
 from swarmcache.errors import (
     BadMessage,
@@ -46,7 +46,7 @@ class Written:
 
 def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in ``outcome``."""
-    if outcome.size_bytes > SMALL_MAX_BYTES:
+    if outcome.size_bytes > TINY_FILE_MAX_BYTES:
         run.close()  # building a replica is slow and needs no slot
     if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
         outcome.not_registered = run.fault or _CHANGED

@@ -94,15 +94,17 @@ class Listings:
 
         names: list[bytes] = []
         untyped: set[bytes] = set()
-        is_small = sum(entry.name not in _DOTS for entry in first) <= FEW_ENTRIES
-        for entry in self._entries(fd) if is_small else self._without_attributes(fd, first[0]):
+        has_few_entries = sum(entry.name not in _DOTS for entry in first) <= FEW_ENTRIES
+        for entry in (
+            self._entries(fd) if has_few_entries else self._without_attributes(fd, first[0])
+        ):
             names.append(entry.name)
             if not entry.has_type:
                 untyped.add(entry.name)
             if len(names) > entries_max:
                 break
 
-        if is_small or len(names) > entries_max:
+        if has_few_entries or len(names) > entries_max:
             yield from _unproven(names)
         elif len(untyped) <= FEW_ENTRIES:
             self._count(device, proven=False)

@@ -58,13 +58,13 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of small files
+REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of tiny files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
-# Batch size before the first reply, so that the first answers come early, and while most small
+# Batch size before the first reply, so that the first answers come early, and while most tiny
 # files must be requested one by one.
 FEW_FILES = 32
-SMALL_MAX_BYTES = 256 << 10  # see ``core/node/batches.py``
+TINY_FILE_MAX_BYTES = 256 << 10  # see ``core/node/batches.py``
 # Concurrent lookups: the client opens the next batch while the daemon handles one. With more, the
 # daemon's threads would only contend.
 LOOK_UPS_MAX = 2
@@ -84,7 +84,7 @@ def reported(connections: Connections, fallback: Answer) -> Answer:
 class Backlog:
     """The paths of a call that are not open yet, and the size of the next batch.
 
-    A daemon or tracker up to 0.3.0 fetches only small files together, and only from peers. So if
+    A daemon or tracker up to 0.3.0 fetches only tiny files together, and only from peers. So if
     many are still missing, each client shuffles its remaining files: nodes that start together each
     read a different part, and fetch the rest from each other.
     """
@@ -101,7 +101,7 @@ class Backlog:
     def adapt(self, *, scarce: bool) -> None:
         """Choose the size of the next batch, and shuffle the rest once files turn out scarce.
 
-        ``scarce``: most files of the latest batch are small, and still missing.
+        ``scarce``: most files of the latest batch are tiny, and still missing.
         """
         self.batch_files = FEW_FILES if scarce else self._batch_files_max
         if scarce and not self._shuffled:
@@ -390,8 +390,8 @@ class Exchanges:
     def _take_found(self, files: list[Exchange], found: Found) -> None:
         """Answer each file of a lookup, or queue it for a request of its own."""
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
-        small = [each for each in missing if each.source.size_bytes <= SMALL_MAX_BYTES]
-        self._backlog.adapt(scarce=2 * len(small) >= len(files))
+        tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
+        self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
         for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
             if place in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)

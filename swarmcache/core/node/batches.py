@@ -2,7 +2,7 @@
 
 A single download costs a torrent, partners, announcements, a request and a transaction. Below
 several MiB that exceeds the cost of the bytes. A batch needs one query to the tracker, whose reply
-divides its files. Small ones that a peer has take one request per holder. The others are downloaded
+divides its files. Tiny ones that a peer has take one request per holder. The others are downloaded
 in groups (``core/groups.py``), or asked for again if another group is about to bring them.
 
 Batches are only an optimisation. A file for which none of this works leaves the batch, and the
@@ -40,7 +40,7 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.protocol.control import LOCATE_MAX, HeldBy, NodeAddress, WhoHas
 
-SMALL_MAX_BYTES = CHUNK_SIZE_MIN_BYTES  # such a file is one chunk at any chunk size
+TINY_FILE_MAX_BYTES = CHUNK_SIZE_MIN_BYTES  # such a file is one chunk at any chunk size
 # File versions in all batches together. Any more become single downloads.
 BATCHED_MAX = 8192
 # The largest reply of a holder. Both ends keep all of it in memory.
@@ -142,7 +142,9 @@ class Batches:
             if node in distrusted or node in batch.avoided:
                 continue
             held = _open_among(batch, asked, holder.held)
-            for portion in _portions([each for each in held if each.size_bytes <= SMALL_MAX_BYTES]):
+            for portion in _portions(
+                [each for each in held if each.size_bytes <= TINY_FILE_MAX_BYTES]
+            ):
                 self._fetch(batch, holder.address, portion, effects)
 
         groups = []
@@ -267,7 +269,7 @@ class Batches:
         query = WhoHas(self._numbers, batch.asked)
         if batch.wanted.file_server:
             sizes = [version.size_bytes for version in versions[:LOCATE_MAX]]
-            large = [place for place, size in enumerate(sizes) if size > SMALL_MAX_BYTES]
+            large = [place for place, size in enumerate(sizes) if size > TINY_FILE_MAX_BYTES]
             query.large = mask_to_bytes(mask_of(large))
             query.split = gains_from_split(sizes)
         effects.append(SendToTracker(query))
@@ -331,7 +333,7 @@ def batchable(versions: Sequence[FileVersion], *, grouped: bool) -> list[FileVer
     """Those files of a request that a batch can fetch, in the order in which it asks for them."""
     if grouped:
         return groupable(versions)
-    return [each for each in versions if 0 < each.size_bytes <= SMALL_MAX_BYTES]
+    return [each for each in versions if 0 < each.size_bytes <= TINY_FILE_MAX_BYTES]
 
 
 def _open_among(batch: Batch, asked: Sequence[bytes], mask: bytes) -> list[FileVersion]:

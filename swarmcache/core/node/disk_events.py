@@ -7,11 +7,11 @@ from collections.abc import Callable
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.groups import BaseGroup, layout_of
 from swarmcache.core.node import events as ev
+from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
 from swarmcache.core.node.fetching import Phase
 from swarmcache.core.node.session import Session
-from swarmcache.core.node.small_files import SmallFiles
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrents import Torrents
 from swarmcache.protocol import control
@@ -30,13 +30,13 @@ class DiskEvents:
     def __init__(
         self,
         downloads: Downloads,
-        small_files: SmallFiles,
+        batched_files: BatchedFiles,
         session: Session,
         torrents: Torrents,
         new_download: Callable[[FileVersion, ChunkLayout], Download],
     ) -> None:
         self._downloads = downloads
-        self._small_files = small_files
+        self._batched_files = batched_files
         self._session = session
         self._torrents = torrents
         self._new_download = new_download
@@ -52,7 +52,9 @@ class DiskEvents:
             case ev.ReplicaDropped():
                 self._handle_dropped(event.version_id, now_s, effects)
             case ev.ReplicasLost():
-                self._small_files.forget_groups(self._small_files.groups.take_all(), now_s, effects)
+                self._batched_files.forget_groups(
+                    self._batched_files.groups.take_all(), now_s, effects
+                )
                 self._torrents.lose_replicas(now_s)
                 if self._session.connected:
                     effects.append(ev.AnnounceReplicas())
@@ -131,8 +133,8 @@ class DiskEvents:
 
     def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
         """Stop serving a replica that is gone, and the groups that contain it."""
-        self._small_files.forget_groups(
-            self._small_files.groups.take_broken(version_id), now_s, effects
+        self._batched_files.forget_groups(
+            self._batched_files.groups.take_broken(version_id), now_s, effects
         )
         self._torrents.drop_replica(version_id, now_s, effects)
         self._downloads.join_again(version_id, effects)  # a new download must stay in the torrent

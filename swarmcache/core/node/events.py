@@ -389,7 +389,7 @@ class PeerUnreachable(Struct):
     reason: str
 
 
-# --- events: batches of small files; ``fetch`` identifies the ``FetchFiles`` ----------------------
+# --- events: batches of tiny files; ``fetch`` identifies the ``FetchFiles`` ----------------------
 
 
 class FilesArrived(Struct):
@@ -632,7 +632,7 @@ class FetchChunk(Struct):
 
 
 class FetchFiles(Struct):
-    """Fetch small files from one holder, verify them and put them in place; fsync follows later.
+    """Fetch tiny files from one holder, verify them and put them in place; fsync follows later.
 
     ``request``: the ``FilesWanted`` whose user gets the links. Space is reserved for all files
     first. A file that already has data on the disk is skipped. Ends in exactly one of the five

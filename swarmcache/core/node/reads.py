@@ -5,12 +5,12 @@ from __future__ import annotations
 from swarmcache.chunks import mask_to_bytes, range_mask
 from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import events as ev
+from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.leases import Leases, NodeLease
 from swarmcache.core.node.session import Session
-from swarmcache.core.node.small_files import SmallFiles
 from swarmcache.core.node.torrenting.spans import shortest_span_bytes
 from swarmcache.core.node.torrents import Torrents
 from swarmcache.core.node.writes import Writes
@@ -26,14 +26,14 @@ class LeasedReads:
         self,
         leases: Leases,
         downloads: Downloads,
-        small_files: SmallFiles,
+        batched_files: BatchedFiles,
         session: Session,
         torrents: Torrents,
         writes: Writes,
     ) -> None:
         self._leases = leases
         self._downloads = downloads
-        self._small_files = small_files
+        self._batched_files = batched_files
         self._session = session
         self._torrents = torrents
         self._writes = writes
@@ -81,7 +81,7 @@ class LeasedReads:
     ) -> None:
         """Record the chunks that a reader has stored, or the end of its range."""
         if isinstance(event, ev.ChunksRead):
-            self._small_files.chunks_received(event.version_id, event.digests, now_s, effects)
+            self._batched_files.chunks_received(event.version_id, event.digests, now_s, effects)
             fetching = self._downloads.wanted.get(event.version_id)
             if fetching is not None and fetching.download is not None:
                 held = fetching.download.held
@@ -163,7 +163,7 @@ class LeasedReads:
         for lease_id, lease in hung.items():
             version_id, is_group = (
                 lease.version_id,
-                self._small_files.groups.is_open(lease.version_id),
+                self._batched_files.groups.is_open(lease.version_id),
             )
             self._downloads.join_again(version_id, effects)
             if not lease.returned:

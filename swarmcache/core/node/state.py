@@ -3,7 +3,7 @@
 It has no I/O, clock or randomness of its own. The daemon (``peer.py``) and the simulator feed it
 events and carry out the effects that it returns.
 
-``downloads.py`` has the life cycle of a download. ``small_files.py``, ``reads.py`` and
+``downloads.py`` has the life cycle of a download. ``batched_files.py``, ``reads.py`` and
 ``disk_events.py`` build on it. Drivers may query the public parts; they change them only through
 events, except to count hits and to record or stop reads.
 """
@@ -15,6 +15,7 @@ from random import Random
 
 from swarmcache.chunks import mask_from_bytes, mask_to_bytes
 from swarmcache.core.node import events as ev
+from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.batches import BatchEvent
 from swarmcache.core.node.disk_events import DiskEvents
 from swarmcache.core.node.downloads import Downloads
@@ -30,7 +31,6 @@ from swarmcache.core.node.session import (
     HEARTBEAT_STALL_FRACTION,
     Session,
 )
-from swarmcache.core.node.small_files import SmallFiles
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrenting.in_flight import (
     BUFFERS_MAX_BYTES,
@@ -93,14 +93,14 @@ class NodeState:
             self.torrents,
             self.leases,
             stall_s,
-            on_group_ended=lambda *ended: self.small_files.group_ended(*ended),  # noqa: PLW0108
-            on_idle=lambda *idle: self.small_files.close_group(*idle),  # noqa: PLW0108 (built next)
+            on_group_ended=lambda *ended: self.batched_files.group_ended(*ended),  # noqa: PLW0108
+            on_idle=lambda *idle: self.batched_files.close_group(*idle),  # noqa: PLW0108 (built next)
             file_workers=file_workers,
         )
-        self.small_files: SmallFiles = SmallFiles(
+        self.batched_files: BatchedFiles = BatchedFiles(
             self._downloads, self.session, self.torrents, self.leases
         )
-        parts = (self._downloads, self.small_files, self.session, self.torrents)
+        parts = (self._downloads, self.batched_files, self.session, self.torrents)
         self._reads = LeasedReads(self.leases, *parts, self._writes)
         self._disk_events = DiskEvents(
             *parts,
@@ -144,7 +144,7 @@ class NodeState:
             case ev.TrackerConnected() | ev.TrackerLost():
                 self._handle_tracker_connection(event, now_s, effects)
             case _ if isinstance(event, BatchEvent):
-                self.small_files.fetch_ended(event, now_s, effects)
+                self.batched_files.fetch_ended(event, now_s, effects)
             case _ if isinstance(event, ev.ClientEvent):
                 self._handle_client(event, now_s, effects)
             case ev.SiteReported():
@@ -163,8 +163,8 @@ class NodeState:
             self.session.wake_at_s(),
             self.torrents.wake_at_s(),
             self._writes.wake_at_s(),
-            self.small_files.batches.wake_at_s(),
-            self.small_files.groups.wake_at_s(),
+            self.batched_files.batches.wake_at_s(),
+            self.batched_files.groups.wake_at_s(),
             self._scans.wake_at_s(),
             self.leases.wake_at_s(),
         )
@@ -181,8 +181,8 @@ class NodeState:
         self._writes.check()
         self._queries.check()
         self._scans.check()
-        self.small_files.batches.check()
-        self.small_files.groups.check()
+        self.batched_files.batches.check()
+        self.batched_files.groups.check()
         self._downloads.check()
 
     # --- called by the I/O driver -----------------------------------------------------------------
@@ -202,10 +202,10 @@ class NodeState:
     ) -> None:
         match event:
             case ev.FileWanted():
-                self.small_files.groups.stop_serving(event.version.version_id)
+                self.batched_files.groups.stop_serving(event.version.version_id)
                 self._downloads.want(event, now_s, effects)
             case ev.FilesWanted():
-                self.small_files.want(event, now_s, effects)
+                self.batched_files.want(event, now_s, effects)
             case ev.RequestGone():
                 self._downloads.request_gone(event, now_s, effects)
                 self._queries.gone(event.request)
@@ -243,7 +243,7 @@ class NodeState:
                 fetching.membership = Membership.NOT_JOINED
             self._queries.tracker_lost(effects)
             self._scans.tracker_lost(now_s)
-            self.small_files.tracker_lost(now_s, effects)
+            self.batched_files.tracker_lost(now_s, effects)
             return
 
         self.session.begin(event, self.leases.held(), self._writes.held(), now_s, effects)
@@ -307,9 +307,9 @@ class NodeState:
             case control.PacksDivided():
                 self._queries.packs_divided(message, effects)
             case control.HeldBy():
-                self.small_files.holders_received(message, now_s, effects)
+                self.batched_files.holders_received(message, now_s, effects)
             case control.ServeGroup():
-                self.small_files.serve_group(message, now_s, effects)
+                self.batched_files.serve_group(message, now_s, effects)
 
     def _handle_peers(
         self, message: control.Peers, now_s: float, effects: list[NodeEffect]
@@ -352,7 +352,7 @@ class NodeState:
         if isinstance(event, ev.ChunkArrived) and not event.reused:
             self.session.count_chunks(span.count, span.length_bytes)
             chunks = range(span.chunk, span.chunk + span.count)
-            self.small_files.chunks_received(event.version_id, chunks, now_s, effects)
+            self.batched_files.chunks_received(event.version_id, chunks, now_s, effects)
         self._downloads.fetch_ended(event, now_s, effects)
 
     # --- time -----------------------------------------------------------------------------------
@@ -363,9 +363,9 @@ class NodeState:
         if self.leases or self.session.hung:
             self._reads.return_hung(now_s, effects)
         self._scans.tick(now_s, effects)
-        self.small_files.tick(now_s, effects)
+        self.batched_files.tick(now_s, effects)
         self.torrents.tick(now_s, effects)
         for version_id in self._downloads.timers.pop_due(now_s):
             fetching = self._fetching.get(version_id)  # a group's timeout ends other downloads
-            if fetching is not None and not self.small_files.time_out(fetching, now_s, effects):
+            if fetching is not None and not self.batched_files.time_out(fetching, now_s, effects):
                 self._downloads.tick(version_id, now_s, effects)

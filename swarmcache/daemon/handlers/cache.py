@@ -131,7 +131,7 @@ class CacheHandler:
             grouped = isinstance(version, Group) and user.name in fetching.users
             if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
                 for file in version.members if isinstance(version, Group) else [version]:
-                    if self._state.small_files.awaited(file.version_id) is not None:
+                    if self._state.batched_files.awaited(file.version_id) is not None:
                         found[file.version_id] = file
         return list(found.values())
 

@@ -260,7 +260,9 @@ class WaitingGet:
         self._file = connection.share(fd)
         self._source = miss.source  # after a reread, the version of that reread
         self._replaces = miss.replaces
-        self._joined = context.state.small_files.awaited(miss.source.version.version_id) is not None
+        self._joined = (
+            context.state.batched_files.awaited(miss.source.version.version_id) is not None
+        )
         self._rereads: list[Reread] = []
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._number = context.pending.add(self._on_reply)
@@ -280,7 +282,7 @@ class WaitingGet:
     def _time_out(self, wait_s: float) -> None:
         """End the request at the client's deadline, naming what it was waiting for."""
         state = self._context.state
-        fetching = state.small_files.awaited(self._source.version.version_id)
+        fetching = state.batched_files.awaited(self._source.version.version_id)
         cause = "" if fetching is None else waiting_for(state, fetching)
         if "check" in self._timers or (fetching and fetching.waits_for_file_server(now_s())):
             cause = file_server(self._source.file_server)

@@ -216,7 +216,7 @@ def done_bytes(fetching: Fetching | None) -> int:
 def progress_of(state: NodeState, version: FileVersion) -> Progress:
     """The progress of a wanted file. One that comes with a group arrives all at once."""
     progress = Progress(version.size_bytes, 0, 0, 0, 0)
-    fetching = state.small_files.awaited(version.version_id)
+    fetching = state.batched_files.awaited(version.version_id)
     if fetching is not None and (download := fetching.download) is not None:
         progress.peers = len(download.peers)
         progress.waiting_for = waiting_for(state, fetching)

@@ -1,4 +1,4 @@
-"""Moves the bytes of downloads: chunks and small files from peers, ranges from the file server.
+"""Moves the bytes of downloads: chunks and tiny files from peers, ranges from the file server.
 
 Invariant: every effect ends in an event, whatever fails. Otherwise a chunk would stay in flight,
 or a reader count as hung, forever.
@@ -189,10 +189,10 @@ class ChunkIO:
             release()
             self._submit(read_failure(effect, error))
 
-    # --- batches of small files from peers ------------------------------------------------------
+    # --- batches of tiny files from peers ------------------------------------------------------
 
     def fetch_files(self, effect: events.FetchFiles, stored: OnStored) -> None:
-        """Start to fetch small files from a peer; ``stored`` gets the ids of the new replicas.
+        """Start to fetch tiny files from a peer; ``stored`` gets the ids of the new replicas.
 
         One thread reserves, receives, verifies and publishes a batch, which saves hand-offs.
         """
@@ -249,12 +249,12 @@ class ChunkIO:
             case errors.PeerBusy():
                 self._submit(events.HolderBusy(*batch))
             case errors.RemoteError():
-                log.info("small files from %s: %s", node, error)
+                log.info("tiny files from %s: %s", node, error)
                 self._submit(events.HolderFailed(*batch, str(error)))
             case LocalError():
                 if not isinstance(error, errors.NoSpace):  # which the following ``get`` reports
-                    log.info("cannot store small files: %s", error)
+                    log.info("cannot store tiny files: %s", error)
                 self._submit(events.FilesNotKept(*batch, str(error)))
             case _:  # the files are then fetched one by one
-                log.error("cannot fetch small files", exc_info=error)
+                log.error("cannot fetch tiny files", exc_info=error)
                 self._submit(events.FilesNotKept(*batch, f"internal error: {error}"))

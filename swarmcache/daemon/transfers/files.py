@@ -23,7 +23,7 @@ from typing import Any
 from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.node import events
-from swarmcache.core.node.batches import SMALL_MAX_BYTES
+from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
@@ -160,7 +160,10 @@ class FileTransfers:
 
         The state machine blocks its download until the batch ends, and starts it if that failed.
         """
-        if 0 < version.size_bytes <= SMALL_MAX_BYTES and version.version_id not in self._transfers:
+        if (
+            0 < version.size_bytes <= TINY_FILE_MAX_BYTES
+            and version.version_id not in self._transfers
+        ):
             # No client waits for the batch itself, so its reply only removes the request.
             pending = self._context.pending
             number = pending.add(lambda reply: pending.remove(reply.request), user)

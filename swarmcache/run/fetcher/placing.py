@@ -5,7 +5,7 @@ its original's directory, such as its index. The first matching row applies:
 
 | input | its place |
 | --- | --- |
-| A small one, if other jobs of ``--share`` use the cache | A private copy in the view |
+| One of up to 64 MiB, if other jobs of ``--share`` use the cache | A private copy in the view |
 | A directory, or a file in a cached directory | The shared path |
 | A file, if the cache ends with this job | The shared path |
 | A file beside which the cache has a directory of this job, and nothing else | The shared path |
@@ -30,7 +30,7 @@ from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.base.surroundings import HARD_LINK, VIEW, Surroundings
 from swarmcache.base.views import behind_view
 from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.core.run.private_copies import is_small
+from swarmcache.core.run.private_copies import fits_private_copy
 from swarmcache.errors import NotCached, SwarmcacheError
 from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind
 from swarmcache.run.fetcher import neighbours
@@ -136,13 +136,15 @@ class Placing:
     # --- the input itself -----------------------------------------------------------------------
 
     def _give_private_copies(self, job_input: JobInput, copies: list[bytes]) -> bool:
-        """Copy an input if it is small and other jobs could change it; return whether it was."""
+        """Make a private copy if it fits and other jobs could change the input; True if so."""
         if self._order.cache_users is not CacheUsers.SHARE_NAME or not _is_plain(job_input):
             return False
 
         try:
             tops = set(map(self._outermost_input, copies))
-            if not is_small(status.st_size for top in tops for _, status in entries_of(top)):
+            if not fits_private_copy(
+                status.st_size for top in tops for _, status in entries_of(top)
+            ):
                 return False
             for copy in copies:
                 self._view_for(copy).add_private_copy(copy)

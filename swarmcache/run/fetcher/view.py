@@ -18,7 +18,7 @@ from swarmcache.base.locations import LINK_MTIME_NS, LINK_PREFIX, OWN_DIRECTORY
 from swarmcache.base.paths import is_within
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.files.link_names import replace_link
-from swarmcache.core.run.private_copies import is_small
+from swarmcache.core.run.private_copies import fits_private_copy
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from swarmcache.protocol.local import LinkIntoView, ResetView
 from swarmcache.run.reports import send_problem
@@ -79,8 +79,8 @@ class View:
             self.hard_links.update(paths)
 
     def _add_without_daemon(self, copy: bytes) -> None:
-        """In place of a hard link, copy a small file, and make a symbolic link to a large one."""
-        if is_small([os.path.getsize(copy)]):
+        """In place of a hard link, make a private copy of a file that fits, or a symbolic link."""
+        if fits_private_copy([os.path.getsize(copy)]):
             self.add_private_copy(copy)
         else:
             send_problem(_NO_HARD_LINKS)

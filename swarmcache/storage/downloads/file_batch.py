@@ -37,7 +37,7 @@ _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class FileBatch:
-    """Reserved space for some small files, until ``close``. Made by ``CacheDir.begin_batch``."""
+    """Reserved space for some tiny files, until ``close``. Made by ``CacheDir.begin_batch``."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class FileBatch:
 
     def _install_some(self, files: Sequence[SmallFile], users: Sequence[User]) -> None:
         """Stage, commit and link one slice of files; remove the staged files on failure."""
-        with disk_errors("store small files"):
+        with disk_errors("store tiny files"):
             try:
                 replicas = [self._write(file) for file in files]
                 packed = self._write_manifests(files)

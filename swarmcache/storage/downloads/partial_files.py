@@ -1,4 +1,4 @@
-"""The ``partial/`` directory: downloads in progress, their journals, and staged small files.
+"""The ``partial/`` directory: downloads in progress, their journals, and staged tiny files.
 
 This module creates and removes the files and keeps the space account in step with them. It never
 evicts; ``partial_store`` does.
@@ -99,7 +99,7 @@ class PartialFiles:
         return self._in_blocks(*_sizes_bytes(version, layout, packed=packed))
 
     def batch_bytes(self, files: Sequence[tuple[FileVersion, ChunkLayout]]) -> dict[bytes, int]:
-        """``stored_bytes`` by version id for small files that arrive together."""
+        """``stored_bytes`` by version id for tiny files that arrive together."""
         with disk_errors("query the block size"):
             block = os.fstatvfs(self.fd).f_frsize
         return {

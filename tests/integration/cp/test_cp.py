@@ -28,7 +28,7 @@ from swarmcache.client.cp import acl
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.cp.temp_files import new_name
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.exchanges import SMALL_MAX_BYTES
+from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.errors import UsageError
 from swarmcache.fs.user_tree import acl_for
 from swarmcache.protocol.local import Answer, End, OfferReplica, Slot, WriteSlot
@@ -817,7 +817,7 @@ def test_a_slow_source_disk_causes_no_write_after_the_slot_expires(
 
 
 def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) -> None:
-    sizes = {"1": 1000, "2": 1000, "large": SMALL_MAX_BYTES + 1, "small": 1000}
+    sizes = {"1": 1000, "2": 1000, "large": TINY_FILE_MAX_BYTES + 1, "small": 1000}
     sources = [os.fsencode(make(tmp_path / name, size)) for name, size in sizes.items()]
     (tmp_path / "server").mkdir()
     tmp_path.chmod(0o700)

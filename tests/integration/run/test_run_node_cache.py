@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from swarmcache.base.procfs import processes_of
-from swarmcache.core.run.private_copies import SMALL_MAX_BYTES
+from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
 from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE, pack
 
@@ -46,7 +46,7 @@ class Job:
 def make_large(directory):
     """Make a directory too large for private copies, with a sparse file."""
     with open(directory / ".ballast", "wb") as file:
-        file.truncate(SMALL_MAX_BYTES + 1)
+        file.truncate(PRIVATE_COPY_MAX_BYTES + 1)
 
 
 @pytest.fixture

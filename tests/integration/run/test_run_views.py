@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.core.run.private_copies import SMALL_MAX_BYTES
+from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
 from tests.integration.run.test_run_inputs import node, pack, run, saved_below, write  # noqa: F401
 from tests.integration.run.test_run_node_cache import NOTICE, make_large, start  # noqa: F401
 
@@ -62,7 +62,7 @@ def test_tasks_share_a_large_input_and_are_told_if_it_changes(start, tmp_path):
     write(tmp_path, {"edited/a": "a", "pruned/a": "a"})
     for name in ("set", "edited", "pruned"):
         make_large(tmp_path / name)
-    os.truncate(tmp_path / "model", SMALL_MAX_BYTES + 1)
+    os.truncate(tmp_path / "model", PRIVATE_COPY_MAX_BYTES + 1)
     options = ["--data=S=set", "--data=M=model", "--data=E=edited", "--data=P=pruned"]
     reader = start(*options)
     writer = start(*options)

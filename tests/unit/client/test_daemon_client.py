@@ -803,8 +803,8 @@ def test_large_files_are_requested_in_the_given_order(
     run_dir: Path, tmp_path: Path, numbered: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes that read them at the same time share a torrent."""
-    assert exchanges.SMALL_MAX_BYTES == batches.SMALL_MAX_BYTES
-    monkeypatch.setattr(exchanges, "SMALL_MAX_BYTES", len(b"small") - 1)
+    assert exchanges.TINY_FILE_MAX_BYTES == batches.TINY_FILE_MAX_BYTES
+    monkeypatch.setattr(exchanges, "TINY_FILE_MAX_BYTES", len(b"small") - 1)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
         with Client(bytes(daemon.path)) as client:
             assert all(answer.cached for answer in client.get_all(numbered))

@@ -2,10 +2,16 @@
 
 from itertools import repeat
 
-from swarmcache.core.run.private_copies import SMALL_ENTRIES_MAX, SMALL_MAX_BYTES, is_small
+from swarmcache.core.run.private_copies import (
+    PRIVATE_COPY_ENTRIES_MAX,
+    PRIVATE_COPY_MAX_BYTES,
+    fits_private_copy,
+)
 
 
 def test_a_small_input_is_within_both_limits():
-    assert is_small([SMALL_MAX_BYTES]) and is_small(repeat(0, SMALL_ENTRIES_MAX))
-    assert not is_small([SMALL_MAX_BYTES, 1])
-    assert not is_small(repeat(0))
+    assert fits_private_copy([PRIVATE_COPY_MAX_BYTES]) and fits_private_copy(
+        repeat(0, PRIVATE_COPY_ENTRIES_MAX)
+    )
+    assert not fits_private_copy([PRIVATE_COPY_MAX_BYTES, 1])
+    assert not fits_private_copy(repeat(0))

@@ -1,4 +1,4 @@
-"""Small files, which come in a batch from one holder or are downloaded as a group.
+"""The files of batches: tiny ones come from one holder, and the others are downloaded as groups.
 
 Invariant: a file version is fetched either on its own or in a batch, never both concurrently.
 """
@@ -23,7 +23,7 @@ from swarmcache.core.node.torrents import Torrents
 from swarmcache.protocol import control
 
 
-class SmallFiles:
+class BatchedFiles:
     """Connects the node's batches and groups with its downloads.
 
     A file in a batch or a group counts as pending I/O, which blocks its own download.
