@@ -349,7 +349,7 @@ class Daemon:
             context.cache,
             uploads=lambda: self._chunk_server.uploads,
             downloads=lambda: len(context.state.downloads()),
-            standing_in=lambda: self._tracker.standing_in,
+            is_acting=lambda: self._tracker.is_acting,
         )
 
         async def measure() -> NodeStatus:

@@ -181,7 +181,7 @@ class Plan:
     """One seed's cluster, jobs and faults.
 
     ``mixed_chunk_sizes``: nodes use different chunk sizes, so some replicas are useless to peers.
-    The last ``small_files`` files are small, and the ``together`` jobs request them as a batch.
+    The last ``tiny_files`` files are tiny, and the ``together`` jobs request them as a batch.
     """
 
     seed: int
@@ -192,7 +192,7 @@ class Plan:
     faults: tuple[Fault, ...]
     mixed_chunk_sizes: bool = False
     copies: tuple[Copy, ...] = ()
-    small_files: int = 0
+    tiny_files: int = 0
     together: tuple[Together, ...] = ()
     faults_until_s: float = FAULTS_UNTIL_S
     outputs: tuple[Output, ...] = ()
@@ -225,7 +225,7 @@ def draw(seed: int) -> Plan:
     )
     copies = _draw_copies(seed, settings)
     plan = Plan(seed, theme, settings, tuple(sizes), jobs, faults, mixed_chunk_sizes, copies)
-    plan = _with_small_files(plan, rng_seed=f"small files {seed}")
+    plan = _with_tiny_files(plan, rng_seed=f"small files {seed}")
     plan = _with_disk_faults(_with_outputs_and_queries(plan))
     if seed % WITHOUT_TRACKER_EVERY == 0:
         return _without_tracker(plan)
@@ -347,7 +347,7 @@ def _with_racks(settings: ClusterSettings) -> ClusterSettings:
     return replace(settings, rack_nodes=nodes, rack_rate=rate)
 
 
-def _with_small_files(plan: Plan, rng_seed: str) -> Plan:
+def _with_tiny_files(plan: Plan, rng_seed: str) -> Plan:
     """Add small files and batch requests to every second plan."""
     rng = Random(rng_seed)
     if rng.random() < 0.5:
@@ -368,7 +368,7 @@ def _with_small_files(plan: Plan, rng_seed: str) -> Plan:
         settings=replace(plan.settings, disk_bytes=capacity_bytes),
         sizes_bytes=(*plan.sizes_bytes, *sizes),
         jobs=tuple(sorted([*plan.jobs, *jobs], key=lambda job: job.at_s)),
-        small_files=len(sizes),
+        tiny_files=len(sizes),
         together=tuple(together),
     )
 

@@ -322,7 +322,7 @@ BUGS = (
     PlantedBug(
         "an acting tracker grants immediately",
         "core.failover:Failover._begin",
-        "max(self._lost_s + STAND_IN_GRANTS_S, now_s + LEASE_S + WATCH_S)",
+        "max(self._lost_s + ACTING_GRANTS_S, now_s + LEASE_S + WATCH_S)",
         "now_s",
     ),
     PlantedBug(

@@ -136,7 +136,7 @@ class _Run:
             cluster.writers.write_at(copy.at_s, writer)
         for together in plan.together:
             node = cluster.node_list[together.node]
-            self.clients.want_together_at(together.at_s, node, paths[-plan.small_files :])
+            self.clients.want_together_at(together.at_s, node, paths[-plan.tiny_files :])
         for number, output in enumerate(plan.outputs):
             writer = Writer(cluster.node_list[output.node], output.size_bytes)
             writer.on_written = partial(self._written, output, b"/export/output%d" % number)

@@ -18,7 +18,7 @@ from simulations.model.source_reads import Readings
 from simulations.model.tracker_host import Host
 from simulations.model.transfers import Transfers
 from simulations.model.wires import TRACKER, Partition
-from swarmcache.core.failover import FailoverEvent, StandInGone, TrackerGone
+from swarmcache.core.failover import ActingTrackerGone, FailoverEvent, TrackerGone
 from swarmcache.core.node.events import (
     DialPeer,
     NodeEvent,
@@ -294,7 +294,7 @@ class ControlPlane:
             node.session = None
             self._runtime.post(node, TrackerLost(f"lost the tracker: {reason}"))
             with_tracker = host is self._runtime.tracker
-            gone = TrackerGone() if with_tracker else StandInGone(host.name)
+            gone = TrackerGone() if with_tracker else ActingTrackerGone(host.name)
             assert self.on_tracker_lost is not None
             self.on_tracker_lost(node, gone)
 
@@ -306,8 +306,8 @@ class ControlPlane:
         self._hosts[session] = host
         host.sessions[session] = node
         self._runtime.dispatch_tracker(host, NodeConnected(session))
-        stand_in = host is not self._runtime.tracker
-        self._runtime.post(node, TrackerConnected(stand_in, report))
+        is_acting = host is not self._runtime.tracker
+        self._runtime.post(node, TrackerConnected(is_acting, report))
 
     def leave_session(self, node: Node, reason: str) -> None:
         """The node closes its session with an acting tracker."""

@@ -17,23 +17,23 @@ from simulations.model.tracker_host import ActingTrackerHost
 from simulations.model.wires import TRACKER
 from swarmcache.core.failover import (
     CONNECT_S,
+    ActingTrackerGone,
     AskNode,
-    BeginStandingIn,
+    BeginActing,
     Candidate,
     CloseConnection,
-    EndStandingIn,
+    EndActing,
     Failover,
     FailoverEffect,
     FailoverEvent,
-    LeaveStandIn,
+    LeaveActingTracker,
     NodeReplied,
     NodeUnreachable,
-    StandInGone,
     TrackerHangs,
     TrackerReached,
     TrackerUnreachable,
     TryTracker,
-    UseStandIn,
+    UseActingTracker,
     UseTracker,
 )
 from swarmcache.core.node.events import TimePassed, TrackerLost
@@ -78,7 +78,7 @@ class FailoverDriver:
 
     def changed(self, node: Node) -> None:
         """Gossip whether this node is alive and whether it is an acting tracker."""
-        state = (node.alive, node.alive and node.failover.standing_in)
+        state = (node.alive, node.alive and node.failover.is_acting)
         if self._gossiped.get(node.name) != state:
             self._gossiped[node.name] = state
             self._engine.at(
@@ -86,9 +86,9 @@ class FailoverDriver:
             )
 
     def _gossip_arrives(self, item: tuple[str, bool, bool]) -> None:
-        name, alive, standing_in = item
+        name, alive, is_acting = item
         if alive:
-            self._known[name] = Candidate(name, standing_in)
+            self._known[name] = Candidate(name, is_acting)
         else:
             self._known.pop(name, None)
 
@@ -149,26 +149,26 @@ class FailoverDriver:
                 self._later(0.0, self._ask, node, (effect.node, self._engine.now_s))
             case UseTracker():
                 control.begin_session(node, self._runtime.tracker, effect.report)
-            case UseStandIn():
+            case UseActingTracker():
                 acting = self.acting.get(self._runtime.nodes[effect.node])
                 if acting is not None and acting.alive:
                     control.begin_session(node, acting)
                 else:  # it has just resigned
                     self._later(0.0, self._lost, node, effect.node)
-            case LeaveStandIn():
+            case LeaveActingTracker():
                 control.leave_session(node, effect.reason)
-            case BeginStandingIn():
+            case BeginActing():
                 host = ActingTrackerHost(self._runtime.settings, node)
                 host.begin(self._engine.now_s, effect.grants_from_s)
                 self.acting[node] = host
                 self._runtime.arm_tracker(host)
-            case EndStandingIn():
+            case EndActing():
                 self._resign(node)
             case CloseConnection():
                 pass
 
     def _lost(self, node: Node, name: str) -> None:
-        self.post(node, StandInGone(name))
+        self.post(node, ActingTrackerGone(name))
 
     def _resign(self, node: Node) -> None:
         acting = self.acting.pop(node, None)

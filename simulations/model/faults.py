@@ -194,13 +194,13 @@ class Faults:
         acting = [node for node in self._cluster.node_list if node in self._cluster.failover.acting]
         return acting[fault.other % len(acting)] if acting else None
 
-    def _stand_in_killed(self, node: Node, fault: Fault) -> bool:
-        stand_in = self._some_acting_tracker(fault)
-        return stand_in is not None and self._daemon_killed(stand_in, fault)
+    def _acting_tracker_killed(self, node: Node, fault: Fault) -> bool:
+        acting = self._some_acting_tracker(fault)
+        return acting is not None and self._daemon_killed(acting, fault)
 
-    def _stand_in_stopped(self, node: Node, fault: Fault) -> bool:
-        stand_in = self._some_acting_tracker(fault)
-        return stand_in is not None and self._daemon_stopped(stand_in, fault)
+    def _acting_tracker_stopped(self, node: Node, fault: Fault) -> bool:
+        acting = self._some_acting_tracker(fault)
+        return acting is not None and self._daemon_stopped(acting, fault)
 
     # --- connections -----------------------------------------------------------------------------
 
@@ -389,8 +389,8 @@ EVENTS: dict[str, Callable[[Faults, Node, Fault], bool | None]] = {
     "replica removed": Faults._replica_removed,
     "replica rotten": Faults._replica_corrupt,
     "source changed": Faults._source_changed,
-    "stand-in killed": Faults._stand_in_killed,
-    "stand-in stopped": Faults._stand_in_stopped,
+    "stand-in killed": Faults._acting_tracker_killed,
+    "stand-in stopped": Faults._acting_tracker_stopped,
     "tracker connection reset": Faults._session_reset,
     "tracker killed": Faults._tracker_killed,
     "tracker stopped": Faults._tracker_stopped,

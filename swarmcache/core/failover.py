@@ -1,7 +1,7 @@
 """Tracker failover: a state machine that elects an acting tracker while the tracker is down.
 
 ``daemon/cluster/tracker_session.py`` and the simulator make the connections and report how they
-ended. Routes, JSON keys and identifiers call the acting tracker a *stand-in*.
+ended. Routes, wire messages and JSON keys call the acting tracker a *stand-in*.
 
 An acting tracker accepts the same sessions and runs the same state machine as the tracker, and
 discards its state when it steps down. The candidates are the live gossip members, ranked by a hash
@@ -40,15 +40,15 @@ from blake3 import blake3
 from msgspec import Struct, field
 
 from swarmcache.core.node.events import TimePassed
-from swarmcache.core.tracker.handover import LEASE_S, STAND_IN_GRANTS_S
-from swarmcache.protocol.control import STAND_INS_MAX, FailoverReport, StandsIn
+from swarmcache.core.tracker.handover import ACTING_GRANTS_S, LEASE_S
+from swarmcache.protocol.control import ACTING_TRACKERS_MAX, FailoverReport, StandsIn
 
-# Exponential backoff between attempts to reach the tracker. ``STAND_IN_NOTICES_S``, the time to
+# Exponential backoff between attempts to reach the tracker. ``ACTING_NOTICES_S``, the time to
 # notice its return, is the maximum plus one attempt.
 RETRY_S = 0.1
 RETRY_MAX_S = 1.0
 # An acting tracker retries this often. Its nodes follow it at once when it steps down.
-STAND_IN_RETRY_S = 0.2
+ACTING_RETRY_S = 0.2
 # The retry interval after the tracker has rejected this node, which needs an administrator.
 REFUSED_RETRY_S = 10.0
 # The timeout for connecting to the tracker and for querying a node. An attempt that takes longer
@@ -80,7 +80,7 @@ class Candidate:
     """A live member, according to the gossip."""
 
     node: str
-    standing_in: bool = False
+    is_acting: bool = False
 
 
 class TrackerReached(Struct):
@@ -120,7 +120,7 @@ class NodeUnreachable(Struct):
     gone: bool = False
 
 
-class StandInGone(Struct):
+class ActingTrackerGone(Struct):
     """The session with the acting tracker has ended."""
 
     node: str
@@ -134,7 +134,7 @@ FailoverEvent: TypeAlias = (
     | TrackerRefuses
     | NodeReplied
     | NodeUnreachable
-    | StandInGone
+    | ActingTrackerGone
     | TimePassed
 )
 
@@ -157,9 +157,9 @@ class UseTracker(Struct):
     report: FailoverReport | None = None
 
 
-class UseStandIn(Struct):
-    """The connection on which this node replied is the session, until ``StandInGone`` or
-    ``LeaveStandIn``."""
+class UseActingTracker(Struct):
+    """The connection on which this node replied is the session, until ``ActingTrackerGone`` or
+    ``LeaveActingTracker``."""
 
     node: str
 
@@ -170,20 +170,20 @@ class CloseConnection(Struct):
     node: str
 
 
-class LeaveStandIn(Struct):
-    """Close the session with this node. No ``StandInGone`` follows."""
+class LeaveActingTracker(Struct):
+    """Close the session with this node. No ``ActingTrackerGone`` follows."""
 
     node: str
     reason: str
 
 
-class BeginStandingIn(Struct):
+class BeginActing(Struct):
     """Become the acting tracker, and grant nothing before ``grants_from_s``."""
 
     grants_from_s: float
 
 
-class EndStandingIn(Struct):
+class EndActing(Struct):
     """Step down: close all sessions and discard their state."""
 
     reason: str
@@ -199,11 +199,11 @@ FailoverEffect: TypeAlias = (
     TryTracker
     | AskNode
     | UseTracker
-    | UseStandIn
+    | UseActingTracker
     | CloseConnection
-    | LeaveStandIn
-    | BeginStandingIn
-    | EndStandingIn
+    | LeaveActingTracker
+    | BeginActing
+    | EndActing
     | StoreRejection
 )
 
@@ -215,7 +215,7 @@ class Election(Protocol):
     session: str | None
 
     @property
-    def standing_in(self) -> bool:
+    def is_acting(self) -> bool:
         """Whether this node is the acting tracker."""
 
     def handle(self, event: Any, now_s: float) -> list[Any]:
@@ -273,7 +273,7 @@ class Failover:
         self.node = node
         self.with_tracker = False
         self.session: str | None = None  # the acting tracker that this node uses
-        self.standing_in = False
+        self.is_acting = False
         self._label = label
         self._members = members
         self._rng = rng
@@ -330,7 +330,7 @@ class Failover:
                 self._on_reply(event.node, event.answer, now_s, effects)
             case NodeUnreachable():
                 self._on_no_tracker(event.node, now_s, effects)
-            case StandInGone():
+            case ActingTrackerGone():
                 if self.session == event.node:
                     self._end_session(now_s)
                     self._lose(now_s)
@@ -342,25 +342,25 @@ class Failover:
     def wake_at_s(self) -> float | None:
         """When ``TimePassed`` is next due, or None. Ask again after every ``handle``."""
         busy_at_s = None
-        if self.standing_in and self._attempt_s is not None and not self._hangs:
+        if self.is_acting and self._attempt_s is not None and not self._hangs:
             busy_at_s = self._attempt_s + BUSY_S
         times_s = (self._try_at_s, self._round_at_s, busy_at_s)
         return min((at_s for at_s in times_s if at_s is not None), default=None)
 
     def check(self) -> None:
         assert not (self.with_tracker and self.session is not None), "two sessions"
-        assert not (self.with_tracker and self.standing_in), "stands in for a tracker that is there"
-        assert not (self._barred and (self.session or self.standing_in)), "barred, and in failover"
+        assert not (self.with_tracker and self.is_acting), "stands in for a tracker that is there"
+        assert not (self._barred and (self.session or self.is_acting)), "barred, and in failover"
         elsewhere = self.session not in (None, self.node)
-        assert not (self.standing_in and elsewhere), "stands in, and is with another"
-        assert self.session != self.node or self.standing_in, "with itself, and does not stand in"
+        assert not (self.is_acting and elsewhere), "stands in, and is with another"
+        assert self.session != self.node or self.is_acting, "with itself, and does not stand in"
         assert self.with_tracker or self._attempt_s is not None or self._try_at_s is not None, (
             "the tracker is not tried any more"
         )
         if self._round is not None:
             assert self._round.waiting, "a round without pending queries"
             assert self._round_at_s is None, "two rounds"
-        elif not self.with_tracker and (self.session is None or self.standing_in):
+        elif not self.with_tracker and (self.session is None or self.is_acting):
             assert self._barred or self._round_at_s is not None, "no election round is scheduled"
 
     # --- queries from other nodes -----------------------------------------------------------------
@@ -371,7 +371,7 @@ class Failover:
             self._askers[node] = now_s
             if len(self._askers) > ASKERS_MAX:
                 del self._askers[next(iter(self._askers))]
-        by = self.node if self.standing_in else self.session or ""
+        by = self.node if self.is_acting else self.session or ""
         return StandsIn(by, tracker=self.with_tracker, able=self._able(now_s))
 
     def _able(self, now_s: float) -> bool:
@@ -407,17 +407,17 @@ class Failover:
 
     def _report(self, now_s: float) -> FailoverReport | None:
         """What a restarted tracker needs to end its grace period early; None if it is too long."""
-        stand_ins = sorted(self._recently_used(now_s))
-        if len(stand_ins) > STAND_INS_MAX:
+        acting_trackers = sorted(self._recently_used(now_s))
+        if len(acting_trackers) > ACTING_TRACKERS_MAX:
             return None
-        return FailoverReport(stand_ins, self._leases_until_s)
+        return FailoverReport(acting_trackers, self._leases_until_s)
 
     def _recently_used(self, now_s: float) -> dict[str, float]:
         used = self._used_until_s.items()
         return {node: until_s for node, until_s in used if now_s <= until_s + REPORTED_S}
 
     def _try_again(self, now_s: float) -> None:
-        wait_s = STAND_IN_RETRY_S if self.standing_in else self._wait_s
+        wait_s = ACTING_RETRY_S if self.is_acting else self._wait_s
         self._try_at_s = now_s + wait_s * self._rng.uniform(0.5, 1.0)
         self._wait_s = min(self._wait_s * 2, RETRY_MAX_S)
 
@@ -431,7 +431,7 @@ class Failover:
             self._try_at_s = None
             self._attempt_s = now_s
             effects.append(TryTracker())
-        if self.standing_in and self._tracker_busy(now_s):
+        if self.is_acting and self._tracker_busy(now_s):
             self._end("the tracker accepts connections again", now_s, effects)
             self._lose(now_s)
         if self._round_at_s is not None and now_s >= self._round_at_s:
@@ -450,11 +450,11 @@ class Failover:
         self._leave("another node is acting tracker", now_s, effects)
         self.session = node
         self._newcomer = False
-        effects.append(UseStandIn(node))
+        effects.append(UseActingTracker(node))
 
     def _leave(self, reason: str, now_s: float, effects: list[FailoverEffect]) -> None:
         if self.session is not None:
-            effects.append(LeaveStandIn(self.session, reason))
+            effects.append(LeaveActingTracker(self.session, reason))
             self._end_session(now_s)
 
     def _end_session(self, now_s: float) -> None:
@@ -464,19 +464,19 @@ class Failover:
 
     def _begin(self, now_s: float, effects: list[FailoverEffect]) -> None:
         """Become the acting tracker, and connect to it like any other node."""
-        self.standing_in = True
-        self._grants_from_s = max(self._lost_s + STAND_IN_GRANTS_S, now_s + LEASE_S + WATCH_S)
-        effects += (BeginStandingIn(self._grants_from_s), AskNode(self.node))
+        self.is_acting = True
+        self._grants_from_s = max(self._lost_s + ACTING_GRANTS_S, now_s + LEASE_S + WATCH_S)
+        effects += (BeginActing(self._grants_from_s), AskNode(self.node))
 
     def _end(self, reason: str, now_s: float, effects: list[FailoverEffect]) -> None:
         """Step down, if this node is the acting tracker."""
-        if self.standing_in:
+        if self.is_acting:
             if self.session == self.node:
                 self._leave(reason, now_s, effects)
-            self.standing_in = False
+            self.is_acting = False
             if now_s >= self._grants_from_s:
                 self._leases_until_s = now_s + LEASE_S
-            effects.append(EndStandingIn(reason))
+            effects.append(EndActing(reason))
 
     # --- election rounds --------------------------------------------------------------------------
 
@@ -487,12 +487,12 @@ class Failover:
     def _begin_round(self, now_s: float, effects: list[FailoverEffect]) -> None:
         """Rank the known nodes and start querying them, unless no election is needed."""
         self._round_at_s = None
-        if self.with_tracker or self._barred or (self.session is not None and not self.standing_in):
+        if self.with_tracker or self._barred or (self.session is not None and not self.is_acting):
             return
 
-        members = {member.node: member.standing_in for member in self._members()}
+        members = {member.node: member.is_acting for member in self._members()}
         self._others = bool(members.keys() - {self.node})
-        members[self.node] = self.standing_in
+        members[self.node] = self.is_acting
         for node, asked_s in self._askers.items():
             if now_s <= asked_s + ASKER_S:
                 members.setdefault(node, False)
@@ -504,16 +504,16 @@ class Failover:
         known = [node for node in known if node != self.node][:CHECKS]
         to_ask = deque(dict.fromkeys([*known, *first[:CANDIDATES_MAX]]))
         self._round = Round(first, to_ask)
-        if self.standing_in:
+        if self.is_acting:
             self._ask_in_parallel(now_s, effects)
         else:
             self._ask_next(now_s, effects)
 
     def _end_round(self, now_s: float) -> None:
         self._round = None
-        pause_s = WATCH_S if self.standing_in else SEEK_S
+        pause_s = WATCH_S if self.is_acting else SEEK_S
         self._round_at_s = None
-        if not self.with_tracker and (self.session is None or self.standing_in):
+        if not self.with_tracker and (self.session is None or self.is_acting):
             self._round_at_s = now_s + pause_s * self._rng.uniform(0.5, 1.0)
 
     def _ask_next(self, now_s: float, effects: list[FailoverEffect]) -> None:
@@ -566,7 +566,7 @@ class Failover:
         """End a round in which no node objected. A node that reached no other node is isolated, and
         leaves the file server to the rest."""
         assert self._round is not None
-        if not self.standing_in:
+        if not self.is_acting:
             if self._round.heard and self._able(now_s):
                 self._begin(now_s, effects)
         elif not self._round.heard:
@@ -586,7 +586,7 @@ class Failover:
         """
         stands_in = answer.by == node and not answer.tracker
         if node == self.node:
-            if stands_in and self.standing_in and self.session is None:
+            if stands_in and self.is_acting and self.session is None:
                 self._use(node, now_s, effects)
             elif stands_in:
                 effects.append(CloseConnection(node))
@@ -598,7 +598,7 @@ class Failover:
             return
 
         asking.heard = True
-        if stands_in and (not self.standing_in or self._before(node, self.node)):
+        if stands_in and (not self.is_acting or self._before(node, self.node)):
             self._end("a higher-ranked node is acting tracker", now_s, effects)
             self._use(node, now_s, effects)
             self._end_round(now_s)
@@ -612,7 +612,7 @@ class Failover:
             asking.waiting &= {answer.by}
             if not asking.waiting:
                 self._ask_next(now_s, effects)
-        elif answer.able and not self.standing_in and self._before(node, self.node):
+        elif answer.able and not self.is_acting and self._before(node, self.node):
             self._end_round(now_s)  # That node is about to take over.
         else:
             if stands_in:
@@ -621,7 +621,7 @@ class Failover:
 
     def _end_for_tracker(self, now_s: float, effects: list[FailoverEffect]) -> None:
         """Another node is connected to the tracker, so no failover is needed."""
-        if self.standing_in:
+        if self.is_acting:
             self._end("other nodes are connected to the tracker", now_s, effects)
             self._lost_s = now_s
         self._end_round(now_s)

@@ -31,15 +31,15 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from swarmcache.core.failover import (
+    ActingTrackerGone,
     AskNode,
-    BeginStandingIn,
+    BeginActing,
     CloseConnection,
-    EndStandingIn,
-    LeaveStandIn,
+    EndActing,
+    LeaveActingTracker,
     NodeReplied,
     NodeUnreachable,
-    StandInGone,
-    UseStandIn,
+    UseActingTracker,
 )
 from swarmcache.core.node.events import TimePassed
 from swarmcache.core.tracker.handover import LEASE_S
@@ -112,7 +112,7 @@ SharingEvent: TypeAlias = (
     | PlaceFailed
     | NodeReplied
     | NodeUnreachable
-    | StandInGone
+    | ActingTrackerGone
     | Leaving
     | TimePassed
 )
@@ -149,11 +149,11 @@ SharingEffect: TypeAlias = (
     | WarnAlone
     | WarnReplaced
     | AskNode
-    | UseStandIn
+    | UseActingTracker
     | CloseConnection
-    | LeaveStandIn
-    | BeginStandingIn
-    | EndStandingIn
+    | LeaveActingTracker
+    | BeginActing
+    | EndActing
 )
 
 
@@ -207,7 +207,7 @@ class Sharing:
     # --- state machine interface ------------------------------------------------------------------
 
     @property
-    def standing_in(self) -> bool:
+    def is_acting(self) -> bool:
         """Whether this node is a tracker."""
         return self.role is not Role.MEMBER
 
@@ -234,13 +234,13 @@ class Sharing:
                 self._on_reply(event.node, event.answer, now_s, effects)
             case NodeUnreachable() if event.node != self.node:
                 self._on_no_tracker(event.node, now_s, effects, gone=event.gone)
-            case StandInGone() if event.node == self.session:
+            case ActingTrackerGone() if event.node == self.session:
                 self._on_session_end(now_s)
             case Leaving():
                 self._leave(now_s, effects, idle=event.idle)
             case TimePassed():
                 self._on_time(now_s, effects)
-        ticks = self.standing_in or self._visit is not None
+        ticks = self.is_acting or self._visit is not None
         self._tick_at_s = min(self._tick_at_s, now_s + TICK_S) if ticks else math.inf
         return effects
 
@@ -252,14 +252,14 @@ class Sharing:
     def check(self) -> None:
         """Assert the invariants."""
         elsewhere = self.session not in (None, self.node)
-        assert not (self.standing_in and elsewhere), "is a tracker, and uses another"
-        assert self.session != self.node or self.standing_in, "uses itself, and is no tracker"
+        assert not (self.is_acting and elsewhere), "is a tracker, and uses another"
+        assert self.session != self.node or self.is_acting, "uses itself, and is no tracker"
         pending = (self._visit is not None, self._asked is not None, self._next_at_s < math.inf)
         assert not self._running or sum(pending) == (0 if elsewhere else 1), f"pending: {pending}"
 
     def answer(self, node: str, now_s: float) -> StandsIn:
         """The reply to a query. ``able``: this node may have won a term without knowing it yet."""
-        by = self.node if self.standing_in else self.session or ""
+        by = self.node if self.is_acting else self.session or ""
         return StandsIn(by, able=self._visit is not None and self._visit.bid is not None)
 
     # --- the meeting place ------------------------------------------------------------------------
@@ -300,7 +300,7 @@ class Sharing:
 
     def _without_place(self, reason: str, effects: list[SharingEffect]) -> None:
         """Become the tracker of this job alone, unless this node is a tracker already."""
-        if not self.standing_in:
+        if not self.is_acting:
             effects.append(WarnAlone(reason))
             self._begin(Role.ALONE, self._lost_s + LEASE_S, effects)
 
@@ -333,23 +333,23 @@ class Sharing:
         self.role = role
         self._grants_from_s = max(grants_from_s, 0.0)
         self._alone_retry_s = ALONE_RETRY_S
-        effects += (BeginStandingIn(self._grants_from_s), AskNode(self.node))
+        effects += (BeginActing(self._grants_from_s), AskNode(self.node))
 
     def _end(self, reason: str, effects: list[SharingEffect]) -> None:
         """Step down, if this node is a tracker."""
-        if self.standing_in:
+        if self.is_acting:
             if self.session is not None:
-                effects.append(LeaveStandIn(self.session, reason))
+                effects.append(LeaveActingTracker(self.session, reason))
             self.role, self.session = Role.MEMBER, None
-            effects.append(EndStandingIn(reason))
+            effects.append(EndActing(reason))
 
     def _on_own_reply(self, answer: StandsIn, effects: list[SharingEffect]) -> None:
         """Use the connection to this node's own tracker, or close it if it is not needed."""
         if answer.by != self.node:
             return
-        if self.standing_in and self.session is None:
+        if self.is_acting and self.session is None:
             self.session = self.node
-            effects.append(UseStandIn(self.node))
+            effects.append(UseActingTracker(self.node))
         else:
             effects.append(CloseConnection(self.node))
 
@@ -381,7 +381,7 @@ class Sharing:
         if answer.by == node:
             self._end("another node is the tracker", effects)
             self.session = node
-            effects.append(UseStandIn(node))
+            effects.append(UseActingTracker(node))
         elif node == self._delegate:
             self._trying_since_s = now_s
             if answer.by in ("", self.node):
@@ -454,7 +454,7 @@ class Sharing:
         if now_s > self._tick_at_s + PATIENCE_S / 2 and self._next_at_s < math.inf:
             self._next_at_s = now_s
         self._tick_at_s = math.inf
-        if self.standing_in and self.session is None:
+        if self.is_acting and self.session is None:
             effects.append(AskNode(self.node))
         if self._visit is not None:
             self._visit.waited_s += TICK_S

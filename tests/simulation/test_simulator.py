@@ -27,7 +27,7 @@ from simulations.scenarios.disturbed import tracker_lost
 from simulations.scenarios.workloads import racks
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.node.events import ReadRange
-from swarmcache.core.tracker.handover import STAND_IN_GRANTS_S
+from swarmcache.core.tracker.handover import ACTING_GRANTS_S
 
 MiB = 1 << 20
 REPOSITORY = Path(__file__).parents[2]
@@ -391,7 +391,7 @@ def test_an_acting_tracker_serves_a_crowd_after_failover() -> None:
     assert (result.originals, result.amplification, result.requests) == (0, 1.0, 6)
     assert result.readers_peak <= 3
     # An acting tracker grants after five seconds; the rest takes as long as without faults.
-    assert result.last_node_s <= STAND_IN_GRANTS_S + 3 * result.bound_s
+    assert result.last_node_s <= ACTING_GRANTS_S + 3 * result.bound_s
 
 
 def test_one_reader_above_the_slots_ends_the_simulation() -> None:

@@ -424,7 +424,7 @@ FOUND = {
             Fault(at_s=3.162227, kind="message from tracker late", node=10, duration_s=0.502474),
         ),
         mixed_chunk_sizes=True,
-        small_files=4,
+        tiny_files=4,
     ),
     "a restarted download missed a partner's earlier announcements": Plan(
         seed=531046,
@@ -504,7 +504,7 @@ FOUND = {
                 amount=0.365434,
             ),
         ),
-        small_files=4,
+        tiny_files=4,
         together=(
             Together(at_s=1.721959, node=5),
             Together(at_s=0.178004, node=1),
@@ -794,7 +794,7 @@ FOUND = {
         ),
         faults=(Fault(at_s=0.531551, kind="message to tracker late", node=1, duration_s=2.441519),),
         mixed_chunk_sizes=True,
-        small_files=2,
+        tiny_files=2,
         together=(
             Together(at_s=1.120989, node=1),
             Together(at_s=1.697327, node=1),
@@ -833,7 +833,7 @@ FOUND = {
             Fault(at_s=1.038491, kind="message to tracker late", duration_s=0.643824),
         ),
         mixed_chunk_sizes=True,
-        small_files=5,
+        tiny_files=5,
         together=(
             Together(at_s=0.284142, node=1),
             Together(at_s=0.807227, node=0),
@@ -924,7 +924,7 @@ FOUND = {
             Fault(at_s=4.143241, kind="node lost", node=3, duration_s=0.882582),
             Fault(at_s=5.16514, kind="daemon killed, partial files torn", node=4, duration_s=1.016),
         ),
-        small_files=2,
+        tiny_files=2,
         together=(
             Together(at_s=2.041862, node=1),
             Together(at_s=2.18744, node=3),

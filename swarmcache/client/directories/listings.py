@@ -94,17 +94,15 @@ class Listings:
 
         names: list[bytes] = []
         untyped: set[bytes] = set()
-        has_few_entries = sum(entry.name not in _DOTS for entry in first) <= FEW_ENTRIES
-        for entry in (
-            self._entries(fd) if has_few_entries else self._without_attributes(fd, first[0])
-        ):
+        is_short = sum(entry.name not in _DOTS for entry in first) <= FEW_ENTRIES
+        for entry in self._entries(fd) if is_short else self._without_attributes(fd, first[0]):
             names.append(entry.name)
             if not entry.has_type:
                 untyped.add(entry.name)
             if len(names) > entries_max:
                 break
 
-        if has_few_entries or len(names) > entries_max:
+        if is_short or len(names) > entries_max:
             yield from _unproven(names)
         elif len(untyped) <= FEW_ENTRIES:
             self._count(device, proven=False)

@@ -142,9 +142,8 @@ class Batches:
             if node in distrusted or node in batch.avoided:
                 continue
             held = _open_among(batch, asked, holder.held)
-            for portion in _portions(
-                [each for each in held if each.size_bytes <= TINY_FILE_MAX_BYTES]
-            ):
+            tiny = [each for each in held if each.size_bytes <= TINY_FILE_MAX_BYTES]
+            for portion in _portions(tiny):
                 self._fetch(batch, holder.address, portion, effects)
 
         groups = []

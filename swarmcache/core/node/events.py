@@ -272,12 +272,12 @@ class ManifestLoaded(Struct):
 
 
 class TrackerConnected(Struct):
-    """An authenticated connection is up, to the tracker or (``stand_in``) an acting tracker.
+    """An authenticated connection is up, to the tracker or (``is_acting``) an acting tracker.
 
     ``failover``: the acting trackers that this node has used, to be named when it registers.
     """
 
-    stand_in: bool = False
+    is_acting: bool = False
     failover: FailoverReport | None = None
 
 

@@ -136,7 +136,7 @@ class Session:
         effects: list[NodeEffect],
     ) -> None:
         """Register on a new connection. ``ranges``, ``writes``: this node's leases."""
-        stand_in = event.stand_in
+        is_acting = event.is_acting
         self.connected = True
         # Leases beyond the message limit are not adopted, and therefore end.
         register = Register(
@@ -146,7 +146,7 @@ class Session:
             self.disk,
             writes=writes,
             totals=self.totals(),
-            stood_in=self._stood_in and not stand_in,
+            stood_in=self._stood_in and not is_acting,
             hung=self.hung_mounts(now_s) or UNSET,
             groups=self.serves_groups or UNSET,
             pack_groups=True,
@@ -154,8 +154,8 @@ class Session:
             site=self._site,
         )
         self._site_due = False
-        self._stood_in = stand_in
-        if not stand_in:  # it has not seen what an acting tracker was told
+        self._stood_in = is_acting
+        if not is_acting:  # it has not seen what an acting tracker was told
             self._reported = self._reported_to_tracker
             self._fallbacks_due = bool(self._unreported_fallbacks())
         self._sent_s = now_s

@@ -93,8 +93,9 @@ class NodeState:
             self.torrents,
             self.leases,
             stall_s,
+            # ``batched_files`` is built next, so these look it up when they are called.
             on_group_ended=lambda *ended: self.batched_files.group_ended(*ended),  # noqa: PLW0108
-            on_idle=lambda *idle: self.batched_files.close_group(*idle),  # noqa: PLW0108 (built next)
+            on_idle=lambda *idle: self.batched_files.close_group(*idle),  # noqa: PLW0108
             file_workers=file_workers,
         )
         self.batched_files: BatchedFiles = BatchedFiles(

@@ -2,7 +2,7 @@
 
 While the tracker is down, a daemon may act as tracker (``core/failover.py``), and its leases can
 still be outstanding when the tracker returns. The tracker cannot list them, but they expire: an
-acting tracker notices the return within ``STAND_IN_NOTICES_S`` and stops renewing.
+acting tracker notices the return within ``ACTING_NOTICES_S`` and stops renewing.
 
 The tracker starts the grace period when
 
@@ -30,11 +30,11 @@ LEASE_S = 3.0
 # An acting tracker grants only after this long without a tracker, when all of its predecessor's
 # leases have expired. It dials the tracker every 1.0 s with a timeout of 1.5 s, which bounds the
 # time until it notices the tracker's return.
-STAND_IN_GRANTS_S = 5.0
-STAND_IN_NOTICES_S = 3.0
+ACTING_GRANTS_S = 5.0
+ACTING_NOTICES_S = 3.0
 # No acting tracker can have granted a lease during a downtime this short.
-AWAY_MAX_S = STAND_IN_GRANTS_S - STAND_IN_NOTICES_S
-HANDOVER_S = STAND_IN_NOTICES_S + LEASE_S
+AWAY_MAX_S = ACTING_GRANTS_S - ACTING_NOTICES_S
+HANDOVER_S = ACTING_NOTICES_S + LEASE_S
 # How often the tracker checks for a stall and journals the time.
 PRESENT_S = 0.5
 # Nodes lost within this window count as lost together. In a partition each connection ends at its
@@ -46,7 +46,7 @@ ROSTER_AGE_MAX_S = 10.0
 # The time for the last node's joins to follow its registration. They say which chunks it has.
 JOINS_S = 0.1
 
-assert STAND_IN_GRANTS_S > LEASE_S, "an acting tracker must outwait earlier leases"
+assert ACTING_GRANTS_S > LEASE_S, "an acting tracker must outwait earlier leases"
 assert PRESENT_S < AWAY_MAX_S, "every tick would look like a stall"
 
 
@@ -59,10 +59,10 @@ class RollCall:
         self.ends_s = now_s + HANDOVER_S
         self._reported: set[str] = set()
 
-    def report(self, node: str, stand_ins: Iterable[str], leases_until_s: float) -> None:
+    def report(self, node: str, acting_trackers: Iterable[str], leases_until_s: float) -> None:
         self._reported.add(node)
         self.awaited.discard(node)
-        self.awaited.update(name for name in stand_ins if name not in self._reported)
+        self.awaited.update(name for name in acting_trackers if name not in self._reported)
         self.leases_until_s = max(self.leases_until_s, leases_until_s)
 
 
@@ -127,7 +127,7 @@ class Handover:
         self._alone = False
 
     def reported(
-        self, node: str, stand_ins: Iterable[str], leases_until_s: float, now_s: float
+        self, node: str, acting_trackers: Iterable[str], leases_until_s: float, now_s: float
     ) -> None:
         """A node that has just registered answers the roll call; see ``FailoverReport``."""
         roll_call = self._roll_call
@@ -135,7 +135,7 @@ class Handover:
             self._roll_call = None
             return
 
-        roll_call.report(node, stand_ins, leases_until_s)
+        roll_call.report(node, acting_trackers, leases_until_s)
         if not roll_call.awaited:
             self.until_s = min(self.until_s, max(roll_call.leases_until_s, now_s + JOINS_S))
             self._roll_call = None

@@ -105,9 +105,9 @@ class SharedTrackerClient(TrackerClient):
             "stand_in": None,
         }
 
-    def _begin_standing_in(self, grants_from_s: float) -> None:
+    def _begin_acting(self, grants_from_s: float) -> None:
         self._slots = self._config.slots_table()  # not those of a job that has ended
-        super()._begin_standing_in(grants_from_s)
+        super()._begin_acting(grants_from_s)
 
     def _carry_out(self, effect: SharingEffect) -> None:  # type: ignore[override]
         match effect:

@@ -28,12 +28,12 @@ class StatusMeter:
         cache: Cache,
         uploads: Callable[[], int],
         downloads: Callable[[], int],
-        standing_in: Callable[[], bool],
+        is_acting: Callable[[], bool],
     ) -> None:
         self._cache = cache
         self._uploads = uploads
         self._downloads = downloads
-        self._standing_in = standing_in
+        self._is_acting = is_acting
         self._scanned_s = -SLOW_S
         self._scanned_totals = (-1, -1)
         self._pinned_bytes = 0
@@ -63,11 +63,11 @@ class StatusMeter:
             downloads=self._downloads(),
             disk=DiskHealth.FULL if full else DiskHealth.OK,
             held_digest=self._held_digest,
-            standing_in=self._standing_in(),
+            standing_in=self._is_acting(),
         )
 
     def _failing(self) -> NodeStatus:
-        return NodeStatus(disk=DiskHealth.SICK, standing_in=self._standing_in())
+        return NodeStatus(disk=DiskHealth.SICK, standing_in=self._is_acting())
 
     def _scan_replicas(self, seen: tuple[int, int]) -> None:
         """Refresh the figures that need a scan of the index, at most every ``SLOW_S``.

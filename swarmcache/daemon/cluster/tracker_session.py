@@ -1,7 +1,7 @@
 """A daemon's session with the tracker or acting tracker: the I/O driver of ``Failover``.
 
 When this daemon is the acting tracker, it also runs the tracker server and connects to it like any
-other node. Names in the code call an acting tracker a *stand-in*.
+other node.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from swarmcache.base.version import software_version
 from swarmcache.config import START_TRACKER, Config
 from swarmcache.core.failover import (
     CONNECT_S,
+    ActingTrackerGone,
     AskNode,
-    BeginStandingIn,
+    BeginActing,
     CloseConnection,
     Election,
-    EndStandingIn,
+    EndActing,
     FailoverEffect,
-    LeaveStandIn,
+    LeaveActingTracker,
     NodeReplied,
     NodeUnreachable,
-    StandInGone,
     StoreRejection,
     TrackerGone,
     TrackerHangs,
@@ -40,7 +40,7 @@ from swarmcache.core.failover import (
     TrackerRefuses,
     TrackerUnreachable,
     TryTracker,
-    UseStandIn,
+    UseActingTracker,
     UseTracker,
 )
 from swarmcache.core.node.events import TimePassed, TrackerConnected, TrackerLost, TrackerMessage
@@ -167,9 +167,9 @@ class TrackerClient:
             await self._barrier_passed.wait()
 
     @property
-    def standing_in(self) -> bool:
+    def is_acting(self) -> bool:
         """Whether this daemon is the acting tracker."""
-        return self._machine.standing_in
+        return self._machine.is_acting
 
     @property
     def with_tracker(self) -> bool:
@@ -219,19 +219,21 @@ class TrackerClient:
             case UseTracker():
                 assert self._reached is not None, "no connection to the tracker"
                 self._begin_session(self._reached, TrackerConnected(failover=effect.report))
-            case UseStandIn():
+            case UseActingTracker():
                 log.log(self._change_level, "failover: %s is the acting tracker", effect.node)
-                self._begin_session(self._offered.pop(effect.node), TrackerConnected(stand_in=True))
+                self._begin_session(
+                    self._offered.pop(effect.node), TrackerConnected(is_acting=True)
+                )
             case CloseConnection():
                 self._offered.pop(effect.node).close()
-            case LeaveStandIn():
+            case LeaveActingTracker():
                 link = self.link
                 assert link is not None, "left without a session"
                 self._end_session(link, f"left {effect.node}: {effect.reason}")
                 link.close()
-            case BeginStandingIn():
-                self._begin_standing_in(effect.grants_from_s)
-            case EndStandingIn():
+            case BeginActing():
+                self._begin_acting(effect.grants_from_s)
+            case EndActing():
                 text = "this node is no longer the acting tracker: %s"
                 log.log(self._change_level, text, effect.reason)
                 assert self._server is not None, "ended before it began"
@@ -253,7 +255,7 @@ class TrackerClient:
             self._barrier_passed.set()
             self._report_lost(reason)
 
-    def _begin_standing_in(self, grants_from_s: float) -> None:
+    def _begin_acting(self, grants_from_s: float) -> None:
         """Start a tracker in this process, which grants no lease before ``grants_from_s``."""
         log.log(self._change_level, "failover: this node is the acting tracker")
         collect_garbage_rarely()
@@ -344,7 +346,7 @@ class TrackerClient:
             self._shell.handle(NodeUnreachable(node))
         elif self.link is link:
             self._end_session(link, f"lost the acting tracker {node}: {why}")
-            self._shell.handle(StandInGone(node))
+            self._shell.handle(ActingTrackerGone(node))
         await link.wait_closed()
 
     def _take(self, link: Link, data: bytes) -> None:

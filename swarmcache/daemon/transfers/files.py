@@ -160,10 +160,8 @@ class FileTransfers:
 
         The state machine blocks its download until the batch ends, and starts it if that failed.
         """
-        if (
-            0 < version.size_bytes <= TINY_FILE_MAX_BYTES
-            and version.version_id not in self._transfers
-        ):
+        is_tiny = 0 < version.size_bytes <= TINY_FILE_MAX_BYTES
+        if is_tiny and version.version_id not in self._transfers:
             # No client waits for the batch itself, so its reply only removes the request.
             pending = self._context.pending
             number = pending.add(lambda reply: pending.remove(reply.request), user)

@@ -46,7 +46,9 @@ class Announcer:
         link.send(encode(Replicas([], more=True)))
         context = self._context
         replicas = chain(
-            context.packs.ids(), context.state.small_files.groups.served(), context.cache.replicas()
+            context.packs.ids(),
+            context.state.batched_files.groups.served(),
+            context.cache.replicas(),
         )
         while page := await self._context.on_disk(lambda: [*islice(replicas, ANNOUNCED_AT_ONCE)]):
             link.send(encode(Replicas(page, more=True)))

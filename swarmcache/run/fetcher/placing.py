@@ -142,9 +142,8 @@ class Placing:
 
         try:
             tops = set(map(self._outermost_input, copies))
-            if not fits_private_copy(
-                status.st_size for top in tops for _, status in entries_of(top)
-            ):
+            sizes_bytes = (status.st_size for top in tops for _, status in entries_of(top))
+            if not fits_private_copy(sizes_bytes):
                 return False
             for copy in copies:
                 self._view_for(copy).add_private_copy(copy)

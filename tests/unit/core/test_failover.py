@@ -20,18 +20,18 @@ from swarmcache.core.failover import (
     NEWCOMER_S,
     REFUSED_RETRY_S,
     WATCH_S,
+    ActingTrackerGone,
     AskNode,
-    BeginStandingIn,
+    BeginActing,
     Candidate,
     CloseConnection,
-    EndStandingIn,
+    EndActing,
     Failover,
     FailoverEffect,
     FailoverEvent,
-    LeaveStandIn,
+    LeaveActingTracker,
     NodeReplied,
     NodeUnreachable,
-    StandInGone,
     StoreRejection,
     TrackerGone,
     TrackerHangs,
@@ -39,7 +39,7 @@ from swarmcache.core.failover import (
     TrackerRefuses,
     TrackerUnreachable,
     TryTracker,
-    UseStandIn,
+    UseActingTracker,
     UseTracker,
     order_of,
 )
@@ -110,7 +110,7 @@ class World:
     def _look(self) -> None:
         """Snapshot the state that gossip will report later."""
         state = {
-            name: bool(each.machine and each.machine.standing_in)
+            name: bool(each.machine and each.machine.is_acting)
             for name, each in self.processes.items()
             if each.alive and not each.stopped
         }
@@ -208,7 +208,7 @@ class World:
                 return
             if user.life != life or user.session_number != number:
                 return
-            gone = TrackerGone() if server is self.tracker else StandInGone(server.name)
+            gone = TrackerGone() if server is self.tracker else ActingTrackerGone(server.name)
             self._end_session(server, user)
             self.tell(user, gone)
 
@@ -278,16 +278,16 @@ class World:
                 self._ask(process, self.processes[effect.node])
             case UseTracker():
                 self._use(process, self.tracker)
-            case UseStandIn():
+            case UseActingTracker():
                 self._use(process, self.processes[effect.node])
             case CloseConnection():
                 pass
-            case LeaveStandIn():
+            case LeaveActingTracker():
                 self._end_session(self.processes[effect.node], process)
                 process.session_number += 1
-            case BeginStandingIn():
+            case BeginActing():
                 process.office = Handover(self.now_s, None, effect.grants_from_s)
-            case EndStandingIn():
+            case EndActing():
                 process.office = None
                 users, process.sessions = process.sessions, {}
                 for name in sorted(users):
@@ -296,7 +296,7 @@ class World:
     def _use(self, process: Process, server: Process) -> None:
         process.session_number += 1
         if server.office is None or not server.alive:
-            gone = TrackerGone() if server is self.tracker else StandInGone(server.name)
+            gone = TrackerGone() if server is self.tracker else ActingTrackerGone(server.name)
             self.after(LATENCY_S, partial(self.tell, process, gone))
             return
         server.sessions[process.name] = process.session_number
@@ -347,11 +347,11 @@ class World:
         running = [name for name in self.names if self.processes[name].alive]
         return self.processes[min(running, key=lambda name: order_of("label", name))]
 
-    def standing_in(self) -> list[str]:
+    def acting(self) -> list[str]:
         return [
             name
             for name, each in self.processes.items()
-            if each.machine is not None and each.machine.standing_in
+            if each.machine is not None and each.machine.is_acting
         ]
 
     def with_whom(self) -> set[str | None]:
@@ -374,7 +374,7 @@ def test_the_highest_ranked_node_takes_over_within_seconds() -> None:
     world.kill(world.tracker)
     world.run(4.0)
 
-    assert world.standing_in() == [world.first().name]
+    assert world.acting() == [world.first().name]
     assert settled(world, world.first().name)
     world.run(1.5)
     assert world.first().lease_until_s > world.now_s
@@ -390,7 +390,7 @@ def test_all_nodes_return_to_the_tracker() -> None:
     world.run(2.0)
 
     assert settled(world, TRACKER)
-    assert not world.standing_in()
+    assert not world.acting()
 
 
 def test_a_quick_tracker_restart_causes_no_failover() -> None:
@@ -413,12 +413,12 @@ def test_a_new_highest_ranked_node_joins_the_acting_tracker() -> None:
     world.run(10.0)
     world.kill(world.tracker)
     world.run(10.0)
-    (standing,) = world.standing_in()
+    (standing,) = world.acting()
 
     world.start(newcomer)
     world.run(NEWCOMER_S + 30.0)
 
-    assert world.standing_in() == [standing]
+    assert world.acting() == [standing]
     assert settled(world, standing)
 
 
@@ -432,7 +432,7 @@ def test_a_node_that_alone_lost_the_tracker_does_not_take_over() -> None:
 
     world.run(60.0)
 
-    assert not world.standing_in()
+    assert not world.acting()
 
 
 def test_a_node_without_members_does_not_take_over() -> None:
@@ -450,7 +450,7 @@ def test_a_reply_names_the_acting_tracker() -> None:
     world.run(10.0)
     world.kill(world.tracker)
     world.run(10.0)
-    (standing,) = world.standing_in()
+    (standing,) = world.acting()
 
     answers = {
         name: each.machine.answer("requester", world.now_s)
@@ -495,17 +495,17 @@ def test_a_rejected_node_retries_slowly_and_does_not_take_over() -> None:
 
 
 def test_an_acting_tracker_that_the_trackers_handshake_refuses_steps_down() -> None:
-    machine, _, _ = standing_in_second()
+    machine, _, _ = acting_second()
     effects = machine.handle(TrackerRefuses(), 100.0)
     machine.check()
-    assert not machine.standing_in
+    assert not machine.is_acting
     assert not any(isinstance(effect, UseTracker) for effect in effects)
     assert not machine.answer("b", 200.0).able
 
 
 @pytest.mark.parametrize("for_encryption", [False, True])
 def test_a_node_rejected_for_its_encryption_joins_no_failover_until_it_is_accepted(for_encryption):
-    machine = Failover("a", "label", lambda: [Candidate("b", standing_in=True)], Random(1), 0.0)
+    machine = Failover("a", "label", lambda: [Candidate("b", is_acting=True)], Random(1), 0.0)
 
     def joins_while_the_tracker_is_down(from_s):
         asks = False
@@ -539,7 +539,7 @@ def test_a_rejection_for_encryption_is_stored_until_the_tracker_accepts_the_node
     assert stored(restarted, TrackerReached()) == [False]
 
 
-def standing_in_second() -> tuple[Failover, str, str]:
+def acting_second() -> tuple[Failover, str, str]:
     """A node that took over because the higher-ranked one was unreachable, and the two others."""
     first, second, third = sorted("abc", key=lambda name: order_of("label", name))
     machine = Failover(
@@ -551,7 +551,7 @@ def standing_in_second() -> tuple[Failover, str, str]:
     machine.handle(TrackerUnreachable(), 200.2)
     assert AskNode(first) in machine.handle(TimePassed(), 202.0)
     assert AskNode(third) in machine.handle(NodeUnreachable(first), 202.0)
-    assert BeginStandingIn(205.0 + WATCH_S) in machine.handle(NodeReplied(third, StandsIn()), 202.0)
+    assert BeginActing(205.0 + WATCH_S) in machine.handle(NodeReplied(third, StandsIn()), 202.0)
     machine.handle(TrackerUnreachable(), 202.0)
     machine.handle(NodeReplied(second, StandsIn(by=second)), 202.0)
     machine.handle(TimePassed(), 204.0)
@@ -561,7 +561,7 @@ def standing_in_second() -> tuple[Failover, str, str]:
 
 @pytest.mark.parametrize(("back_s", "has_granted"), [(205.9, False), (206.0, True)])
 def test_an_acting_tracker_reports_itself_and_its_leases(back_s, has_granted):
-    machine, _, _ = standing_in_second()
+    machine, _, _ = acting_second()
 
     report = machine.handle(TrackerReached(), back_s)[-1].report
 
@@ -588,41 +588,41 @@ def test_all_nodes_follow_the_acting_tracker_back_at_once():
 
 
 def test_two_acting_trackers_agree_on_the_higher_ranked_one() -> None:
-    machine, first, _ = standing_in_second()
+    machine, first, _ = acting_second()
 
     done = machine.handle(NodeReplied(first, StandsIn(by=first)), 204.1)
 
-    assert [type(effect) for effect in done] == [LeaveStandIn, EndStandingIn, UseStandIn]
+    assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing, UseActingTracker]
     machine.check()
 
 
 def test_a_redirected_acting_tracker_waits_for_the_other_ones_reply() -> None:
     """Both are queried in parallel, and either may reply first."""
-    machine, first, third = standing_in_second()
+    machine, first, third = acting_second()
     assert machine.handle(NodeReplied(third, StandsIn(by=first)), 204.1) == []
 
     done = machine.handle(NodeReplied(first, StandsIn(by=first)), 204.1)
 
-    assert [type(effect) for effect in done] == [LeaveStandIn, EndStandingIn, UseStandIn]
+    assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing, UseActingTracker]
     machine.check()
 
 
 def test_an_acting_tracker_steps_down_on_learning_of_the_tracker() -> None:
-    machine, first, _ = standing_in_second()
+    machine, first, _ = acting_second()
 
     done = machine.handle(NodeReplied(first, StandsIn(tracker=True)), 204.1)
 
-    assert [type(effect) for effect in done] == [LeaveStandIn, EndStandingIn]
+    assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing]
     machine.check()
 
 
 def test_an_acting_tracker_without_replies_steps_down() -> None:
-    machine, first, third = standing_in_second()
+    machine, first, third = acting_second()
     assert machine.handle(NodeUnreachable(first), 205.5) == []
 
     done = machine.handle(NodeUnreachable(third), 205.5)
 
-    assert [type(effect) for effect in done] == [LeaveStandIn, EndStandingIn]
+    assert [type(effect) for effect in done] == [LeaveActingTracker, EndActing]
     machine.check()
 
 
@@ -634,14 +634,14 @@ def test_an_isolated_acting_tracker_ends_before_its_successor_grants(seed: int) 
     world.run(20.0)
     world.kill(world.tracker)
     world.run(4.0 + 4.0 * Random(seed).random())
-    (alone,) = world.standing_in()
+    (alone,) = world.acting()
     for other in world.names:
         world.cut |= {(alone, other), (other, alone)} if other != alone else set()
 
     world.run(WATCH_S + CONNECT_S + 0.5)
-    assert alone not in world.standing_in()
+    assert alone not in world.acting()
     world.run(20.0)  # This asserts that the leases of two trackers never overlap.
-    assert len(world.standing_in()) == 1
+    assert len(world.acting()) == 1
 
 
 def trouble(world: World) -> None:
@@ -649,7 +649,7 @@ def trouble(world: World) -> None:
     rng = world.rng
     processes = [world.tracker, *world.processes.values()]
     # Mostly hit the trackers and the highest-ranked nodes.
-    favourites = [world.tracker, *(world.processes[name] for name in world.standing_in())]
+    favourites = [world.tracker, *(world.processes[name] for name in world.acting())]
     process = rng.choice(favourites if rng.random() < 0.6 else processes)
     duration_s = rng.choice((rng.uniform(0.0, 3.0), rng.uniform(3.0, 12.0), rng.uniform(10, 40)))
     if rng.random() < 0.5:
@@ -675,7 +675,7 @@ def run(seed: int) -> None:
     assert settled(world, TRACKER), f"nodes are with {world.with_whom()}"
     world.kill(world.tracker, power=rng.random() < 0.5)
     world.run(40.0)
-    (standing,) = world.standing_in()
+    (standing,) = world.acting()
     assert settled(world, standing), f"nodes are with {world.with_whom()}"
 
 

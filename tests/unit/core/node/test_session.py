@@ -133,6 +133,6 @@ def test_the_tracker_learns_of_the_fallbacks_during_its_absence() -> None:
     bench.apply(FallbacksCounted({"no_tracker": 2}))
 
     for stand_in in (True, False):
-        bench.apply(TrackerConnected(stand_in=stand_in))
+        bench.apply(TrackerConnected(is_acting=stand_in))
         assert increases(bench, 1.0) == [NodeIncrease(0, {"no_tracker": 2})]
         bench.apply(TrackerLost("gone"))

@@ -9,7 +9,7 @@ from swarmcache.core.run.private_copies import (
 )
 
 
-def test_a_small_input_is_within_both_limits():
+def test_a_private_copy_is_within_both_limits():
     assert fits_private_copy([PRIVATE_COPY_MAX_BYTES]) and fits_private_copy(
         repeat(0, PRIVATE_COPY_ENTRIES_MAX)
     )

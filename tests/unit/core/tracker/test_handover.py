@@ -7,14 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.core.tracker.handover import (
+    ACTING_GRANTS_S,
+    ACTING_NOTICES_S,
     AWAY_MAX_S,
     HANDOVER_S,
     JOINS_S,
     MASS_LOSS_S,
     PRESENT_S,
     ROSTER_AGE_MAX_S,
-    STAND_IN_GRANTS_S,
-    STAND_IN_NOTICES_S,
     Handover,
 )
 
@@ -89,8 +89,8 @@ def test_long_stall_starts_a_grace_period(still_s: float, before_s: float) -> No
 def test_nothing_is_granted_while_acting_leases_may_be_outstanding(away_s: float) -> None:
     """An acting tracker grants until it notices the return, and each lease lasts three seconds."""
     life = Life(away_s)
-    noticed_s = away_s + STAND_IN_NOTICES_S
-    leases_end_s = noticed_s + 3.0 if noticed_s > STAND_IN_GRANTS_S else 0.0
+    noticed_s = away_s + ACTING_NOTICES_S
+    leases_end_s = noticed_s + 3.0 if noticed_s > ACTING_GRANTS_S else 0.0
 
     assert away_s + life.held_s() >= leases_end_s
 

@@ -24,7 +24,7 @@ def cache(root: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cache]:
 
 
 def test_the_status_reports_space_load_and_replicas(cache: Cache) -> None:
-    meter = StatusMeter(cache, uploads=lambda: 3, downloads=lambda: 5, standing_in=lambda: True)
+    meter = StatusMeter(cache, uploads=lambda: 3, downloads=lambda: 5, is_acting=lambda: True)
     empty = meter.measure()
     version, data = a_file(5 * CHUNK_BYTES)
     [directory] = cache.all_directories
@@ -45,14 +45,14 @@ def test_the_status_reports_space_load_and_replicas(cache: Cache) -> None:
 
 def test_a_small_empty_cache_on_a_large_disk_is_not_full(root: Path) -> None:
     cache = Cache([open_cache(root, max_usage=lambda capacity_bytes: capacity_bytes // 200)])
-    meter = StatusMeter(cache, uploads=lambda: 0, downloads=lambda: 0, standing_in=lambda: False)
+    meter = StatusMeter(cache, uploads=lambda: 0, downloads=lambda: 0, is_acting=lambda: False)
     assert meter.measure().disk is DiskHealth.OK
     cache.close()
 
 
 def test_full_and_failing_disks_are_reported(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full = Cache([open_cache(root, min_free=lambda capacity_bytes: capacity_bytes)])
-    meter = StatusMeter(full, uploads=lambda: 0, downloads=lambda: 0, standing_in=lambda: False)
+    meter = StatusMeter(full, uploads=lambda: 0, downloads=lambda: 0, is_acting=lambda: False)
     assert meter.measure().disk is DiskHealth.FULL
 
     def fail() -> None:
