@@ -18,7 +18,8 @@ from simulations.model.clients import Clients
 from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
-from swarmcache.core.node.torrenting.download import HEDGES_MIN, Download
+from swarmcache.core.node.torrenting.download import Download
+from swarmcache.core.node.torrenting.endgame import HEDGES_MIN
 from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.core.node.torrenting.upload_slots import WAITING_MAX
 from swarmcache.protocol.control import SLOW_READ_S
@@ -131,7 +132,7 @@ class Watch:
         for fetching in node.machine.downloads():
             if fetching.download is not None:
                 hedges_max = HEDGES_MIN + fetching.download.chunk_count // 100
-                few = fetching.download.hedges <= hedges_max
+                few = fetching.download.endgame.hedges <= hedges_max
                 self.require("hedges", few, f"{node.name} hedges too many requests")
 
     def _check_requests(self) -> None:
@@ -183,7 +184,7 @@ class Watch:
         if view is None or not view.source or fetching is None or fetching.download is None:
             return
         known = view.mask | fetching.download.held
-        unannounced = before.held & ~known if not fetching.download.conflicts else 0
+        unannounced = before.held & ~known if not fetching.download.availability.conflicts else 0
         self.require("told", not unannounced, f"{name} has not announced chunks to {other.name}")
 
     def _check_progress(self, node: Node, now_s: float) -> None:

@@ -81,7 +81,7 @@ def test_a_wait_for_a_slot_between_two_polls_restarts_the_stall_timeout() -> Non
 def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
     """Identified by its seed, because it depends on the timing of many jobs."""
     bug = PlantedBug(
-        "it waits", "core.node.torrenting.download:Download._ask", "if peer.error:", "if False:"
+        "it waits", "core.node.torrenting.window:Window.begin", "if peer.error:", "if False:"
     )
 
     assert run_seed(700333).failure is None

@@ -99,7 +99,7 @@ class DiskEvents:
             fetching.chunk_size_bytes = event.chunk_size_bytes
             layout = layout_of(fetching.version, event.chunk_size_bytes)
             fetching.download = self._new_download(fetching.version, layout)
-            fetching.download.older = event.older
+            fetching.download.span_picker.older = event.older
             fetching.phase = Phase.RECOVERING
             return
 

@@ -206,10 +206,10 @@ class Downloads:
         of_packs = isinstance(self.wanted[version_id].version, PackGroup)
         max_bytes = span_max_bytes(self._file_workers, of_packs=of_packs)
         max_bytes = min(max_bytes, self.flights.buffers_bytes_max)
-        download.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), max_bytes)
+        download.pace.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), max_bytes)
         download.share_window(*self.flights.others_than(version_id))
 
-        span_bytes = min(download.span_length * layout.chunk_size_bytes, max_bytes)
+        span_bytes = min(download.pace.span_length * layout.chunk_size_bytes, max_bytes)
         buffer_bytes = min(max(span_bytes, layout.chunk_size_bytes), layout.size_bytes)
         capacity = self.flights.capacity(buffer_bytes)
         requests = download.requests(now_s, capacity)

@@ -230,7 +230,7 @@ class Fetching:
         if not self._expects_chunks() or now_s < self._missing_report_due_s():
             return 0
         self.missing_reported_at_s = now_s
-        return self.download.unreachable(now_s) if self.download is not None else 0
+        return self.download.availability.unreachable(now_s) if self.download is not None else 0
 
     def postpone_reachability_check(self, now_s: float) -> None:
         """The download is about to join its torrent, or a peer has delivered a chunk."""

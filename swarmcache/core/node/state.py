@@ -341,7 +341,7 @@ class NodeState:
                     download.peer_unchoked(node)
                     self._downloads.advance(version_id, now_s, effects)
                 if message.complete:
-                    download.peer_completed(node)
+                    download.availability.mark_complete(node)
                 if message.coming is not None:
                     download.peer_brings(node, message.coming, now_s)
                     self._downloads.advance(version_id, now_s, effects)

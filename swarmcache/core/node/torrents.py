@@ -145,7 +145,7 @@ class Torrents:
         if node not in fetching.download.peers:
             # Its introduction arrived before this node's.
             self.meet(partner.address, version_id, now_s, effects)
-        elif message.first and fetching.download.peer_restarted(node):
+        elif message.first and fetching.download.availability.discard_announcements(node):
             self._greet(partner, version_id, now_s, effects)
         return fetching.download
 
@@ -289,7 +289,9 @@ class Torrents:
         what they offer is not asked for yet.
         """
         download, trusting = fetching.download, fetching.trusts_untried_peers(now_s)
-        stranded = download.stranded(trust_untried=trusting) if download is not None else 0
+        stranded = (
+            download.availability.stranded(trust_untried=trusting) if download is not None else 0
+        )
         outages = self.outages(fetching, now_s) if stranded else {}
         if download is None or not outages:
             return
@@ -312,7 +314,12 @@ class Torrents:
         if node not in fetching.reported or fetching.download is None:
             return
         if others := [other for other in self.outages(fetching, now_s) if other != node]:
-            self._report(fetching, fetching.download.stranded(trust_untried=True), others, effects)
+            self._report(
+                fetching,
+                fetching.download.availability.stranded(trust_untried=True),
+                others,
+                effects,
+            )
         else:  # only a report that names a peer replaces the previous one
             self._report(fetching, 0, [node], effects)
             fetching.reported = ()
@@ -335,7 +342,7 @@ class Torrents:
         download = fetching.download
         assert download is not None, "complete without a download"
         for node in list(download.peers):
-            if download.peer_is_complete(node):
+            if download.availability.is_complete(node):
                 effects.append(SendToPeer(node, Gone(version_id)))
                 self.part(node, version_id, now_s)
             else:

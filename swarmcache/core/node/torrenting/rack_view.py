@@ -22,39 +22,32 @@ COMING_S = 2.0
 
 
 class RackView:
-    """The partners of one download in this node's rack. ``rack``: the rack's label."""
+    """The ``partners`` of one download in this node's rack. ``rack``: the rack's label."""
 
     def __init__(self, rack: str) -> None:
         self.label = rack
-        self._others: set[str] = set()
+        self.partners: set[str] = set()
         self._coming = 0
         self._by: dict[int, str] = {}  # the partner that fetches each incoming chunk
         self._timers: Timers[int] = Timers()
-
-    def __bool__(self) -> bool:
-        """Whether there is a partner in this rack."""
-        return bool(self._others)
-
-    def __contains__(self, node: str) -> bool:
-        return node in self._others
 
     def meet(self, node: str, rack: str) -> bool:
         """Add a partner if it is in this rack, and return whether it is. An empty label never
         matches."""
         if not rack or rack != self.label:
             return False
-        self._others.add(node)
+        self.partners.add(node)
         return True
 
     def part(self, node: str) -> None:
         """Remove a partner and its incoming chunks."""
-        self._others.discard(node)
+        self.partners.discard(node)
         for chunk in [chunk for chunk, by in self._by.items() if by == node]:
             self._forget(chunk)
 
     def brings(self, node: str, chunks: Sequence[int], now_s: float) -> None:
         """Replace the set of chunks that a partner is fetching from other racks."""
-        if node not in self._others:
+        if node not in self.partners:
             return
         former = [chunk for chunk, by in self._by.items() if by == node]
         for chunk in former:
@@ -90,5 +83,5 @@ class RackView:
         self._timers.check()
         assert self._coming == mask_of(self._by), "an incoming chunk without a partner"
         for chunk, node in self._by.items():
-            assert node in self._others, "an incoming chunk of a removed partner"
+            assert node in self.partners, "an incoming chunk of a removed partner"
             assert self._timers.at_s(chunk) is not None, "an incoming chunk without an expiry time"

@@ -140,10 +140,12 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
         assert request.length_bytes == self.download.layout.length_bytes(chunk)
         assert not self._in_lease(chunk)
         if any(other == chunk for other, _ in self.flying):
-            assert not self.download._missing & self.download._picker.available, "a needless hedge"
+            assert (
+                not self.download._chunks.missing & self.download.availability.picker.available
+            ), "a needless hedge"
 
     def _in_lease(self, chunk: int) -> bool:
-        return bool(self.download._reading >> chunk & 1)
+        return bool(self.download._chunks.reading >> chunk & 1)
 
     @precondition(lambda self: self.flying)
     @rule(data=st.data(), outcome=st.sampled_from(["arrived", "absent", "busy", "failed", "wrong"]))
@@ -210,15 +212,15 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
         self.download.check()
         assert set(chunks_in(self.download.held)) == self.held
         assert self.download.complete == (len(self.held) == self.count)
-        unreachable = self.download.unreachable(self.now_s)
+        unreachable = self.download.availability.unreachable(self.now_s)
         reach = {chunk for node in self.sources for chunk in chunks_in(self._mask(node))}
-        missing = set(chunks_in(self.download._missing))
+        missing = set(chunks_in(self.download._chunks.missing))
         assert set(chunks_in(unreachable)) >= missing - reach
         wake_at_s = self.download.wake_at_s(self.now_s)
         assert wake_at_s is None or wake_at_s > self.now_s or self._announcement_is_due()
 
     def _announcement_is_due(self) -> bool:
-        return self.download._announcer.wake_at_s() <= self.now_s
+        return self.download._announcements.wake_at_s() <= self.now_s
 
     def _mask(self, node: str) -> int:
         return self.download.peers[node].mask
@@ -380,7 +382,7 @@ def test_a_peer_with_another_digest_is_no_holder() -> None:
     download.remove_peer("a")
 
     assert asked(download) == []
-    assert download.conflicts == 1
+    assert download.availability.conflicts == 1
 
 
 def test_a_digest_is_forgotten_with_its_last_announcer() -> None:
@@ -425,7 +427,7 @@ def test_a_local_read_overrides_an_announced_digest() -> None:
     download.chunk_read(0, right(0))
 
     assert download.digests == (right(0),)
-    assert not download.peer_is_complete("a")
+    assert not download.availability.is_complete("a")
     assert told_chunks(download.announcements(1.0)) == Counter({("a", 0): 1})
 
 
@@ -463,7 +465,7 @@ def test_a_distrusted_peer_is_no_source_after_it_reconnects() -> None:
     announce(download, "a", 0)
 
     assert asked(download) == []
-    assert download.unreachable(0.0) == 0b1
+    assert download.availability.unreachable(0.0) == 0b1
 
 
 def test_a_slow_request_is_hedged_only_when_nothing_else_is_left() -> None:

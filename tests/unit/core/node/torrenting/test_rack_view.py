@@ -11,10 +11,10 @@ from swarmcache.core.node.torrenting.rack_view import COMING_S, RackView
 def test_only_nodes_with_the_same_non_empty_label_are_near() -> None:
     rack = RackView("r1")
     assert rack.meet("a", "r1") and not rack.meet("b", "r2") and not rack.meet("c", "")
-    assert rack and "a" in rack and "b" not in rack
+    assert rack.partners == {"a"}
 
     nowhere = RackView("")
-    assert not nowhere.meet("a", "") and not nowhere.meet("b", "r1") and not nowhere
+    assert not nowhere.meet("a", "") and not nowhere.meet("b", "r1") and not nowhere.partners
 
 
 def test_an_incoming_chunk_lasts_until_it_is_withdrawn_or_expires() -> None:
@@ -38,7 +38,7 @@ def test_removing_a_partner_removes_its_incoming_chunks() -> None:
     rack.brings("b", [0, 1], 0.0)
     rack.part("a")
 
-    assert rack.coming(0.0) == 0b10 and "a" not in rack
+    assert rack.coming(0.0) == 0b10 and "a" not in rack.partners
 
 
 STEPS = st.lists(
@@ -64,7 +64,7 @@ def test_no_incoming_chunk_outlasts_its_timeout(
                 rack.part(node)
             case "brings":
                 rack.brings(node, chunks, now_s)
-                told_s |= {chunk: now_s for chunk in chunks if node in rack}
+                told_s |= {chunk: now_s for chunk in chunks if node in rack.partners}
             case "came":
                 rack.came(sum(1 << chunk for chunk in chunks))
                 assert not any(rack.coming(now_s) >> chunk & 1 for chunk in chunks)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
 from swarmcache.core.node.events import AnswerOriginal, SpanProgressed
-from swarmcache.core.node.torrenting.download import HEDGE_MIN_S
+from swarmcache.core.node.torrenting.endgame import HEDGE_MIN_S
 from swarmcache.core.node.torrenting.spans import (
     SPAN_MAX_BYTES,
     RateMeter,
@@ -28,7 +28,7 @@ def offer(download, node, chunks, *, spans=True):
 
 def with_spans(chunk_count, length, peers="a"):
     download = fresh(chunk_count, peers=peers)
-    download.span_length = length
+    download.pace.span_length = length
     return download
 
 
@@ -143,7 +143,9 @@ def test_a_late_span_is_repeated_only_at_a_peer_that_serves_all_of_it():
 
 def test_a_span_ends_where_an_older_copy_differs():
     download = with_spans(8, 8)
-    download.older = (tuple(bytes(32) if chunk == 3 else right(chunk) for chunk in range(8)),)
+    download.span_picker.older = (
+        tuple(bytes(32) if chunk == 3 else right(chunk) for chunk in range(8)),
+    )
     offer(download, "a", range(8))
 
     requests = download.requests(0.0, WINDOW)
@@ -203,7 +205,7 @@ def test_a_large_torrent_shortens_the_spans_of_a_slower_peer_more(partners, coun
         offer(download, node, [chunk])
         download.requests(0.0, 1)
         download.chunk_arrived(chunk, node, elapsed_s)
-    download.span_length = 32
+    download.pace.span_length = 32
     offer(download, "b", range(8, 200))
 
     assert download.requests(1.0, 1)[0].count == count

@@ -1,0 +1,152 @@
+"""Which partner of a download has which chunk, and the digest that each chunk must have.
+
+The first digest announced for a chunk holds until all its announcers are gone. A partner with a
+different digest does not count as a holder. Sets of chunks are bit masks.
+
+Invariant: the picker counts the chunks that trusted partners have and this node does not; every
+held chunk has a digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+
+from swarmcache.chunks import DIGEST_BYTES, chunks_in
+from swarmcache.core.node.torrenting.chunk_picker import ChunkPicker
+from swarmcache.core.node.torrenting.chunk_states import ChunkStates
+from swarmcache.core.node.torrenting.peer_view import PeerView
+
+# The digest of a chunk that no partner has announced.
+UNKNOWN = b""
+
+
+class Availability:
+    """The chunks that the ``peers`` offer. ``conflicts``: how many announced chunks had a wrong
+    digest or number."""
+
+    def __init__(
+        self, chunk_count: int, chunks: ChunkStates, peers: dict[str, PeerView], rng: Random
+    ) -> None:
+        self.digests = [UNKNOWN] * chunk_count
+        self.picker = ChunkPicker(chunk_count, rng)
+        self.conflicts = 0
+        self._chunk_count = chunk_count
+        self._chunks = chunks
+        self._peers = peers
+
+    def unreachable(self, now_s: float) -> int:
+        """The missing chunks that no usable partner has."""
+        reach = 0
+        for peer in self._peers.values():
+            if peer.source and peer.not_before_s <= now_s:
+                reach |= peer.mask
+        return self._chunks.missing & ~reach
+
+    def stranded(self, *, trust_untried: bool) -> int:
+        """The chunks that are neither held, being read nor offered by a responsive peer.
+
+        With ``trust_untried``, every peer counts as responsive until a request to it fails.
+        """
+        stranded = self._chunks.full & ~self._chunks.held & ~self._chunks.reading
+        for peer in self._peers.values():
+            if peer.source and (peer.responsive or (trust_untried and not peer.error)):
+                stranded &= ~peer.mask
+        return stranded
+
+    def is_complete(self, node: str) -> bool:
+        """Whether this partner holds every chunk."""
+        peer = self._peers.get(node)
+        return peer is not None and (peer.complete or peer.mask == self._chunks.full)
+
+    def add(self, peer: PeerView, chunks: Sequence[int], digests: bytes) -> int:
+        """Count a peer as a holder of these chunks; ``digests`` are in their order.
+
+        Returns those that it was not known to have, and that have the expected digest.
+        """
+        known = self.digests
+        mask = 0
+        start = 0
+        for chunk in chunks:
+            digest = digests[start : start + DIGEST_BYTES]
+            start += DIGEST_BYTES
+            if chunk >= self._chunk_count:
+                self.conflicts += 1
+            elif known[chunk] == digest:
+                mask |= 1 << chunk
+            elif known[chunk] == UNKNOWN and peer.source:
+                known[chunk] = digest
+                mask |= 1 << chunk
+            else:
+                self.conflicts += 1
+
+        mask &= ~peer.mask
+        peer.mask |= mask
+        lacking = mask & ~self._chunks.held
+        if lacking and peer.source:
+            self.picker.add(lacking)
+        return mask
+
+    def remove(self, peer: PeerView, chunks: int) -> None:
+        """Stop counting a peer as a holder of these chunks."""
+        chunks &= peer.mask
+        peer.mask ^= chunks
+        if peer.source:
+            self.picker.remove(chunks & ~self._chunks.held)
+            self.forget_digests(chunks)
+
+    def distrust(self, peer: PeerView) -> None:
+        """Stop counting a peer as a holder, now and later."""
+        self.remove(peer, peer.mask)
+        peer.source = False
+
+    def discard_announcements(self, node: str) -> bool:
+        """Discard a partner's announcements. Returns whether there were any: those chunks were
+        never announced to it."""
+        peer = self._peers[node]
+        has_announced = peer.complete or peer.mask != 0
+        if has_announced:
+            self.remove(peer, peer.mask)
+            peer.complete = False
+        return has_announced
+
+    def mark_complete(self, node: str) -> None:
+        """A partner has announced that it holds every chunk."""
+        if node in self._peers:
+            self._peers[node].complete = True
+
+    def stop_counting(self, chunk: int) -> bool:
+        """This node now holds a chunk. Returns whether a trusted partner has it too."""
+        is_offered = self.picker.holders(chunk) > 0
+        self.picker.forget(chunk)
+        return is_offered
+
+    def restore_digests(self, digests: dict[int, bytes]) -> None:
+        """Take the digests of the chunks that an earlier attempt left on disk."""
+        for chunk, digest in digests.items():
+            self.digests[chunk] = digest
+
+    def set_digest(self, chunk: int, digest: bytes) -> None:
+        """Override what peers have announced with the digest of the source."""
+        if self.digests[chunk] not in (UNKNOWN, digest):
+            self.conflicts += 1
+            for peer in self._peers.values():
+                self.remove(peer, 1 << chunk)
+        self.digests[chunk] = digest
+
+    def forget_digests(self, chunks: int) -> None:
+        """Forget the digests of those chunks that are missing and have lost all announcers."""
+        for chunk in chunks_in(chunks & ~self.picker.available & self._chunks.missing):
+            self.digests[chunk] = UNKNOWN
+
+    def check(self) -> None:
+        """Assert the invariant."""
+        self.picker.check()
+        held = self._chunks.held
+        for chunk in chunks_in(held):
+            assert self.digests[chunk] != UNKNOWN, "a held chunk without a digest"
+
+        available = 0
+        for peer in self._peers.values():
+            available |= peer.mask if peer.source else 0
+        assert available & ~held == self.picker.available, "the picker miscounts"

@@ -1,0 +1,98 @@
+"""The endgame of a download: which late request is *hedged*, that is, repeated at a second peer.
+
+It begins when no partner offers a missing chunk. A retry (``window.py``) may be hedged at once, and
+any other request when it is overdue.
+"""
+
+from __future__ import annotations
+
+import math
+
+from swarmcache.core.node.torrenting.chunk_picker import ChunkPicker
+from swarmcache.core.node.torrenting.chunk_states import ChunkStates
+from swarmcache.core.node.torrenting.pace import Pace
+from swarmcache.core.node.torrenting.peer_picker import PeerPicker
+from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.window import Span, Window
+
+# A request is overdue when it has taken this many times as long as a typical one.
+HEDGE_FACTOR = 3.0
+HEDGE_MIN_S = 0.2
+HEDGES_MIN = 2  # and one more for every hundred chunks
+
+
+class Endgame:
+    """The hedges of one download. ``hedges``: how many there have been."""
+
+    def __init__(
+        self,
+        chunks: ChunkStates,
+        chunk_picker: ChunkPicker,
+        peer_picker: PeerPicker,
+        window: Window,
+        pace: Pace,
+    ) -> None:
+        self.hedges = 0
+        self._hedges_max = HEDGES_MIN + chunks.full.bit_length() // 100
+        self._chunks = chunks
+        self._chunk_picker = chunk_picker
+        self._peer_picker = peer_picker
+        self._window = window
+        self._pace = pace
+
+    def take_hedge(self, now_s: float) -> tuple[Span, PeerView] | None:
+        """The oldest late span that a second peer can serve, and that peer. Counts as a hedge."""
+        if not self._may_hedge():
+            return None
+
+        overdue_s = now_s - self._patience_s()
+        late = [
+            (since_s, first)
+            for since_s, first in self._asked_once()
+            if since_s <= overdue_s or self._window.retried >> first & 1
+        ]
+        for since_s, first in sorted(late):
+            span = self._window.spans[first]
+            others = [
+                peer
+                for peer in self._peer_picker.usable(span.chunks, span.chunks, now_s)
+                if peer.address.node not in span.asked and peer.mask & span.chunks == span.chunks
+                if peer.spans or span.count == 1
+                if since_s <= overdue_s or not peer.error
+            ]
+            if others:
+                self.hedges += 1
+                return span, self._peer_picker.fastest(others, self._pace.service_s)
+        return None
+
+    def wake_at_s(self, now_s: float) -> float:
+        """When the next request becomes overdue; infinite if none may be hedged."""
+        at_s = math.inf
+        if self._may_hedge():
+            patience_s = self._patience_s()
+            for since_s, _ in self._asked_once():
+                if now_s < since_s + patience_s < at_s:
+                    at_s = since_s + patience_s
+        return at_s
+
+    def _may_hedge(self) -> bool:
+        if not self._window.spans or self.hedges >= self._hedges_max:
+            return False
+        return not self._chunks.missing & self._chunk_picker.available
+
+    def _patience_s(self) -> float:
+        """After how long a request is overdue."""
+        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._pace.request_s)
+
+    def _asked_once(self) -> list[tuple[float, int]]:
+        """The candidates for a hedge: the incomplete spans that only one peer was asked for.
+
+        Each is a pair: since when its stream has delivered nothing, and its first chunk.
+        """
+        held = self._chunks.held
+        return [
+            (max(since_s, stream.free_since_s), span.first)
+            for span in self._window.spans.values()
+            if len(span.asked) == 1 and span.chunks & ~held
+            for since_s, stream in span.asked.values()
+        ]

@@ -1,0 +1,93 @@
+"""The measured speed of a download's partners, and how much to request from each at once.
+
+``spans.py`` and ``streams.py`` have the formulas for a span's length and a pipeline's depth.
+"""
+
+from __future__ import annotations
+
+from swarmcache.chunks import ChunkLayout
+from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.spans import (
+    SPAN_MAX_BYTES,
+    SPAN_MAX_S,
+    smooth,
+    span_bytes,
+    span_length,
+)
+from swarmcache.core.node.torrenting.streams import pipeline_depth
+
+# A peer is slow if it takes this many times longer than the average.
+SLOW_FACTOR = 2.0
+
+
+class Pace:
+    """The pace of one download. ``of_packs``: it is a group of packs.
+
+    ``request_s``, ``service_s``: a stream's smoothed time per request and per chunk, or 0.
+    ``span_length``, ``span_max_bytes``: the limits of a new request.
+    """
+
+    def __init__(self, layout: ChunkLayout, *, of_packs: bool) -> None:
+        self.request_s = 0.0
+        self.service_s = 0.0
+        self.span_length = 1
+        self.span_max_bytes = SPAN_MAX_BYTES
+        self._layout = layout
+        self._of_packs = of_packs
+        self._partners_most = 0  # the peak, since complete partners leave
+
+    def count_partners(self, partners: int) -> None:
+        """The download has this many partners now."""
+        self._partners_most = max(self._partners_most, partners)
+
+    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int) -> None:
+        """Size the following spans for the rate at which this node receives.
+
+        Its other ``downloads`` count as further work of this size.
+        """
+        work_bytes = self._layout.size_bytes * downloads
+        self.span_max_bytes = max_bytes
+        size_bytes = span_bytes(bytes_per_s, work_bytes, self._partners_most, max_bytes)
+        if self._of_packs:
+            size_bytes += size_bytes // 2  # packs vary in size, and a span that is too long is cut
+        self.span_length = span_length(size_bytes, self._layout.chunk_size_bytes)
+
+    def measure(self, count: int, request_s: float) -> None:
+        """Update the averages after a span of ``count`` chunks has arrived."""
+        self.request_s = smooth(self.request_s, request_s)
+        self.service_s = smooth(self.service_s, request_s / count)
+
+    def measure_peer(
+        self, peer: PeerView, count: int, request_s: float, turnaround_s: float
+    ) -> bool:
+        """Update the speed and the pipeline depth of the peer that has delivered that span.
+
+        Returns whether it is worth asking again: it is trusted and not slow.
+        """
+        peer.service_s = smooth(peer.service_s, request_s / count)
+        if not peer.source or peer.service_s >= SLOW_FACTOR * self.service_s:
+            self.stop_pipelining(peer)
+            return False
+
+        peer.turnaround_s = smooth(peer.turnaround_s, turnaround_s / count)
+        peer.depth = pipeline_depth(peer.turnaround_s, peer.service_s)
+        return True
+
+    def stop_pipelining(self, peer: PeerView) -> None:
+        """Send this peer one request at a time, until it delivers at the usual speed."""
+        peer.depth = 1
+
+    def span_length_of(self, peer: PeerView) -> int:
+        """The most chunks to request from this peer at once.
+
+        A slow peer gets shorter spans. One that has failed may have missed a span's deadline.
+
+        A short span takes longer per chunk, so a peer that was unlucky once would keep looking
+        slow. So it may also take its share of ``SPAN_MAX_S``, which is less in a large torrent.
+        """
+        count = self.span_length if peer.spans and not peer.failures else 1
+        if count > 1 and peer.service_s:
+            usual_s = count * self.service_s
+            allowed_s = max(SLOW_FACTOR * usual_s, SPAN_MAX_S / self._partners_most**2)
+            count = min(count, int(min(allowed_s, SPAN_MAX_S) / peer.service_s))
+        return max(count, 1)
