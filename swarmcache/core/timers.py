@@ -1,4 +1,4 @@
-"""A timer queue: one deadline per key, in a sorted list.
+"""A timer queue: one deadline per key, in a sorted list. Also the length of a backoff.
 
 A state machine with thousands of downloads moves some deadlines and asks for the earliest after
 every event; neither needs a scan. The queue reads no clock.
@@ -15,6 +15,8 @@ from typing import Generic, TypeVar
 from sortedcontainers import SortedList
 
 Key = TypeVar("Key", bound=Hashable)
+
+_DOUBLINGS_MAX = 64  # of a backoff; 1,024 would overflow a float
 
 
 class Timers(Generic[Key]):
@@ -86,3 +88,8 @@ class Timers(Generic[Key]):
         assert list(self._order) == sorted(self._entries.values()), "a deadline would be missed"
         first = self._order[0][0] if self._order else None
         assert self._next_at_s == first, "the first deadline would be missed"
+
+
+def backoff_s(failures: int, first_s: float, max_s: float) -> float:
+    """The wait after so many failures in a row, which doubles from ``first_s`` up to ``max_s``."""
+    return min(first_s * 2.0 ** min(failures - 1, _DOUBLINGS_MAX), max_s)

@@ -11,6 +11,7 @@ import math
 
 from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.core.node.torrenting.upload_slots import LAG_CHUNKS
+from swarmcache.core.timers import backoff_s
 
 # Backoff from a busy peer. Its upload slots change hands as fast as chunks arrive, so the backoff
 # starts at this many typical chunk times and doubles while the peer stays busy. Simulated with 60
@@ -69,7 +70,7 @@ class Backoffs:
             return False  # concurrent requests fail together, which counts as one failure
 
         peer.failures += 1
-        wait_s = min(FAILURE_BACKOFF_S * 2 ** (peer.failures - 1), FAILURE_BACKOFF_MAX_S)
+        wait_s = backoff_s(peer.failures, FAILURE_BACKOFF_S, FAILURE_BACKOFF_MAX_S)
         self._back_off(peer, now_s + wait_s)
         return True
 

@@ -14,7 +14,7 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
 from swarmcache.core.node.events import DialPeer, HangUp, NodeEffect
-from swarmcache.core.timers import Timers
+from swarmcache.core.timers import Timers, backoff_s
 from swarmcache.protocol.control import NodeAddress
 
 REDIAL_S = 1.0
@@ -146,7 +146,7 @@ class Partners:
                 del partner.versions[version_id]
         if partner.versions and self._dials(partner):
             partner.failures += 1
-            wait_s = min(REDIAL_S * 2 ** (partner.failures - 1), REDIAL_MAX_S)
+            wait_s = backoff_s(partner.failures, REDIAL_S, REDIAL_MAX_S)
             self._timers.set(node, now_s + (REDIAL_MAX_S if partner.dead else wait_s))
         elif partner.versions:
             self._timers.set(node, now_s + AWAITED_S)

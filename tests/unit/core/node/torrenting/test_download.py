@@ -14,6 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from swarmcache.chunks import ChunkLayout, FileVersion, chunks_in, full_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, OTHER_TURNS_S
+from swarmcache.core.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
 from swarmcache.core.node.torrenting.download import (
     Download,
 )
@@ -585,6 +586,18 @@ def test_a_busy_peer_is_retried_soon_and_a_failing_one_with_backoff() -> None:
 
     assert waits_s == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0]
     assert wake_at_s - now_s < 0.1
+
+
+def test_a_peer_that_fails_for_hours_is_still_retried() -> None:
+    download = fresh(1, peers="a")
+    announce(download, "a", 0)
+
+    for attempt in range(1100):  # 2 ** 1024 is too large for a float
+        now_s = attempt * FAILURE_BACKOFF_MAX_S
+        assert asked(download, now_s) == [(0, "a")]
+        download.peer_failed(0, "a", now_s)
+
+    assert download.wake_at_s(now_s) == now_s + FAILURE_BACKOFF_MAX_S
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.core.node.events import DialPeer, HangUp, NodeEffect
-from swarmcache.core.node.torrenting.partners import AWAITED_S, Partners
+from swarmcache.core.node.torrenting.partners import AWAITED_S, REDIAL_MAX_S, Partners
 from swarmcache.protocol.control import NodeAddress
 
 ME = "m:1"
@@ -114,6 +114,17 @@ def test_a_partner_that_never_dials_is_forgotten_despite_new_introductions() -> 
 
     partner = world.partners.get(LOWER.node)
     assert partner is None or len(partner.versions) <= 10
+
+
+def test_a_partner_that_is_unreachable_for_hours_is_still_dialled() -> None:
+    world = World()
+    world.wanted = {FILES[0]}
+    world.do("meet", HIGHER, FILES[0], 0.0)
+
+    for _ in range(1100):  # 2 ** 1024 is too large for a float
+        world.do("break", HIGHER, FILES[0], 0.0)
+        world.pass_time(REDIAL_MAX_S)
+        assert world.dialled == {HIGHER.node}
 
 
 def test_a_seed_does_not_redial_a_lost_partner() -> None:
