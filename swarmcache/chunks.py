@@ -20,6 +20,8 @@ from typing import Protocol
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
+
 DIGEST_BYTES = 32
 CHUNK_SIZE_MIN_BYTES = 256 * 1024
 CHUNK_SIZE_MAX_BYTES = 16 * 1024 * 1024
@@ -102,12 +104,12 @@ class FileVersion:
             return None
 
     @cached_property
-    def version_id(self) -> bytes:
+    def version_id(self) -> VersionId:
         """BLAKE3 over path, size, mtime and origin; 32 bytes. NUL cannot occur in a path."""
         name = b"\0".join(
             (self.path, b"%d" % self.size_bytes, b"%d" % self.mtime_ns, os.fsencode(self.origin))
         )
-        return blake3(name).digest()
+        return VersionId(blake3(name).digest())
 
     def settled_in_s(self, now_ns: int) -> float:
         """How long to wait before reading, so that a later write must change the timestamps.
@@ -209,21 +211,21 @@ class Manifest:
     """The digests of all chunks of one file version, in order."""
 
     layout: ChunkLayout
-    digests: tuple[bytes, ...]
+    digests: tuple[Digest, ...]
 
     @property
-    def root(self) -> bytes:
+    def root(self) -> Digest:
         """BLAKE3 over size, chunk size and the chunk digests in order; 32 bytes."""
         hasher = blake3(b"%d %d" % (self.layout.size_bytes, self.layout.chunk_size_bytes))
         hasher.update(b"".join(self.digests))
-        return hasher.digest()
+        return Digest(hasher.digest())
 
 
 @dataclass(frozen=True, slots=True)
 class SmallFile:
     """A whole file in memory. ``digest``: that of its chunk, or those of several, concatenated."""
 
-    version_id: bytes
+    version_id: VersionId
     digest: bytes
     data: bytes | memoryview
 
@@ -240,9 +242,10 @@ def chunk_digests(chunk_size_bytes: int, data: memoryview) -> bytes:
     return b"".join([blake3(data[at : at + chunk_size_bytes]).digest() for at in starts])
 
 
-def split_digests(digests: bytes) -> tuple[bytes, ...]:
+def split_digests(digests: bytes) -> tuple[Digest, ...]:
     """The digests in a concatenation of them."""
-    return tuple([digests[at : at + DIGEST_BYTES] for at in range(0, len(digests), DIGEST_BYTES)])
+    starts = range(0, len(digests), DIGEST_BYTES)
+    return tuple([Digest(digests[at : at + DIGEST_BYTES]) for at in starts])
 
 
 def full_mask(chunk_count: int) -> int:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, NoSpace
@@ -189,7 +190,7 @@ class Cache:
                 return source
         raise CacheDirUnusable("it is inside the cache directory but is not a cached copy")
 
-    def stream(self, version_id: bytes) -> None:
+    def stream(self, version_id: VersionId) -> None:
         """Exempt a version from ``min_age`` until a lookup that is not ``streamed``.
 
         Does nothing if another request has used it within ``min_age``. Raises LocalError.
@@ -259,14 +260,14 @@ class Cache:
                 found[place] = path
         return found
 
-    def adoption(self, version_id: bytes) -> tuple[float, bytes | None] | None:
+    def adoption(self, version_id: VersionId) -> tuple[float, bytes | None] | None:
         """When a replica was stored, and which newer version id it stands for, if any.
 
         See ``CacheIndex.adoption``.
         """
         return _first(self._disks.ask(lambda disk: disk.index.adoption(version_id)))
 
-    def adopt(self, version_id: bytes, adopted_as: bytes) -> bool:
+    def adopt(self, version_id: VersionId, adopted_as: bytes) -> bool:
         """Let a replica from an older release stand for a new id; see ``CacheIndex.adopt``."""
         return any(self._disks.ask(lambda disk: disk.index.adopt(version_id, adopted_as)))
 
@@ -293,27 +294,27 @@ class Cache:
             return directory.user_path(FileVersion(path, 0, 0), user)
         raise self._disks.nothing_left()
 
-    def place(self, version_id: bytes, user: str) -> ReplicaPlace | None:
+    def place(self, version_id: VersionId, user: str) -> ReplicaPlace | None:
         """Locate a replica without linking it; see ``CacheDir.place``. Raises CacheDirUnusable."""
         return _first(self._disks.ask(lambda disk: disk.place(version_id, user)))
 
-    def renew(self, version_id: bytes) -> bool:
+    def renew(self, version_id: VersionId) -> bool:
         """Mark a replica as used now; False if there is no valid one."""
         return any(self._disks.ask(lambda disk: disk.renew(version_id)))
 
-    def replicas(self) -> Iterator[bytes]:
+    def replicas(self) -> Iterator[VersionId]:
         """Version ids of all verified replicas. Raises LocalError."""
         return self._disks.chain(lambda disk: disk.replicas())
 
-    def manifest(self, version_id: bytes) -> Manifest | None:
+    def manifest(self, version_id: VersionId) -> Manifest | None:
         """The chunk digests of a replica; None if it is absent or its manifest is corrupt."""
         return _first(self._disks.ask(lambda disk: disk.manifest(version_id)))
 
-    def drop(self, version_id: bytes) -> None:
+    def drop(self, version_id: VersionId) -> None:
         """Remove a replica and all links to it, if it exists."""
         self._disks.for_each(lambda disk: disk.drop(version_id))
 
-    def make_durable(self, version_ids: Sequence[bytes]) -> None:
+    def make_durable(self, version_ids: Sequence[VersionId]) -> None:
         """Sync replicas to disk; see ``ReplicaChecks.make_durable`` and ``make_all_durable``."""
         if len(version_ids) == 1:
             self._disks.for_each(lambda disk: disk.checks.make_durable(version_ids[0]))
@@ -326,13 +327,13 @@ class Cache:
 
     def recover_undurable(
         self, after_piece: Callable[[int], None] = no_pause
-    ) -> Iterator[list[bytes]]:
+    ) -> Iterator[list[VersionId]]:
         """Re-hash unverified replicas after a crash; see ``ReplicaChecks.recover_undurable``."""
         return self._disks.chain(
             lambda disk: disk.checks.recover_undurable(_while_open(disk, after_piece))
         )
 
-    def stalest(self, before_s: float) -> bytes | None:
+    def stalest(self, before_s: float) -> VersionId | None:
         """The least recently verified replica, if that was before ``before_s``.
 
         Raises LocalError.
@@ -341,7 +342,7 @@ class Cache:
         return min((row for row in found if row is not None), default=(0.0, None))[1]
 
     def verify(
-        self, version_id: bytes, after_piece: Callable[[int], None] = no_pause
+        self, version_id: VersionId, after_piece: Callable[[int], None] = no_pause
     ) -> list[int] | None:
         """Re-hash a replica and return its corrupt chunks; see ``ReplicaChecks.verify``."""
         return _first(
@@ -350,7 +351,7 @@ class Cache:
             )
         )
 
-    def take_damaged(self) -> dict[bytes, Damaged | None]:
+    def take_damaged(self) -> dict[VersionId, Damaged | None]:
         """The copies that need repair; see ``ReplicaStore.take_damaged``."""
         return {
             version_id: damaged
@@ -358,7 +359,7 @@ class Cache:
             for version_id, damaged in directory.take_damaged().items()
         }
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         """Open a replica or partial file for serving; see ``CacheDir.open_source``."""
         return _first(self._disks.ask(lambda disk: _open_source(disk, version_id)))
 
@@ -387,13 +388,13 @@ class Cache:
                 self.unpin(version_id, None)
             yield page
 
-    def in_use(self, version_ids: Sequence[bytes]) -> set[bytes]:
+    def in_use(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
         """The replicas that a process has open or a client holds, for listings.
 
         Never blocks a process that opens one; the result is up to a second old (see ``OpenFiles``).
         Raises LocalError.
         """
-        files: dict[bytes, FileId] = {}
+        files: dict[VersionId, FileId] = {}
         for found in self._disks.require(lambda disk: disk.store.objects.ids(version_ids)):
             files |= found
         with ExitStack() as stack, disk_errors("find out which files are in use"):
@@ -402,11 +403,11 @@ class Cache:
             opened = self._disks.open_files.among(files.values())
         return {key for key, file in files.items() if file in opened or self.held(key)}
 
-    def held(self, version_id: bytes) -> bool:
+    def held(self, version_id: VersionId) -> bool:
         """Whether a client holds the replica."""
         return version_id in self._disks.held
 
-    def removal(self, version_id: bytes, user: User | None, even_pinned: bool) -> Removal:
+    def removal(self, version_id: VersionId, user: User | None, even_pinned: bool) -> Removal:
         """What ``remove`` would do. Raises LocalError."""
         for directory in self._disks.in_use:
             with directory.gate.visit():
@@ -416,7 +417,7 @@ class Cache:
         return Removal.ABSENT
 
     def remove(
-        self, version_id: bytes, user: User | None = None, even_pinned: bool = False
+        self, version_id: VersionId, user: User | None = None, even_pinned: bool = False
     ) -> Removal:
         """Remove a replica for one user or all; see ``CacheDir.remove``. Raises LocalError.
 
@@ -431,13 +432,13 @@ class Cache:
             self.unpin(version_id, None if user is None else user.uid)
         return found
 
-    def unlink_outdated(self, version_id: bytes, user: User) -> None:
+    def unlink_outdated(self, version_id: VersionId, user: User) -> None:
         """Remove a user's link to an outdated replica, unless it is pinned. Raises LocalError."""
         for directory in self._disks.in_use:
             with directory.gate.visit():
                 directory.unlink_outdated(version_id, user)
 
-    def pin(self, version_id: bytes, uid: int) -> bool:
+    def pin(self, version_id: VersionId, uid: int) -> bool:
         """Pin a file version until the same user unpins it; False if it is not cached.
 
         Recorded on every disk, so that it applies wherever the file is fetched to. Raises
@@ -448,7 +449,7 @@ class Cache:
             self.unpin(version_id, uid)
         return any(here)
 
-    def unpin(self, version_id: bytes, uid: int | None) -> None:
+    def unpin(self, version_id: VersionId, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins. Raises LocalError."""
         self._disks.for_each(lambda disk: disk.unpin(version_id, uid))
 
@@ -554,7 +555,7 @@ class Cache:
         """Place a file on the same disk as the rest of the source directory ``tree``."""
         self._placement.keep_together(tree, path)
 
-    def read_files(self, version_ids: Sequence[bytes]) -> list[SmallFile]:
+    def read_files(self, version_ids: Sequence[VersionId]) -> list[SmallFile]:
         """Read the single-chunk replicas among these, to serve them to a peer."""
         found = self._disks.ask(lambda disk: disk.read_files(version_ids))
         return [file for files in found for file in files]
@@ -575,7 +576,7 @@ class Cache:
         room_bytes = self._disks.require(lambda disk: disk.attainable_bytes(user))
         return needed_bytes, sum(room_bytes)
 
-    def charged(self, version_ids: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
+    def charged(self, version_ids: Sequence[VersionId]) -> dict[VersionId, tuple[str, ...]]:
         """The names of the users who are charged for each replica. Raises LocalError."""
         found = self._disks.require(lambda disk: disk.index.charged(version_ids))
         return {version_id: users for of_disk in found for version_id, users in of_disk.items()}
@@ -601,22 +602,24 @@ class Cache:
         """``CacheDir.pinnable_bytes``, summed over the disks. Slow. Raises LocalError."""
         return sum(self._disks.require(lambda disk: disk.pinnable_bytes()))
 
-    def hold(self, version_id: bytes) -> None:
+    def hold(self, version_id: CopyId) -> None:
         """Protect a file version, cached or not, from eviction until ``release``."""
         self._disks.hold(version_id)
 
-    def release(self, version_id: bytes) -> None:
+    def release(self, version_id: CopyId) -> None:
         """End one ``hold``."""
         self._disks.release(version_id)
 
-    def tell_before_evicting(self, tell: Callable[[Sequence[bytes]], Future[None]]) -> None:
+    def tell_before_evicting(self, tell: Callable[[Sequence[VersionId]], Future[None]]) -> None:
         """Have ``tell`` called, in a worker thread, with the replicas about to be evicted.
 
         Eviction continues when the returned future is done.
         """
         self._hooks.notify = tell
 
-    def ask_before_evicting(self, ask: Callable[[Sequence[bytes]], Mapping[bytes, int]]) -> None:
+    def ask_before_evicting(
+        self, ask: Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
+    ) -> None:
         """Have ``ask`` called, in a worker thread, with the eviction candidates.
 
         It returns promptly with the number of other nodes that have each one, where that is known.
@@ -712,7 +715,7 @@ def together(directories: Iterable[DirectoryStatus]) -> DiskStatus:
     )
 
 
-def _open_source(directory: CacheDir, version_id: bytes) -> ChunkSource | None:
+def _open_source(directory: CacheDir, version_id: VersionId) -> ChunkSource | None:
     """Open a chunk source that stays inside the disk's gate until it is closed."""
     with ExitStack() as stack:
         stack.enter_context(directory.gate.visit())

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.config import Config
@@ -201,14 +202,14 @@ class Daemon:
         listen, transfer = self._config.daemon.listen, self._config.transfer
         loop = asyncio.get_running_loop()
 
-        def on_uploaded(_version_id: bytes, size_bytes: int, _peer: bytes) -> None:
+        def on_uploaded(_version_id: VersionId, size_bytes: int, _peer: bytes) -> None:
             self._traffic.uploaded_bytes += size_bytes
 
-        def on_unreadable(version_id: bytes) -> None:
+        def on_unreadable(version_id: VersionId) -> None:
             for member_id in self._groups.member_ids(version_id):
                 loop.call_soon_threadsafe(self._maintenance.check_unreadable, member_id)
 
-        def on_slot_free(peer: bytes, version_id: bytes) -> None:
+        def on_slot_free(peer: bytes, version_id: VersionId) -> None:
             self._context.submit(events.UploadSlotFree(version_id, peer.decode(errors="replace")))
 
         self._chunk_server = ChunkServer(

@@ -9,6 +9,7 @@ from random import Random
 from aiohttp import web
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import HostPort
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected, TimePassed
 from swarmcache.core.tracker.state import TrackerState
@@ -22,7 +23,7 @@ def busy_tracker(node_count: int, file_count: int) -> TrackerState:
     rng = Random(1)
     at_s = now_s()
     state = TrackerState(rng, slots_max=lambda _: 8, peers_max=4, now_s=at_s)
-    files = [rng.randbytes(32) for _ in range(file_count)]
+    files = [VersionId(rng.randbytes(32)) for _ in range(file_count)]
     for number in range(node_count):
         host = f"10.0.{number >> 8}.{number & 255}:7381"
         address = control.NodeAddress(host, 7382, f"node{number}")

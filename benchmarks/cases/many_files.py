@@ -24,6 +24,7 @@ from blake3 import blake3
 
 from benchmarks.tools.local_cluster import LocalCluster, Node
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, choose_chunk_size
 from swarmcache.client.daemon_client import Client
 from swarmcache.config import load
@@ -153,7 +154,7 @@ class _Bench:
         name = version.version_id.hex()
         path = os.fsencode(self._objects() / name[:2] / name)
         layout = ChunkLayout(version.size_bytes, choose_chunk_size(version.size_bytes))
-        manifest = Manifest(layout, (blake3(DATA).digest(),))
+        manifest = Manifest(layout, (Digest(blake3(DATA).digest()),))
         _write(path + b".manifest", encode_manifest(version, manifest), 0o600)
         _write(path, DATA, 0o444)
         os.utime(path, ns=(10**18, version.mtime_ns))

@@ -33,6 +33,7 @@ import uvloop
 from benchmarks.tools.bare_link import BareLink
 from benchmarks.tools.local_cluster import clean_environment, console_script
 from benchmarks.tools.report import Figure, Options, Skipped, Spread, table
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import HostPort
 from swarmcache.core.node.session import (
     HEARTBEAT_BUSY_S,
@@ -222,7 +223,9 @@ async def _restart(
 ) -> list[Figure]:
     """All nodes hold the same files."""
     batches = [
-        control.encode(control.Replicas([os.urandom(32) for _ in range(ANNOUNCE_BATCH)], True))
+        control.encode(
+            control.Replicas([VersionId(os.urandom(32)) for _ in range(ANNOUNCE_BATCH)], True)
+        )
         for _ in range(replicas // ANNOUNCE_BATCH)
     ]
     async with _cluster(command, directory, encrypt) as cluster:
@@ -287,7 +290,7 @@ async def _crowd(
         cpu_s, began_s = cluster.tracker.cpu_s(), time.monotonic()
         await asyncio.sleep(steady_s)
         cores = (cluster.tracker.cpu_s() - cpu_s) / (time.monotonic() - began_s)
-        join = control.Join(os.urandom(32), "nfs:/export", "user", 1 << 30, 1 << 20)
+        join = control.Join(VersionId(os.urandom(32)), "nfs:/export", "user", 1 << 30, 1 << 20)
         began_s = time.monotonic()
         for node in nodes:
             node.send(join)

@@ -32,6 +32,7 @@ from simulations.model.cluster import Cluster
 from simulations.model.faults import Fault, Faults
 from simulations.model.nodes import Node
 from simulations.model.writers import Writer
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import AnswerHolders, HoldersWanted
 from swarmcache.core.node.fetching import ABANDON_S
@@ -183,7 +184,7 @@ class _Run:
         for delay_s, index in output.readers:
             self.clients.want_at(now_s + delay_s, Client(cluster.node_list[index], path))
 
-    def _query(self, due: tuple[int, HolderQuery, bytes]) -> None:
+    def _query(self, due: tuple[int, HolderQuery, VersionId]) -> None:
         request, query, path = due
         node = self.cluster.node_list[query.node]
         if node.alive:

@@ -18,6 +18,7 @@ from simulations.model.clients import Clients
 from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
+from swarmcache.base.ids import VersionId
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrenting.endgame import HEDGES_MIN
 from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
@@ -91,12 +92,12 @@ class Watch:
     def __init__(self, cluster: Cluster, clients: Clients) -> None:
         self._cluster = cluster
         self._clients = clients
-        self._held: dict[tuple[str, bytes], Held] = {}
-        self._held_before: dict[tuple[str, bytes], Held] = {}
-        self._announced: dict[tuple[str, str, bytes], Announced] = {}
+        self._held: dict[tuple[str, VersionId], Held] = {}
+        self._held_before: dict[tuple[str, VersionId], Held] = {}
+        self._announced: dict[tuple[str, str, VersionId], Announced] = {}
         self.expect_announcements = False
         self.expect_few_requests = False  # a tracker that is new or cut off misses hung nodes
-        self._waits: dict[tuple[str, bytes], Wait] = {}
+        self._waits: dict[tuple[str, VersionId], Wait] = {}
         self.evaluated: Counter[str] = Counter()
         cluster.engine.at(cluster.engine.now_s, self._poll, None)
 
@@ -226,7 +227,7 @@ class Watch:
         """
         self._cluster.readings.on_range = self._check_range
 
-    def _check_range(self, reader: Node, version_id: bytes, chunks: range) -> None:
+    def _check_range(self, reader: Node, version_id: VersionId, chunks: range) -> None:
         for node in self._cluster.node_list:
             # The latest poll may have come just before the announcement.
             held = self._held_before.get((node.name, version_id))

@@ -34,6 +34,7 @@ from simulations.model.source_reads import Readings
 from simulations.model.tracker_host import Host
 from simulations.model.transfers import Transfers
 from simulations.model.writers import Writers
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.failover import TrackerReached
 from swarmcache.core.node.events import (
@@ -339,7 +340,7 @@ class Cluster(Runtime):
         version = self._waited_for(node, effect.request, effect.version_id)
         self._return_copy(node, effect.request, version)
 
-    def _waited_for(self, node: Node, request: int, version_id: bytes) -> FileVersion:
+    def _waited_for(self, node: Node, request: int, version_id: VersionId) -> FileVersion:
         version = node.waiting.get(request)
         if version is None or version.version_id != version_id:
             raise SimulationFailed(

@@ -24,6 +24,7 @@ from simulations.model.nodes import Node
 from simulations.model.pack_readers import ClientSession, PackRead
 from simulations.model.runtime import Runtime
 from simulations.model.source_directory import SOURCE, SourceDirectory
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.grants import client_left
@@ -66,7 +67,7 @@ class _Daemon:
     queue: deque[tuple[_Request, ev.Scanned]] = field(default_factory=deque)
     copy: Snapshot | None = None  # if it is complete
     scanned_s: float = 0.0
-    unpacked: set[bytes] = field(default_factory=set)
+    unpacked: set[Digest] = field(default_factory=set)
 
 
 class Directories:

@@ -21,6 +21,7 @@ from simulations.model.pack_readers import ClientSession
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER
 from simulations.model.source_directory import SOURCE, SourceDirectory
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_groups import reads_of, segment_of_read
@@ -84,7 +85,7 @@ class Builds:
         self.groups = groups
         self.running: dict[Node, Build] = {}
         self.waiters: dict[int, Callable[[NodeAnswer], None]] = {}
-        self.packs: set[bytes] = set()
+        self.packs: set[VersionId] = set()
         self.unpack_s = 0.0
         self._numbers = count(REQUESTS_FROM)
         groups.on_pack = self._pack_arrived
@@ -175,11 +176,11 @@ class Build:
         node: Node,
         source: SourceDirectory,
         session: ClientSession,
-        unpacked: set[bytes],
+        unpacked: set[Digest],
         post: Callable[[ev.RequestEvent], None],
     ) -> None:
         self.session = session
-        self.downloads: dict[bytes, _Download] = {}
+        self.downloads: dict[VersionId, _Download] = {}
         self._builds = builds
         self._runtime = builds.runtime
         self._node = node

@@ -12,6 +12,7 @@ from simulations.model.disks import NoSpace, Replica, content_digest, content_di
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, POLICIES, USER
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion
 from swarmcache.core.eviction import replicas_elsewhere_first
 from swarmcache.core.node.events import (
@@ -63,7 +64,7 @@ class DiskWork:
         # Offered replicas that await a decision, by request: the node and its incarnation.
         self.offers: dict[int, tuple[Node, int]] = {}
         # Pending holder queries: the reservation, and the file versions that were queried.
-        self._asked: dict[int, tuple[tuple[Node, int, ReserveSpace], list[bytes]]] = {}
+        self._asked: dict[int, tuple[tuple[Node, int, ReserveSpace], list[VersionId]]] = {}
 
     def reserve(self, node: Node, effect: ReserveSpace) -> None:
         """Carry out ``ReserveSpace``."""
@@ -141,7 +142,7 @@ class DiskWork:
             self._runtime.post(reserving[0], RequestGone(number))
             self._resume((reserving, {}))
 
-    def _resume(self, reply: tuple[tuple[Node, int, ReserveSpace], dict[bytes, int]]) -> None:
+    def _resume(self, reply: tuple[tuple[Node, int, ReserveSpace], dict[VersionId, int]]) -> None:
         (node, incarnation, _), _ = reply
         if node.incarnation == incarnation and node.stopped:
             node.inbox.append((self._resume, reply))
@@ -149,12 +150,12 @@ class DiskWork:
             self._make_space(*reply)
 
     def _make_space(
-        self, reserving: tuple[Node, int, ReserveSpace], elsewhere: dict[bytes, int]
+        self, reserving: tuple[Node, int, ReserveSpace], elsewhere: dict[VersionId, int]
     ) -> None:
         node, _, effect = reserving
         version_id = effect.version.version_id
         needed_bytes = self._needed_bytes(node, effect)
-        victims: list[bytes] = []
+        victims: list[VersionId] = []
         try:
             if needed_bytes:
                 victims = node.disk.victims(needed_bytes, self._engine.now_s, elsewhere)
@@ -168,7 +169,7 @@ class DiskWork:
         fault = node.trap("disk slow")
         self._reserved(node, effect, fault.duration_s if fault is not None else 0.0)
 
-    def publish(self, node: Node, version_id: bytes) -> None:
+    def publish(self, node: Node, version_id: VersionId) -> None:
         """Carry out ``PublishFile``. Raises SimulationFailed unless every chunk is correct."""
         replica = node.disk.replicas[version_id]
         digests = tuple(replica.digests.get(chunk) for chunk in range(replica.layout.chunk_count))
@@ -185,7 +186,7 @@ class DiskWork:
         publishing = (node, node.incarnation, version_id)
         self._engine.at(self._engine.now_s + delay_s, self._publish, publishing)
 
-    def _publish(self, publishing: tuple[Node, int, bytes]) -> None:
+    def _publish(self, publishing: tuple[Node, int, VersionId]) -> None:
         node, incarnation, version_id = publishing
         if node.incarnation != incarnation:
             return
@@ -280,7 +281,7 @@ class DiskWork:
             replica.active = False
             replica.last_used_s = self._engine.now_s
 
-    def files_announced(self, node: Node, version_ids: Sequence[bytes]) -> None:
+    def files_announced(self, node: Node, version_ids: Sequence[VersionId]) -> None:
         """Record that the state machine knows of these published small files."""
         for version_id in version_ids:
             replica = node.disk.replicas.get(version_id)
@@ -306,15 +307,15 @@ class DiskWork:
         elif replica is not None:
             replica.active = False
 
-    def _lost(self, lost: tuple[Node, bytes]) -> None:
+    def _lost(self, lost: tuple[Node, VersionId]) -> None:
         self.lose(*lost)
 
-    def lose(self, node: Node, version_id: bytes) -> None:
+    def lose(self, node: Node, version_id: VersionId) -> None:
         """Remove a replica and notify the state machine."""
         node.disk.remove(version_id)
         self._runtime.post(node, ReplicaDropped(version_id))
 
-    def lose_disk(self, node: Node, version_ids: Collection[bytes]) -> None:
+    def lose_disk(self, node: Node, version_ids: Collection[VersionId]) -> None:
         """Lose a disk that held these file versions. Their downloads must restart."""
         for version_id, replica in list(node.disk.replicas.items()):
             if version_id not in version_ids:
@@ -325,7 +326,7 @@ class DiskWork:
                 self._runtime.post(node, WriteFailed(version_id, "the disk is lost"))
         self._runtime.post(node, ReplicasLost())
 
-    def _check(self, checking: tuple[Node, int, bytes]) -> None:
+    def _check(self, checking: tuple[Node, int, VersionId]) -> None:
         """Verify a replica and re-fetch its corrupt chunks."""
         node, incarnation, version_id = checking
         replica = node.disk.replicas.get(version_id)

@@ -21,6 +21,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.eviction import Candidate, Policy, choose_victims, replicas_elsewhere_first
 from swarmcache.core.group_layout import GroupLayout
@@ -41,7 +42,7 @@ class Replica:
     """
 
     layout: ChunkLayout
-    digests: dict[int, bytes]
+    digests: dict[int, Digest]
     published: bool = False
     active: bool = False
     settled: bool = False
@@ -67,13 +68,13 @@ class GroupOnDisk:
 
     group: BaseGroup
     chunks: set[int]
-    reserved: dict[bytes, Replica] = field(default_factory=dict)
+    reserved: dict[VersionId, Replica] = field(default_factory=dict)
 
     @property
     def layout(self) -> GroupLayout:
         return self.group.layout
 
-    def members(self, chunk: int) -> list[bytes]:
+    def members(self, chunk: int) -> list[VersionId]:
         return [self.group.member_ids[index] for index in self.layout.members(chunk)]
 
     def is_complete(self, member: int) -> bool:
@@ -94,15 +95,15 @@ class Disk:
         self.capacity_bytes = capacity_bytes
         self.min_age_s = min_age_s
         self.policy = policy
-        self.replicas: dict[bytes, Replica] = {}
-        self.groups: dict[bytes, GroupOnDisk] = {}
+        self.replicas: dict[VersionId, Replica] = {}
+        self.groups: dict[VersionId, GroupOnDisk] = {}
         self.used_bytes = 0
 
-    def layout(self, version_id: bytes) -> ChunkLayout:
+    def layout(self, version_id: VersionId) -> ChunkLayout:
         """That of a replica, a partial file or a group."""
         return (self.replicas.get(version_id) or self.groups[version_id]).layout
 
-    def digest(self, version_id: bytes, chunk: int) -> bytes | None:
+    def digest(self, version_id: VersionId, chunk: int) -> Digest | None:
         """The digest of what a peer would be sent for a chunk; None if it is absent."""
         if (replica := self.replicas.get(version_id)) is not None:
             return replica.digests.get(chunk)
@@ -116,7 +117,9 @@ class Disk:
             return None
         return corrupted(right) if any(each and each.corrupt for each in members) else right
 
-    def victims(self, size_bytes: int, now_s: float, elsewhere: Mapping[bytes, int]) -> list[bytes]:
+    def victims(
+        self, size_bytes: int, now_s: float, elsewhere: Mapping[VersionId, int]
+    ) -> list[VersionId]:
         """The replicas to evict so that a file of this size fits. Raises NoSpace.
 
         ``elsewhere``: how many other nodes hold each replica, where known.
@@ -148,7 +151,7 @@ class Disk:
         for victim in victims:
             spare = freed_bytes - victim.freed_bytes >= missing_bytes
             assert not spare, "a victim was evicted needlessly"
-        return [victim.version_id for victim in victims]
+        return [VersionId(victim.copy_id) for victim in victims]
 
     def lacks(self, size_bytes: int) -> bool:
         """Whether a file of this size needs an eviction."""
@@ -163,11 +166,11 @@ class Disk:
         """Whether the replica is neither held nor pinned."""
         return not replica.holds and not replica.pinned
 
-    def evict(self, version_id: bytes) -> None:
+    def evict(self, version_id: VersionId) -> None:
         assert self.is_unused(self.replicas[version_id]), "evicted a file that is held or pinned"
         self.remove(version_id)
 
-    def begin(self, version_id: bytes, layout: ChunkLayout) -> dict[int, bytes]:
+    def begin(self, version_id: VersionId, layout: ChunkLayout) -> dict[int, Digest]:
         """Reserve space. Returns the digests of the chunks that an earlier attempt left."""
         former = self.replicas.get(version_id)
         if former is not None and former.layout == layout and not former.published:
@@ -178,17 +181,17 @@ class Disk:
         self.used_bytes += layout.size_bytes
         return {}
 
-    def remove(self, version_id: bytes) -> None:
+    def remove(self, version_id: VersionId) -> None:
         """Remove a replica or partial file, if present."""
         replica = self.replicas.pop(version_id, None)
         if replica is not None:
             self.used_bytes -= replica.layout.size_bytes
 
-    def published(self) -> list[bytes]:
+    def published(self) -> list[VersionId]:
         """The ids of the published file versions."""
         return [version_id for version_id, each in self.replicas.items() if each.published]
 
-    def invalidate(self, version_id: bytes, kept: Iterable[int]) -> None:
+    def invalidate(self, version_id: VersionId, kept: Iterable[int]) -> None:
         """Turn a replica back into a partial file with the correct chunks among ``kept``."""
         replica = self.replicas[version_id]
         right = {
@@ -205,17 +208,17 @@ class Disk:
 
 
 @lru_cache(maxsize=16)
-def content_digests(version_id: bytes, layout: ChunkLayout) -> tuple[bytes, ...]:
+def content_digests(version_id: VersionId, layout: ChunkLayout) -> tuple[Digest, ...]:
     """The correct digests of all chunks of a file, in order."""
     return tuple(content_digest(version_id, layout, each) for each in range(layout.chunk_count))
 
 
-def content_digest(version_id: bytes, layout: ChunkLayout, chunk: int) -> bytes:
+def content_digest(version_id: VersionId, layout: ChunkLayout, chunk: int) -> Digest:
     """The correct 32-byte symbolic digest of a chunk: its file version, offset and length."""
     offset = layout.offset_bytes(chunk).to_bytes(8, "little")
-    return version_id[:16] + offset + layout.length_bytes(chunk).to_bytes(8, "little")
+    return Digest(version_id[:16] + offset + layout.length_bytes(chunk).to_bytes(8, "little"))
 
 
-def corrupted(digest: bytes) -> bytes:
+def corrupted(digest: Digest) -> Digest:
     """The symbolic digest of the same content with a flipped bit."""
-    return bytes([digest[0] ^ 1]) + digest[1:]
+    return Digest(bytes([digest[0] ^ 1]) + digest[1:])

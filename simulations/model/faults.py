@@ -20,6 +20,7 @@ from simulations.model.nodes import Node, Trap
 from simulations.model.processes import Processes
 from simulations.model.wires import TRACKER, FirewallRule, Partition
 from simulations.model.writers import Writer
+from swarmcache.base.ids import VersionId
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +300,7 @@ class Faults:
         self._cluster.change_source(path)
         return True
 
-    def _some_replica(self, node: Node, fault: Fault) -> bytes | None:
+    def _some_replica(self, node: Node, fault: Fault) -> VersionId | None:
         held = [
             version_id
             for version_id, replica in node.disk.replicas.items()

@@ -14,6 +14,7 @@ from simulations.model.disk_work import DiskWork
 from simulations.model.disks import GroupOnDisk, NoSpace, content_digests
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, BaseGroup, Group, PackGroup
@@ -91,7 +92,7 @@ class GroupWork:
         while node.disk.groups:
             self._end(node, node.disk.groups.popitem()[1])
 
-    def store(self, node: Node, version_id: bytes, chunks: Iterable[int]) -> bool:
+    def store(self, node: Node, version_id: VersionId, chunks: Iterable[int]) -> bool:
         """Publish the members that these chunks complete. False if their disk has been lost."""
         found = node.disk.groups[version_id]
         new = [chunk for chunk in chunks if chunk not in found.chunks]

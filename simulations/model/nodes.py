@@ -19,6 +19,7 @@ from simulations.engine.network import Link
 from simulations.model.disks import Disk
 from simulations.model.racks import Rack
 from simulations.model.settings import POLICIES, ClusterSettings
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.failover import Election
 from swarmcache.core.node.state import NodeState
@@ -96,8 +97,8 @@ class Node:
         self.upload_slots = UploadSlots(self.settings.uploads_max)
         self.distrusted: set[str] = set()
         # When the tracker's last notice arrived that a file version waits for a slot.
-        self.queued_s: dict[bytes, float] = {}
-        self.pending_io: Counter[bytes] = Counter()
+        self.queued_s: dict[VersionId, float] = {}
+        self.pending_io: Counter[VersionId] = Counter()
         self.inbox: list[tuple[Callable[[Any], None], object]] = []
 
     def terminate(self) -> None:

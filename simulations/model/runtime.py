@@ -20,6 +20,7 @@ from simulations.model.settings import FILE_SERVER, ClusterSettings
 from simulations.model.trace import Trace
 from simulations.model.tracker_host import Host, TrackerHost
 from simulations.model.wires import Wires
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import (
     NodeEffect,
@@ -37,7 +38,7 @@ EVENTS_MAX = 100_000_000
 SPINS_MAX = 20
 
 # The end of an operation: its node, incarnation and file version, and the resulting events.
-Completion: TypeAlias = tuple[Node, int, bytes | None, tuple[NodeEvent, ...]]
+Completion: TypeAlias = tuple[Node, int, VersionId | None, tuple[NodeEvent, ...]]
 
 
 class Runtime:
@@ -61,7 +62,7 @@ class Runtime:
         self.tracker = TrackerHost(settings)
         hosts = [*self.nodes, self.tracker.name]
         self.cpus = {name: Cpu(self.engine, settings.cpu_cost) for name in hosts}
-        self.versions: dict[bytes, FileVersion] = {}
+        self.versions: dict[VersionId, FileVersion] = {}
         self.wires = Wires(self.engine, settings.latency_s)
         self._until_check = settings.check_every
         # The tracker's check visits every node.
@@ -184,12 +185,12 @@ class Runtime:
                 host.armed_s = at_s
                 self.engine.at(max(at_s, self.engine.now_s), self._wake, host)
 
-    def soon(self, node: Node, *events: NodeEvent, version_id: bytes | None = None) -> None:
+    def soon(self, node: Node, *events: NodeEvent, version_id: VersionId | None = None) -> None:
         """Deliver events at this instant, after the current call has returned."""
         self.after(0.0, node, *events, version_id=version_id)
 
     def after(
-        self, delay_s: float, node: Node, *events: NodeEvent, version_id: bytes | None = None
+        self, delay_s: float, node: Node, *events: NodeEvent, version_id: VersionId | None = None
     ) -> None:
         """Deliver events to this incarnation of a node after a delay.
 

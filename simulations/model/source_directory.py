@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.pack_groups import pack_group
 from swarmcache.core.directories.revision import Revised, Revision
@@ -40,8 +41,8 @@ class SourceDirectory:
         self._files_per_pack = files_per_pack
         self._changed_s: dict[bytes, list[float]] = {name: [] for name in self.names}
         # Shared by all nodes, which saves time and memory.
-        self._snapshots: dict[bytes, Snapshot] = {}
-        self._versions: dict[bytes, FileVersion] = {}
+        self._snapshots: dict[Digest, Snapshot] = {}
+        self._versions: dict[Digest, FileVersion] = {}
         self._groups: dict[tuple[bytes, bool], PackGroup] = {}
 
     @classmethod
@@ -69,7 +70,7 @@ class SourceDirectory:
         segments = [encode_segment(entries[start : start + step]) for start in starts]
         return MAGIC + b"".join(len(data).to_bytes(4, "little") + data for data in segments)
 
-    def load(self, digest: bytes, revision: Revision) -> Revised:
+    def load(self, digest: Digest, revision: Revision) -> Revised:
         snapshot = self._snapshots[digest]
         if revision.previous is None and not revision.originals:
             return Revised(snapshot, snapshot, {})

@@ -19,6 +19,7 @@ from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import (
     ChunksRead,
@@ -96,8 +97,8 @@ class Readings:
         self._settings = runtime.settings
         self.server = runtime.file_server
         self.active: dict[Node, dict[RangeReading, None]] = defaultdict(dict)
-        self.read_bytes: Counter[bytes] = Counter()  # by file version
-        self.on_range: Callable[[Node, bytes, range], None] | None = None
+        self.read_bytes: Counter[VersionId] = Counter()  # by file version
+        self.on_range: Callable[[Node, VersionId, range], None] | None = None
 
     def begin(self, node: Node, effect: ReadRange) -> None:
         """Carry out ``ReadRange``."""

@@ -20,6 +20,7 @@ from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.core.node.events import (
     ChunkAbsent,
     ChunkArrived,
@@ -88,7 +89,7 @@ class Transfer(Flow):
         via = between(self.source.rack, node.rack)
         super().__init__(self.source.up, node.down, length_bytes, deadline_s, via)
 
-    def version_ids(self) -> list[bytes]:
+    def version_ids(self) -> list[VersionId]:
         """The file versions for which this transfer is pending I/O of the receiver."""
         raise NotImplementedError
 
@@ -123,16 +124,16 @@ class Fetch(Transfer):
 
     def __init__(self, transfers: Transfers, node: Node, effect: FetchChunk) -> None:
         self.effect = effect
-        self.digests: dict[int, bytes] = {}
+        self.digests: dict[int, Digest] = {}
         upload = Upload(effect.version_id, effect.held_chunks)
         super().__init__(transfers, node, effect, upload, effect.length_bytes)
         self.stream = (effect.version_id, effect.address.node, effect.stream)
 
     @property
-    def _what(self) -> tuple[bytes, int, str]:
+    def _what(self) -> tuple[VersionId, int, str]:
         return self.effect.version_id, self.effect.chunk, self.source.name
 
-    def version_ids(self) -> list[bytes]:
+    def version_ids(self) -> list[VersionId]:
         return [self.effect.version_id]
 
     def begins(self) -> NodeEvent | None:
@@ -186,15 +187,17 @@ class FilesFetch(Transfer):
 
     def __init__(self, transfers: Transfers, node: Node, effect: FetchFiles) -> None:
         self.effect = effect
-        self.sent: dict[bytes, tuple[bytes, bytes]] = {}
+        self.sent: dict[VersionId, tuple[Digest, Digest]] = {}
         length_bytes = sum(version.size_bytes for version in effect.versions)
-        super().__init__(transfers, node, effect, Upload(b"%d" % effect.fetch, 0), length_bytes)
+        super().__init__(
+            transfers, node, effect, Upload(VersionId(b"%d" % effect.fetch), 0), length_bytes
+        )
 
     @property
     def _what(self) -> tuple[int, str]:
         return self.effect.fetch, self.source.name
 
-    def version_ids(self) -> list[bytes]:
+    def version_ids(self) -> list[VersionId]:
         return [version.version_id for version in self.effect.versions]
 
     def begins(self) -> NodeEvent | None:
@@ -475,7 +478,7 @@ class Transfers:
             ended = (node, fetch.incarnation, version_ids, events[0])
             self._engine.at(self._engine.now_s + delay_s, self._files_ended, ended)
 
-    def _files_ended(self, ended: tuple[Node, int, list[bytes], NodeEvent]) -> None:
+    def _files_ended(self, ended: tuple[Node, int, list[VersionId], NodeEvent]) -> None:
         node, incarnation, version_ids, event = ended
         if node.incarnation != incarnation:
             return

@@ -17,6 +17,8 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from swarmcache.base.ids import CopyId
+
 # The last replica of a file that was used within this time goes after everything else.
 WANTED_S = 3600.0
 # Ages below this count as equal.
@@ -25,14 +27,14 @@ AGE_MIN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """An evictable replica.
+    """An evictable replica or cached directory.
 
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
     ``replicas_elsewhere``: how many other nodes are known to have it. ``users``: who is charged for
     it, and ``young``: it was used within ``cache.min_age``; both matter only to ``shares``.
     """
 
-    version_id: bytes
+    copy_id: CopyId
     freed_bytes: int
     last_used_s: float
     replicas_elsewhere: int = 0
@@ -77,7 +79,7 @@ def choose_victims(
 
     Empty if all together would not. Ties are broken by version id.
     """
-    order = sorted(candidates, key=lambda each: (policy(each, now_s), each.version_id))
+    order = sorted(candidates, key=lambda each: (policy(each, now_s), each.copy_id))
     victims: list[Candidate] = []
     freed_bytes = 0
     for candidate in order:

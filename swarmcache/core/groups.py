@@ -19,6 +19,7 @@ from itertools import pairwise
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import (
     CHUNK_SIZE_MAX_BYTES,
     CHUNK_SIZE_MIN_BYTES,
@@ -43,9 +44,9 @@ PARTS_MIN = 16
 CLAIM_WAIT_S = 30.0
 
 
-def group_id(member_ids: Iterable[bytes], *, split: bool = False) -> bytes:
+def group_id(member_ids: Iterable[VersionId], *, split: bool = False) -> VersionId:
     prefix = _SPLIT_ID_PREFIX if split else _ID_PREFIX
-    return blake3(prefix + b"".join(member_ids)).digest()
+    return VersionId(blake3(prefix + b"".join(member_ids)).digest())
 
 
 def groupable(versions: Sequence[FileVersion]) -> list[FileVersion]:
@@ -98,7 +99,7 @@ def own_digests_at(own_digests: bytes, place: slice) -> bytes:
 
 def digests_of_files(
     layout: GroupLayout, fragments: Iterable[tuple[Fragment, bytes]]
-) -> dict[int, bytes]:
+) -> dict[int, Digest]:
     """The digests of a group's chunks, given their fragments in order, each with its own digests.
 
     One pass of hashing thus verifies the chunks and yields the files' manifests.
@@ -107,7 +108,7 @@ def digests_of_files(
     for fragment, own_digests in fragments:
         for chunk, place in layout.cut(fragment).items():
             own_by_chunk[chunk] += own_digests_at(own_digests, place)
-    return {chunk: blake3(own).digest() for chunk, own in own_by_chunk.items()}
+    return {chunk: Digest(blake3(own).digest()) for chunk, own in own_by_chunk.items()}
 
 
 @dataclass(frozen=True)
@@ -122,11 +123,11 @@ class BaseGroup(FileVersion):
     split: bool = field(default=False, kw_only=True)
 
     @cached_property
-    def member_ids(self) -> list[bytes]:
+    def member_ids(self) -> list[VersionId]:
         return [member.version_id for member in self.members]
 
     @cached_property
-    def version_id(self) -> bytes:
+    def version_id(self) -> VersionId:
         return group_id(self.member_ids, split=self.split)
 
 

@@ -52,7 +52,7 @@ def choose_fairly(
     Old copies that no user is charged for go with the first.
     """
     worths = {copy: replicas_elsewhere_first(copy, now_s) for copy in candidates}
-    old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.version_id))
+    old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.copy_id))
 
     # What each user is above the share, without the copies that have been ranked so far.
     excess_bytes = {user: shares.excess_bytes(user) for user in shares.above}

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import Manifest
 from swarmcache.core.node.events import NodeEvent, ReplicaDropped
 from swarmcache.disk import Cache
@@ -33,32 +34,32 @@ class PackMemory:
     def __init__(self, cache: Cache, submit: Callable[[NodeEvent], None]) -> None:
         self._cache = cache
         self._submit = submit
-        self._packs: dict[bytes, Pack] = {}
-        self._holds: Counter[bytes] = Counter()
-        self._recent: OrderedDict[bytes, float] = OrderedDict()  # since when; oldest first
+        self._packs: dict[VersionId, Pack] = {}
+        self._holds: Counter[VersionId] = Counter()
+        self._recent: OrderedDict[VersionId, float] = OrderedDict()  # since when; oldest first
         self._total_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def ids(self) -> list[bytes]:
+    def ids(self) -> list[VersionId]:
         return list(self._packs)
 
-    def find(self, version_id: bytes) -> Pack | None:
+    def find(self, version_id: VersionId) -> Pack | None:
         return self._packs.get(version_id)
 
-    def is_in_a_copy(self, version_id: bytes) -> bool:
+    def is_in_a_copy(self, version_id: VersionId) -> bool:
         """Whether the pack can be assembled, as far as is known. Does not block."""
         return any(disk.packs.find(version_id) for disk in self._cache.trees.disks())
 
-    def is_on_this_node(self, version_id: bytes) -> bool:
+    def is_on_this_node(self, version_id: VersionId) -> bool:
         return version_id in self._packs or self.is_in_a_copy(version_id)
 
-    def add(self, version_id: bytes, pack: Pack) -> None:
+    def add(self, version_id: VersionId, pack: Pack) -> None:
         if version_id not in self._packs:
             self._packs[version_id] = pack
             self._total_bytes += len(pack.data)
             self._let_age(version_id)
 
-    def manifest(self, version_id: bytes) -> Manifest | None:
+    def manifest(self, version_id: VersionId) -> Manifest | None:
         """The manifest of a pack that is in memory or in a copy. Does not block."""
         pack = self.find(version_id)
         if pack is not None:
@@ -66,19 +67,19 @@ class PackMemory:
         in_copies = (disk.packs.manifest(version_id) for disk in self._cache.trees.disks())
         return next(filter(None, in_copies), None)
 
-    def hold(self, version_id: bytes) -> None:
+    def hold(self, version_id: VersionId) -> None:
         """Keep a pack, which may arrive later, until ``release``."""
         self._holds[version_id] += 1
         self._end_recent(version_id)
 
-    def release(self, version_id: bytes) -> None:
+    def release(self, version_id: VersionId) -> None:
         self._holds[version_id] -= 1
         if not self._holds[version_id]:
             del self._holds[version_id]
             self._let_age(version_id)
 
     @contextmanager
-    def holding(self, version_id: bytes) -> Iterator[None]:
+    def holding(self, version_id: VersionId) -> Iterator[None]:
         """``hold`` for the duration of the block."""
         self.hold(version_id)
         try:
@@ -86,7 +87,7 @@ class PackMemory:
         finally:
             self.release(version_id)
 
-    def dropped(self, version_id: bytes) -> None:
+    def dropped(self, version_id: VersionId) -> None:
         """Report a replica or pack as gone, unless a request or a copy still has it.
 
         A recent pack also leaves the memory.
@@ -101,11 +102,11 @@ class PackMemory:
         for version_id in list(self._recent):
             self.dropped(version_id)
 
-    def _end_recent(self, version_id: bytes) -> bool:
+    def _end_recent(self, version_id: VersionId) -> bool:
         """Take a pack off the list of recent ones; return whether it was on it."""
         return self._recent.pop(version_id, None) is not None
 
-    def _let_age(self, version_id: bytes) -> None:
+    def _let_age(self, version_id: VersionId) -> None:
         """Make a pack recent, unless it is held or has not arrived."""
         if version_id in self._packs and version_id not in self._holds:
             self._recent[version_id] = now_s()

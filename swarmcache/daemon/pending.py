@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.node import events
 from swarmcache.disk import User
 from swarmcache.protocol.control import Holders
@@ -73,7 +74,7 @@ class PendingRequests:
         )
 
     async def holders(
-        self, version_ids: list[bytes], nodes_max: int = 0
+        self, version_ids: list[VersionId], nodes_max: int = 0
     ) -> tuple[list[Holders] | None, str]:
         """Query the tracker for the other holders of up to ``LOCATE_MAX`` file versions.
 

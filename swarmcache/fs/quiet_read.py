@@ -20,6 +20,7 @@ from contextlib import contextmanager, nullcontext
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest
 from swarmcache.base.libc import last_error, libc
 
 # BLAKE3 is at full speed from 128 KiB on.
@@ -65,7 +66,7 @@ def open_quietly(name: str, dir_fd: int) -> int:
 
 def digest_quietly(
     fd: int, offset_bytes: int, length_bytes: int, after_piece: Callable[[int], None]
-) -> bytes:
+) -> Digest:
     """BLAKE3 of a range of a file, stopping at end of file. Raises OSError.
 
     ``after_piece`` gets the byte count of each piece read, and may sleep, or raise to abort.
@@ -83,7 +84,7 @@ def digest_quietly(
         hasher.update(piece[:count])
         offset_bytes += count
         after_piece(count)
-    return hasher.digest()
+    return Digest(hasher.digest())
 
 
 def _read_quietly(fd: int, piece: memoryview, offset_bytes: int) -> int:

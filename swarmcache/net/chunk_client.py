@@ -24,6 +24,7 @@ from weakref import WeakValueDictionary
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import SmallFile
 from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.errors import (
@@ -60,8 +61,8 @@ def threads_per_stream(cores: int, streams: int) -> int:
     return max(1, min(cores // streams, THREADS_PER_STREAM_MAX))
 
 
-def _single_digest(data: memoryview) -> bytes:
-    return blake3(data).digest()
+def _single_digest(data: memoryview) -> Digest:
+    return Digest(blake3(data).digest())
 
 
 class Timing(NamedTuple):
@@ -77,7 +78,7 @@ class Timing(NamedTuple):
 class FileCorrupt(ChunkCorrupt):
     """The tiny file ``version_id`` does not match the digest that its holder sent."""
 
-    def __init__(self, version_id: bytes) -> None:
+    def __init__(self, version_id: VersionId) -> None:
         super().__init__(f"tiny file {version_id.hex()} is corrupt")
         self.version_id = version_id
 
@@ -283,7 +284,7 @@ class ChunkFetcher:
     def fetch_files(
         self,
         peer: tuple[str, int],
-        files: Sequence[tuple[bytes, int]],
+        files: Sequence[tuple[VersionId, int]],
         take: Callable[[list[SmallFile]], None],
         deadline_s: float,
         stall_s: float,

@@ -12,6 +12,7 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from ipaddress import ip_address
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import DIGEST_BYTES, split_digests
 from swarmcache.core.node.torrenting.in_flight import STREAMS_MAX
 from swarmcache.errors import NoThread, PeerUnavailable
@@ -151,7 +152,7 @@ class Connection:
         status, length = RESPONSE.unpack(self._keys.open(bytes(header)))
         return status, length
 
-    def receive_digests(self, count: int, timeout: Timeout) -> tuple[bytes, ...]:
+    def receive_digests(self, count: int, timeout: Timeout) -> tuple[Digest, ...]:
         """Receive the digests that precede tiny files. Raises AuthenticationFailed."""
         assert self._keys is not None, "answers come after the handshake"
         frame = bytearray(MAC_BYTES + count * DIGEST_BYTES)

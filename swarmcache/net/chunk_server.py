@@ -28,6 +28,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Protocol
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
 from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
@@ -116,7 +117,7 @@ class ChunkSource(Protocol):
 class _OpenSource:
     """The file from which one upload thread has served its last chunk."""
 
-    def __init__(self, open_source: Callable[[bytes], ChunkSource | None]) -> None:
+    def __init__(self, open_source: Callable[[VersionId], ChunkSource | None]) -> None:
         self._open_source = open_source
         self._source: ChunkSource | None = None
         self._version_id = b""
@@ -156,7 +157,9 @@ class _Inbound:
         self.keys: SessionKeys | Records | None = None
         self.timer: asyncio.TimerHandle | None = None
         self._received = b""
-        self._announced: tuple[bytes, int] | None = None  # digest and count of the ids that follow
+        self._announced: tuple[VersionId, int] | None = (
+            None  # digest and count of the ids that follow
+        )
 
     @property
     def identity(self) -> bytes:
@@ -201,14 +204,14 @@ class _Inbound:
             self._announced = (version_id, number)
 
         # A request for tiny files is followed by their version ids.
-        digest, count = self._announced
+        batch_id, count = self._announced
         records, size_bytes = self.records, count * DIGEST_BYTES
         ids = self.receive(size_bytes if records is None else sealed_bytes(size_bytes))
         if ids is None:
             return None
         self._announced = None
         request = FilesRequest(ids if records is None else records.open(ids))
-        if request.digest != digest:
+        if request.batch_id != batch_id:
             raise RemoteError("the ids of tiny files do not match their digest")
         return request
 
@@ -276,14 +279,14 @@ class ChunkServer:
     def __init__(
         self,
         keyring: Keyring,
-        open_source: Callable[[bytes], ChunkSource | None],
+        open_source: Callable[[VersionId], ChunkSource | None],
         *,
-        read_files: Callable[[Sequence[bytes]], Sequence[SmallFile]],
+        read_files: Callable[[Sequence[VersionId]], Sequence[SmallFile]],
         uploads_max: int,
         upload_rate_max_bytes_per_s: float | None,
-        on_uploaded: Callable[[bytes, int, bytes], None],
-        on_unreadable: Callable[[bytes], None],
-        on_slot_free: Callable[[bytes, bytes], None],
+        on_uploaded: Callable[[VersionId, int, bytes], None],
+        on_unreadable: Callable[[VersionId], None],
+        on_slot_free: Callable[[bytes, VersionId], None],
     ) -> None:
         assert uploads_max > 0, "a server needs a thread"
         if upload_rate_max_bytes_per_s is not None:
@@ -565,7 +568,7 @@ class ChunkServer:
             _log.warning("cannot serve tiny files: %s", error)
             connection.send_header(ERROR, 0, 0)
             return
-        included: dict[bytes, SmallFile] = {}
+        included: dict[VersionId, SmallFile] = {}
         length = 0
         for file in files:
             if length + len(file.data) <= FILES_BYTES_MAX:
@@ -584,7 +587,7 @@ class ChunkServer:
             send(data)
         else:
             send_encrypted(records, len(data), lambda at, part: data[at : at + len(part)], send)
-        self._on_uploaded(request.digest, length, connection.identity)
+        self._on_uploaded(request.batch_id, length, connection.identity)
 
 
 def _in_memory(source: ChunkSource, offset_bytes: int) -> memoryview | None:
@@ -640,4 +643,4 @@ def _unacknowledged_bytes(sock: socket.socket) -> int:
 def _upload(request: ChunkRequest | FilesRequest) -> Upload:
     if isinstance(request, ChunkRequest):
         return Upload(request.version_id, request.held_chunks)
-    return Upload(request.digest, 0)
+    return Upload(request.batch_id, 0)

@@ -23,6 +23,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from swarmcache.base.ids import NO_VERSION, Digest, VersionId
 from swarmcache.errors import BadMessage
 from swarmcache.protocol.status import SITE_PATHS_MAX
 
@@ -63,7 +64,8 @@ REASON_CODES_MAX = 64  # leaves room for those of later versions
 # The upper bounds of the classes of ``Evictions.by_age``, which has one more for the rest.
 EVICTION_AGES_S = (60, 600, 3600, 3 * 3600, 12 * 3600, 86400, 7 * 86400, 30 * 86400)
 
-VersionId = Annotated[bytes, Meta(min_length=32, max_length=32)]
+WireVersionId = Annotated[VersionId, Meta(min_length=32, max_length=32)]
+WireDigest = Annotated[Digest, Meta(min_length=32, max_length=32)]
 # ``path_digests.path_digest``
 PathDigests = Annotated[
     list[Annotated[bytes, Meta(min_length=32, max_length=32)]], Meta(max_length=DIGESTS_MAX)
@@ -83,7 +85,7 @@ Positive = Annotated[int, Meta(gt=0)]
 Percent = Annotated[int, Meta(ge=0, le=100)]
 Port = Annotated[int, Meta(gt=0, lt=65536)]
 SlotsMax = Annotated[dict[Name, Positive], Meta(max_length=FILE_SERVERS_MAX)]
-Progress = Annotated[dict[VersionId, Percent], Meta(max_length=PROGRESS_MAX)]
+Progress = Annotated[dict[WireVersionId, Percent], Meta(max_length=PROGRESS_MAX)]
 Mask = Annotated[bytes, Meta(max_length=MESSAGE_MAX_BYTES // 4)]
 
 
@@ -183,7 +185,7 @@ class ReplicaPlace(Struct, frozen=True):
 class HeldReplica(Struct, frozen=True):
     """A replica that a node holds. ``idle_s`` is the time since its last use."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     size_bytes: Count
     idle_s: float
 
@@ -191,15 +193,15 @@ class HeldReplica(Struct, frozen=True):
 class KeptReplica(Struct, frozen=True):
     """A replica that a node did not remove, with a reason for display."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     why: Name
 
 
 class SnapshotId(Struct, frozen=True):
     """The snapshot of a directory: its replica's version id, and the BLAKE3 of its bytes."""
 
-    version_id: VersionId
-    digest: VersionId
+    version_id: WireVersionId
+    digest: WireDigest
     size_bytes: Positive
 
 
@@ -207,7 +209,7 @@ class HeldLease(Struct, frozen=True):
     """A read lease that its holder reports when it registers."""
 
     lease_id: Count
-    version_id: VersionId
+    version_id: WireVersionId
     file_server: Name
     user: Name
     first: Count
@@ -307,7 +309,7 @@ class Join(Message, tag="join"):
     packs, the last chunk of each. ``file_workers``: how many the node has for such a group.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     file_server: Name
     user: Name
     size_bytes: Positive
@@ -321,7 +323,7 @@ class Join(Message, tag="join"):
 class Leave(Message, tag="leave"):
     """The node no longer wants, holds or serves this file version."""
 
-    version_id: VersionId
+    version_id: WireVersionId
 
 
 class Replicas(Message, tag="replicas"):
@@ -331,7 +333,7 @@ class Replicas(Message, tag="replicas"):
     before a full announcement and not repeated in it are dropped at its end.
     """
 
-    version_ids: Annotated[list[VersionId], Meta(max_length=REPLICAS_MAX)]
+    version_ids: Annotated[list[WireVersionId], Meta(max_length=REPLICAS_MAX)]
     more: bool | None = None
 
 
@@ -342,7 +344,7 @@ class RangeRead(Message, tag="range_read"):
     """
 
     lease_id: Count
-    version_id: VersionId
+    version_id: WireVersionId
     read_bytes: Count
     elapsed_s: float
     span_bytes: Count | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="run_bytes")
@@ -356,7 +358,7 @@ class RangeFailed(Message, tag="range_failed"):
     """
 
     lease_id: Count
-    version_id: VersionId
+    version_id: WireVersionId
     held: Mask
     reason: Name
     source_changed: bool = False
@@ -407,7 +409,7 @@ class Heartbeat(Message, tag="heartbeat"):
 class Holding(Message, tag="holding"):
     """Reply to ``Query``: the queried chunks that the node has."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     query_id: Count
     held: Mask
 
@@ -419,7 +421,7 @@ class Missing(Message, tag="missing", omit_defaults=True):
     lease.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     wanted: Mask
     unreachable: Annotated[list[NodeId], Meta(max_length=LOADS_MAX)] = []
 
@@ -427,7 +429,7 @@ class Missing(Message, tag="missing", omit_defaults=True):
 class ReportCorrupt(Message, tag="report_corrupt"):
     """A peer delivered a chunk that does not match its announced digest."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     node: NodeId
 
 
@@ -445,7 +447,7 @@ class Locate(Message, tag="locate"):
     """
 
     request_id: Count
-    version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    version_ids: Annotated[list[WireVersionId], Meta(max_length=LOCATE_MAX)]
     nodes_max: Annotated[int, Meta(ge=0, le=LOCATED_NODES_MAX)] = 0
 
 
@@ -457,7 +459,7 @@ class WhoHas(Message, tag="who_has", omit_defaults=True):
     """
 
     request_id: Count
-    version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    version_ids: Annotated[list[WireVersionId], Meta(max_length=LOCATE_MAX)]
     large: Mask | None = None
     split: bool = False
 
@@ -466,7 +468,7 @@ class DividePacks(Message, tag="divide_packs"):
     """Asks in which groups to get these packs. Only for a tracker that has ``pack_groups``."""
 
     request_id: Count
-    version_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    version_ids: Annotated[list[WireVersionId], Meta(max_length=LOCATE_MAX)]
 
 
 class PauseReading(Message, tag="pause_reading"):
@@ -475,7 +477,7 @@ class PauseReading(Message, tag="pause_reading"):
     ``Join`` ends the pause too. Only for a tracker that has ``pack_groups``.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     paused: bool
 
 
@@ -486,7 +488,7 @@ class WantScan(Message, tag="want_scan"):
     """
 
     request_id: Count
-    key: VersionId
+    key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     max_age_s: Annotated[float, Meta(ge=0)]
 
 
@@ -526,7 +528,7 @@ class Registered(Message, tag="registered"):
 class Joined(Message, tag="joined"):
     """The node is in the torrent, whose chunks have this size."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     chunk_size_bytes: Positive
 
 
@@ -537,7 +539,7 @@ class Peers(Message, tag="peers"):
     chunk size leaves the torrent.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     peers: Annotated[list[NodeAddress], Meta(max_length=LOADS_MAX)]
     chunk_size_bytes: Count = 0
 
@@ -546,7 +548,7 @@ class Lease(Message, tag="lease"):
     """Read this range of chunks from the file server, until ``until_s`` on the node's clock."""
 
     lease_id: Count
-    version_id: VersionId
+    version_id: WireVersionId
     first: Count
     count: Positive
     until_s: float
@@ -573,12 +575,12 @@ class Renewed(Message, tag="renewed"):
     """
 
     until_s: float
-    waiting: Annotated[list[VersionId], Meta(max_length=WAITING_MAX)] = []
+    waiting: Annotated[list[WireVersionId], Meta(max_length=WAITING_MAX)] = []
     turns_over: Annotated[list[WriteId], Meta(max_length=WAITING_MAX)] = []
     seeds: Seeds = []
     time_s: float = 0.0
     period_s: Annotated[float, Meta(gt=0)] | msgspec.UnsetType = msgspec.UNSET
-    slow: Annotated[list[VersionId], Meta(max_length=WAITING_MAX)] | msgspec.UnsetType = (
+    slow: Annotated[list[WireVersionId], Meta(max_length=WAITING_MAX)] | msgspec.UnsetType = (
         msgspec.UNSET
     )
     plain_nodes: bool | msgspec.UnsetType = msgspec.UNSET
@@ -588,7 +590,7 @@ class Renewed(Message, tag="renewed"):
 class Query(Message, tag="query"):
     """Asks which of these chunks the node has, because their guardian is lost or suspect."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     query_id: Count
     wanted: Mask
 
@@ -599,7 +601,7 @@ class Revoked(Message, tag="revoked"):
     ``unreadable``: as in the ``RangeFailed`` that has caused this.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     reason: Name
     unreadable: bool | msgspec.UnsetType = msgspec.UNSET
 
@@ -607,7 +609,7 @@ class Revoked(Message, tag="revoked"):
 class Suspected(Message, tag="suspected"):
     """A peer reported a corrupt chunk of this version from the receiving node."""
 
-    version_id: VersionId
+    version_id: WireVersionId
 
 
 class Status(Message, tag="status"):
@@ -655,7 +657,7 @@ class PacksDivided(Message, tag="packs_divided"):
 class ServeGroup(Message, tag="serve_group"):
     """The tracker now lists the node as a holder of the group of these replicas or ``packs``."""
 
-    member_ids: Annotated[list[VersionId], Meta(max_length=LOCATE_MAX)]
+    member_ids: Annotated[list[WireVersionId], Meta(max_length=LOCATE_MAX)]
     packs: bool | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -681,7 +683,7 @@ class Refused(Message, tag="refused"):
     """
 
     reason: Name
-    version_id: bytes = b""
+    version_id: VersionId = NO_VERSION
     remedy: Name = ""
 
 
@@ -717,7 +719,7 @@ class Have(Message, tag="have", omit_defaults=True):
     * ``unchoke``: the sender has refused a request of the receiver, and now has a free upload slot.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     chunks: Annotated[list[Count], Meta(max_length=HAVE_CHUNKS_MAX)]
     digests: bytes
     complete: bool = False
@@ -732,7 +734,7 @@ class Have(Message, tag="have", omit_defaults=True):
 class Gone(Message, tag="gone"):
     """The sender has left the torrent of this file version and serves nothing of it."""
 
-    version_id: VersionId
+    version_id: WireVersionId
 
 
 # --- node -> replica holder, on a short-lived connection ------------------------------------------
@@ -742,7 +744,7 @@ class FindReplicas(Message, tag="find_replicas"):
     """Asks which of these versions the node holds intact, and where for this user."""
 
     user: Name
-    version_ids: Annotated[list[VersionId], Meta(max_length=FIND_MAX)]
+    version_ids: Annotated[list[WireVersionId], Meta(max_length=FIND_MAX)]
 
 
 class ReplicasFound(Message, tag="replicas_found"):
@@ -811,7 +813,7 @@ class PlacedTree(Struct, frozen=True):
     root: Annotated[bytes, Meta(min_length=2, max_length=PATH_MAX_BYTES)]
     uid: Annotated[int, Meta(ge=0, lt=2**32 - 1)]
     identity: Name
-    digest: VersionId
+    digest: WireDigest
     age_s: Annotated[float, Meta(ge=0)]
 
 
@@ -840,14 +842,14 @@ class Placing(Message, tag="placing"):
     """Progress of a ``PlaceReplica``. Sent about once a second, so it also serves as a
     keepalive."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     done_bytes: Count
 
 
 class ReplicaPlaced(Message, tag="replica_placed"):
     """The node has the replica now. ``hit``: it was already cached."""
 
-    version_id: VersionId
+    version_id: WireVersionId
     hit: bool
     unpacked: bool = False  # older daemons ignore ``PlaceReplica.tree``
 
@@ -858,7 +860,7 @@ class NotPlaced(Message, tag="not_placed"):
     ``outdated``: the directory has changed since its snapshot was made.
     """
 
-    version_id: VersionId
+    version_id: WireVersionId
     reason: Name
     no_space: bool = False
     outdated: bool | msgspec.UnsetType = msgspec.UNSET

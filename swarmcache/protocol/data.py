@@ -35,6 +35,7 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, DIGEST_BYTES
 from swarmcache.protocol.auth import MAC_BYTES
 
@@ -62,13 +63,13 @@ class ChunkRequest:
     """A request for ``count`` chunks from ``chunk`` on. ``held_chunks``: how many chunks of the
     file the client has."""
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     held_chunks: int
     count: int = 1
 
     @classmethod
-    def of_span(cls, version_id: bytes, chunk: int, held_and_count: int) -> ChunkRequest:
+    def of_span(cls, version_id: VersionId, chunk: int, held_and_count: int) -> ChunkRequest:
         """Decode a request of kind 3, whose last field has the count in its lowest byte."""
         return cls(version_id, chunk, *divmod(held_and_count, 256))
 
@@ -86,16 +87,17 @@ class FilesRequest:
     ids: bytes
 
     @property
-    def version_ids(self) -> list[bytes]:
-        return [self.ids[at : at + DIGEST_BYTES] for at in range(0, len(self.ids), DIGEST_BYTES)]
+    def version_ids(self) -> list[VersionId]:
+        starts = range(0, len(self.ids), DIGEST_BYTES)
+        return [VersionId(self.ids[at : at + DIGEST_BYTES]) for at in starts]
 
     @property
-    def digest(self) -> bytes:
-        """Identifies the batch."""
-        return blake3(self.ids).digest()
+    def batch_id(self) -> VersionId:
+        """The digest of the ids, which stands for the batch in place of a version id."""
+        return VersionId(blake3(self.ids).digest())
 
     def encode(self) -> bytes:
-        return REQUEST.pack(KIND_FILES, self.digest, len(self.ids) // DIGEST_BYTES, 0)
+        return REQUEST.pack(KIND_FILES, self.batch_id, len(self.ids) // DIGEST_BYTES, 0)
 
 
 def set_timeout(sock: socket.socket, option: int, timeout_s: float) -> None:

@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from swarmcache.base.ids import Digest
 from swarmcache.errors import BadMessage, ReasonCode
 from swarmcache.protocol.control import PLACED_AT_ONCE_MAX, REASON_CODES_MAX
 
@@ -228,7 +229,7 @@ class PackLocationsOf(Request, tag="pack_locations"):
     """
 
     packs: Annotated[
-        list[tuple[Annotated[bytes, Meta(max_length=32)], Annotated[int, Meta(ge=0)]]],
+        list[tuple[Annotated[Digest, Meta(max_length=32)], Annotated[int, Meta(ge=0)]]],
         Meta(min_length=1, max_length=LOCATIONS_FILES_MAX),
     ]
     limit: Annotated[int, Meta(ge=1)] | None = None
@@ -313,7 +314,7 @@ class OfferReplica(Request, tag="offer_replica"):
     ``digest``: the BLAKE3 hash of the written bytes. Reply: ``End`` or ``Failed``.
     """
 
-    digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    digest: Annotated[Digest, Meta(min_length=32, max_length=32)]
 
     @property
     def descriptor_count(self) -> int:

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest
 
 SUFFIX = ".manifest"
@@ -69,7 +70,7 @@ def decode_manifest(data: bytes) -> tuple[FileVersion, Manifest] | None:
     if len(data) != start + DIGEST_BYTES * (layout.chunk_count + 1):
         return None
     digests = [data[at : at + DIGEST_BYTES] for at in range(start, len(data), DIGEST_BYTES)]
-    manifest = Manifest(layout, tuple(digests[:-1]))
+    manifest = Manifest(layout, tuple(map(Digest, digests[:-1])))
     return (version, manifest) if manifest.root == digests[-1] else None
 
 
@@ -84,7 +85,7 @@ def is_packed(version: FileVersion, layout: ChunkLayout) -> bool:
     return manifest_size_bytes(version, layout) <= PACKED_MAX_BYTES
 
 
-def encode_pack(manifests: Sequence[tuple[bytes, bytes]]) -> bytes:
+def encode_pack(manifests: Sequence[tuple[VersionId, bytes]]) -> bytes:
     """Encode a pack from (version id, encoded manifest) pairs."""
     lengths = struct.pack(f"<{len(manifests)}I", *[len(data) for _, data in manifests])
     ids = [version_id for version_id, _ in manifests]
@@ -97,7 +98,7 @@ def is_pack(data: bytes) -> bool:
     return data.startswith(_PACK_MAGIC)
 
 
-def manifest_in(data: bytes, version_id: bytes) -> bytes:
+def manifest_in(data: bytes, version_id: VersionId) -> bytes:
     """The manifest of one file: all of ``data``, or its part of a pack; empty if it has none."""
     if not is_pack(data):
         return data

@@ -16,6 +16,7 @@ import stat
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.core.copy_modes import CopyModes, source_mode
 from swarmcache.errors import LocalError
@@ -30,7 +31,7 @@ VERSION_ID_NAME = re.compile("[0-9a-f]{64}")
 _KEEP = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
-def object_name(version_id: bytes) -> str:
+def object_name(version_id: VersionId) -> str:
     """An object's path below ``objects/``; its manifest's is that plus ``SUFFIX``."""
     name = version_id.hex()
     return f"{name[:2]}/{name}"
@@ -51,7 +52,7 @@ class ObjectFiles:
 
     # --- metadata ---------------------------------------------------------------------------------
 
-    def status(self, version_id: bytes) -> os.stat_result | None:
+    def status(self, version_id: VersionId) -> os.stat_result | None:
         """The object's stat result; None if it is missing or not a regular file."""
         with disk_errors("stat a replica"):
             try:
@@ -60,12 +61,12 @@ class ObjectFiles:
                 return None
         return status if stat.S_ISREG(status.st_mode) else None
 
-    def stamp(self, version_id: bytes) -> Stamp | None:
+    def stamp(self, version_id: VersionId) -> Stamp | None:
         """The object's stamp; None if it is missing."""
         status = self.status(version_id)
         return None if status is None else Stamp.of(status)
 
-    def restamp(self, version_id: bytes, former: Stamp, path: bytes) -> Stamp:
+    def restamp(self, version_id: VersionId, former: Stamp, path: bytes) -> Stamp:
         """The stamp after a change of links. Raises LocalError if more than the ctime changed.
 
         ``path``: the source, for that error's message.
@@ -77,22 +78,22 @@ class ObjectFiles:
             )
         return stamp
 
-    def inode(self, version_id: bytes) -> int:
+    def inode(self, version_id: VersionId) -> int:
         """The object's inode; 0 if it is missing."""
         stamp = self.stamp(version_id)
         return 0 if stamp is None else stamp.inode
 
-    def ids(self, version_ids: Iterable[bytes]) -> dict[bytes, FileId]:
+    def ids(self, version_ids: Iterable[VersionId]) -> dict[VersionId, FileId]:
         """Device and inode of each object that is here."""
         found = {key: self.status(key) for key in version_ids}
         return {key: (s.st_dev, s.st_ino) for key, s in found.items() if s is not None}
 
-    def read_s(self, version_id: bytes) -> float:
+    def read_s(self, version_id: VersionId) -> float:
         """The object's atime, which the mount may not maintain; 0 if it is missing."""
         status = self.status(version_id)
         return 0.0 if status is None else status.st_atime
 
-    def set_read(self, version_id: bytes, read_s: float) -> None:
+    def set_read(self, version_id: VersionId, read_s: float) -> None:
         """Set the object's atime. Changes its ctime."""
         status = self.status(version_id)
         if status is not None:
@@ -128,7 +129,7 @@ class ObjectFiles:
         if stat.S_IMODE(status.st_mode) != mode:
             os.fchmod(fd, mode)
 
-    def manifest(self, version_id: bytes) -> tuple[FileVersion, Manifest] | None:
+    def manifest(self, version_id: VersionId) -> tuple[FileVersion, Manifest] | None:
         """The decoded manifest; None if it is missing, corrupt or another file's."""
         name = object_name(version_id) + SUFFIX
         with disk_errors(f"read {name}"):
@@ -143,7 +144,7 @@ class ObjectFiles:
         decoded = decode_manifest(manifest_in(data, version_id))
         return decoded if decoded and decoded[0].version_id == version_id else None
 
-    def has_manifest(self, version_id: bytes) -> bool:
+    def has_manifest(self, version_id: VersionId) -> bool:
         """Whether a manifest file exists, valid or not."""
         with disk_errors("stat a manifest"):
             try:
@@ -154,14 +155,14 @@ class ObjectFiles:
 
     # --- reading ------------------------------------------------------------------------------
 
-    def open(self, version_id: bytes) -> int:
+    def open(self, version_id: VersionId) -> int:
         """Open an object so that it does not count as use, see ``quiet_read``.
 
         Raises OSError; FileNotFoundError also while it is being evicted.
         """
         return open_quietly(object_name(version_id), self.fd)
 
-    def open_in(self, stack: ExitStack, version_id: bytes) -> tuple[int, Stamp | None]:
+    def open_in(self, stack: ExitStack, version_id: VersionId) -> tuple[int, Stamp | None]:
         """``open`` for the lifetime of ``stack``; (-1, None) if it is missing. Raises OSError."""
         try:
             fd = self.open(version_id)
@@ -170,7 +171,7 @@ class ObjectFiles:
         stack.callback(os.close, fd)
         return fd, Stamp.of(os.fstat(fd))
 
-    def open_to_sync(self, stack: ExitStack, version_id: bytes) -> list[int]:
+    def open_to_sync(self, stack: ExitStack, version_id: VersionId) -> list[int]:
         """Open all that must be synced for an object to survive a power cut, the object first.
 
         Raises OSError.
@@ -183,7 +184,7 @@ class ObjectFiles:
         return [*fds, self.fd]
 
     def bad_chunks(
-        self, version_id: bytes, fd: int, after_piece: Callable[[int], None]
+        self, version_id: VersionId, fd: int, after_piece: Callable[[int], None]
     ) -> list[int]:
         """The chunks of an open object that do not match their digests. Very slow. Raises OSError.
 
@@ -206,7 +207,7 @@ class ObjectFiles:
         call: Callable[..., None],
         source: str,
         from_fd: int,
-        version_id: bytes,
+        version_id: VersionId,
         suffix: str = "",
     ) -> None:
         """Give a staged file its name here, with ``os.rename`` or ``os.link``. Raises OSError.
@@ -225,7 +226,7 @@ class ObjectFiles:
             os.unlink(target, dir_fd=self.fd)
             call(source, target, **fds)
 
-    def keep(self, version_id: bytes) -> int:
+    def keep(self, version_id: VersionId) -> int:
         """An O_PATH descriptor that keeps the inode alive after unlink; -1 on failure.
 
         It does not count as an open file for leases.
@@ -235,14 +236,14 @@ class ObjectFiles:
         except OSError:
             return -1
 
-    def remove(self, version_id: bytes) -> None:
+    def remove(self, version_id: VersionId) -> None:
         """Remove an object and its manifest, if they exist."""
         name = object_name(version_id)
         with disk_errors(f"remove {name}"):
             unlink_if_there(name, self.fd)
             unlink_if_there(name + SUFFIX, self.fd)
 
-    def remove_manifest(self, version_id: bytes) -> None:
+    def remove_manifest(self, version_id: VersionId) -> None:
         """Remove the manifest of an object that was moved away."""
         name = object_name(version_id) + SUFFIX
         with disk_errors(f"remove {name}"):
@@ -261,7 +262,7 @@ def read_if_sound(fd: int, size_bytes: int) -> bytes:
 
 def _digest(
     fd: int, layout: ChunkLayout, chunk: int, after_piece: Callable[[int], None]
-) -> bytes | None:
+) -> Digest | None:
     """The digest of a chunk; None on EIO, such as a bad sector. Raises other OSErrors."""
     try:
         begin, length = layout.offset_bytes(chunk), layout.length_bytes(chunk)

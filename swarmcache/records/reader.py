@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from functools import cached_property
 from glob import escape, glob
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.provenance import Provenance
@@ -88,11 +89,13 @@ class RecordReader:
             yield Stamp(version.size_bytes, version.mtime_ns, 0, Stamp.of(status).inode)
 
     @cached_property
-    def _version_ids(self) -> dict[int, bytes]:
+    def _version_ids(self) -> dict[int, VersionId]:
         """The version id of each replica, by its inode."""
         found = {}
         for directory in glob(f"{escape(self._objects_path)}/??"):
             with suppress(OSError), os.scandir(directory) as entries:
                 objects = (entry for entry in entries if VERSION_ID_NAME.fullmatch(entry.name))
-                found.update({entry.inode(): bytes.fromhex(entry.name) for entry in objects})
+                found.update(
+                    {entry.inode(): VersionId(bytes.fromhex(entry.name)) for entry in objects}
+                )
         return found

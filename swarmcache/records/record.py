@@ -16,6 +16,7 @@ from msgspec import Struct, structs
 from msgspec import field as stored_as
 
 from swarmcache.base.globs import Globs
+from swarmcache.base.ids import NO_DIGEST, NO_VERSION, Digest, DirectoryId, VersionId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
@@ -50,7 +51,7 @@ class Scope(IntEnum):
 class LargeFile(Struct, array_like=True, frozen=True, gc=False):
     """A file that is stored as a replica. ``copy``: the path of the user's link, on any disk."""
 
-    version_id: bytes
+    version_id: VersionId
     copy: bytes
     size_bytes: int
 
@@ -60,7 +61,7 @@ class PostponedRemoval(Struct):
 
     requested_s: float = 0.0
     parts: set[bytes] = set()  # names; ``b""`` is the whole copy
-    replicas: set[bytes] = set()  # the version ids of large files
+    replicas: set[VersionId] = set()  # the version ids of large files
 
 
 class Record(Struct, omit_defaults=True):
@@ -86,30 +87,30 @@ class Record(Struct, omit_defaults=True):
 
     key: bytes = b""  # ``DirectorySource.key``
     home: str = ""  # the only machine or user that sees the source; empty if it is shared
-    digest: bytes = b""  # of the snapshot
+    digest: Digest = NO_DIGEST  # of the snapshot
     scanned_s: float = 0.0  # when the scan began
     files: int = 0
     size_bytes: int = 0
     originals: list[tuple[bytes, str]] = []  # the names that link to the source, with the reasons
     writable: list[bytes] = []  # the globs of ``--writable``
     lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
-    snapshot_id: bytes = b""  # the replica from which peers get the snapshot
-    permit_id: bytes = b""  # the same for the permit of its last build
+    snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
+    permit_id: VersionId = NO_VERSION  # the same for the permit of its last build
 
     # By segment: its first name, its place in the snapshot, and the version id of its pack.
     firsts: list[bytes] = []
     extents: list[tuple[int, int]] = []
-    packs: list[bytes] = []
-    aliases: dict[int, bytes] = {}  # see ``DirectorySource.pack_alias``
+    packs: list[VersionId] = []
+    aliases: dict[int, VersionId] = {}  # see ``DirectorySource.pack_alias``
     # The sizes of the packs that can be assembled from the copy, see ``packs``.
     pack_sizes: dict[int, int] = {}
     # The checksum of the read-only small files of each segment that is completely written.
-    checksums: dict[int, bytes] = {}
+    checksums: dict[int, Digest] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
     # The digest of each written pack that has more files than its segment's checksum covers.
     # It is empty for a pack that was assembled unverified, and is not served.
-    pack_digests: dict[int, bytes] = {}
+    pack_digests: dict[int, Digest] = {}
     # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
     lots: dict[int, Lot] = {}
     loans: dict[int, list[Loan]] = {}
@@ -117,7 +118,7 @@ class Record(Struct, omit_defaults=True):
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
     # The version ids of replicas that requests for single files have put into the copy, or that a
     # prefetch has brought for it.
-    guests: list[bytes] = []
+    guests: list[VersionId] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
     # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
@@ -132,7 +133,7 @@ class Record(Struct, omit_defaults=True):
     added_inodes: int = 0
 
     @property
-    def directory_id(self) -> bytes:
+    def directory_id(self) -> DirectoryId:
         return directory_id(self.user, self.root, self.selection)
 
     @property
@@ -140,7 +141,7 @@ class Record(Struct, omit_defaults=True):
         return f"{self.directory_id.hex()}.{self.digest.hex()}"
 
     @property
-    def pack_ids(self) -> list[bytes]:
+    def pack_ids(self) -> list[VersionId]:
         """The version ids of all packs, with their aliases."""
         return [*self.packs, *self.aliases.values()]
 
@@ -150,7 +151,7 @@ class Record(Struct, omit_defaults=True):
         return self.complete or self.staged
 
     @property
-    def written_packs(self) -> set[bytes]:
+    def written_packs(self) -> set[VersionId]:
         """The version ids of the packs whose files it has."""
         return {self.packs[index] for index in list(self.checksums)}
 
@@ -160,11 +161,11 @@ class Record(Struct, omit_defaults=True):
         borrowed = [loan for loans in list(self.loans.values()) for loan in loans]
         return [*map(Loan.whole, list(self.lots.values())), *borrowed]
 
-    def ids_of_pack(self, index: int) -> list[bytes]:
+    def ids_of_pack(self, index: int) -> list[VersionId]:
         alias = self.aliases.get(index)
         return [self.packs[index], alias] if alias else [self.packs[index]]
 
-    def pack_digest(self, index: int) -> bytes | None:
+    def pack_digest(self, index: int) -> Digest | None:
         """The digest of a pack that has been unpacked; empty if it is not served."""
         checksum = self.checksums.get(index)
         return self.pack_digests.get(index, checksum) if checksum else None
@@ -279,10 +280,12 @@ class CachedDirectory:
     overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file
     # Earlier snapshots, whose files the copy may still have because no build has finished since.
     superseded: list[tuple[Record, Listing]] = field(default_factory=list)
-    kept: set[bytes] = field(default_factory=set)  # the replicas that it holds
+    kept: set[VersionId] = field(default_factory=set)  # the replicas that it holds
     # The large files that a prefetch has yet to bring to a site copy, by real path.
     awaited: dict[bytes, Entry] = field(default_factory=dict)
-    held_files: dict[bytes, bytes] = field(default_factory=dict)  # small files: path by version id
+    held_files: dict[VersionId, bytes] = field(
+        default_factory=dict
+    )  # small files: path by version id
     checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
     last_check: PassedCheck | None = None  # unless its files have changed since
 
@@ -316,7 +319,7 @@ def copies_for(inodes: int) -> int:
     return -(-inodes // INODES_PER_COPY)
 
 
-def directory_id(user: User, root: bytes, selection: bytes = b"") -> bytes:
-    """32 bytes that can take the place of a version id in holds and eviction."""
+def directory_id(user: User, root: bytes, selection: bytes = b"") -> DirectoryId:
+    """The id of a user's copy of a directory, or of a selection from it."""
     parts = (b"unit", b"%d" % user.uid, os.fsencode(user.name), root, selection)
-    return blake3(b"\0".join(parts)).digest()
+    return DirectoryId(blake3(b"\0".join(parts)).digest())

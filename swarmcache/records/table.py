@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any
 
 from swarmcache.base import clock
+from swarmcache.base.ids import DirectoryId
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.core.provenance import Provenance, State, provenance_of
@@ -25,7 +26,7 @@ class CopyTable:
 
     def __init__(self, daemon_uid: int) -> None:
         self._daemon_uid = daemon_uid
-        self.by_id: dict[bytes, CachedDirectory] = {}
+        self.by_id: dict[DirectoryId, CachedDirectory] = {}
         self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
 
     def add(self, cached: CachedDirectory) -> None:

@@ -39,6 +39,7 @@ from itertools import chain
 from pathlib import Path
 
 from swarmcache.base.clock import boot_id
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
 from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import is_of_a_directory
@@ -262,7 +263,7 @@ class CacheDir:
         ]
 
     def _ready_path(
-        self, version: FileVersion, user: User, ready: dict[bytes, Stamp], seen_s: float
+        self, version: FileVersion, user: User, ready: dict[VersionId, Stamp], seen_s: float
     ) -> str | None:
         """Look up one file of ``lookup_many``, with a full ``lookup`` only if that is needed.
 
@@ -302,7 +303,7 @@ class CacheDir:
         """Where the user's copy is or would be. Raises CacheDirUnusable."""
         return os.fsdecode(self._tree.path(user, version.path))
 
-    def place(self, version_id: bytes, user: str) -> ReplicaPlace | None:
+    def place(self, version_id: VersionId, user: str) -> ReplicaPlace | None:
         """Where the replica is for the named user; None if there is no valid one.
 
         Creates no link and does not count as use. Quarantines a modified replica. Raises
@@ -318,7 +319,7 @@ class CacheDir:
             linked = any(user == owner.name for owner in self.index.links(version_id))
         return ReplicaPlace(directory, linked)
 
-    def renew(self, version_id: bytes) -> bool:
+    def renew(self, version_id: VersionId) -> bool:
         """Mark a replica as used now; False if there is no valid one. Raises LocalError."""
         self.root.check_mounted()
         with self.store.lock:
@@ -326,27 +327,27 @@ class CacheDir:
                 return self.registry.packs.find(version_id) is not None
             return self._uses.note_used(version_id, time.time())
 
-    def replicas(self) -> Iterator[bytes]:
+    def replicas(self) -> Iterator[VersionId]:
         """Version ids of all verified replicas, and of the packs that copies can supply."""
         assembled = (pack for pack in self.registry.packs.ids() if not self._is_trusted(pack))
         return chain(self.index.trusted_ids(), assembled)
 
-    def _is_trusted(self, version_id: bytes) -> bool:
+    def _is_trusted(self, version_id: VersionId) -> bool:
         replica = self.index.find(version_id)
         return replica is not None and replica.trusted
 
-    def manifest(self, version_id: bytes) -> Manifest | None:
+    def manifest(self, version_id: VersionId) -> Manifest | None:
         """The chunk digests of a replica; None if it is absent or its manifest is corrupt."""
         decoded = self._objects.manifest(version_id)
         return decoded[1] if decoded else self.registry.packs.manifest(version_id)
 
-    def drop(self, version_id: bytes) -> None:
+    def drop(self, version_id: VersionId) -> None:
         """Remove a replica and all links to it, if it exists."""
         self.store.drop_if_there(version_id)
 
     # --- removing and pinning ---------------------------------------------------------------------
 
-    def removal(self, version_id: bytes, user: User | None, even_pinned: bool) -> Removal:
+    def removal(self, version_id: VersionId, user: User | None, even_pinned: bool) -> Removal:
         """What ``remove`` would do."""
         links = self.index.links(version_id)
         if user is not None and user not in links:
@@ -363,7 +364,7 @@ class CacheDir:
         return Removal.GONE if is_last_user else Removal.UNLINKED
 
     def remove(
-        self, version_id: bytes, user: User | None = None, even_pinned: bool = False
+        self, version_id: VersionId, user: User | None = None, even_pinned: bool = False
     ) -> Removal:
         """Remove a replica and its pins for one user, or (None) for all.
 
@@ -383,7 +384,7 @@ class CacheDir:
                 self.editor.unlink(replica, user)
             return removal
 
-    def unlink_outdated(self, version_id: bytes, user: User) -> None:
+    def unlink_outdated(self, version_id: VersionId, user: User) -> None:
         """Remove a user's link unless they pinned it.
 
         The replica stays, first in line for eviction.
@@ -393,14 +394,14 @@ class CacheDir:
             if replica is not None and self.removal(version_id, user, False) is not Removal.PINNED:
                 self.editor.unlink(replica, user, outdated=True)
 
-    def pin(self, version_id: bytes, uid: int) -> bool:
+    def pin(self, version_id: VersionId, uid: int) -> bool:
         """Pin a file version until the same user unpins it; returns whether it is cached."""
         self._uses.note_used(version_id, time.time())  # stops an eviction that has chosen it
         with self.store.lock:  # excludes a concurrent removal
             self.index.pin(version_id, uid)
             return self.index.find(version_id) is not None
 
-    def unpin(self, version_id: bytes, uid: int | None) -> None:
+    def unpin(self, version_id: VersionId, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins."""
         self.index.unpin(version_id, uid)
 
@@ -436,11 +437,11 @@ class CacheDir:
             self.index.database.shorten_log()
             yield
 
-    def take_damaged(self) -> dict[bytes, Damaged | None]:
+    def take_damaged(self) -> dict[VersionId, Damaged | None]:
         """``ReplicaStore.take_damaged``, plus None for each pack that is no longer served."""
         return dict.fromkeys(self.registry.packs.take_withdrawn()) | self.store.take_damaged()
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         """Open a replica or partial file to serve its chunks; the caller closes it.
 
         None if there is neither. Raises LocalError if the disk fails.
@@ -537,7 +538,7 @@ class CacheDir:
             drop=self.store.drop,
         )
 
-    def read_files(self, version_ids: Sequence[bytes]) -> list[SmallFile]:
+    def read_files(self, version_ids: Sequence[VersionId]) -> list[SmallFile]:
         """Read the single-chunk replicas among these, to serve them to a peer.
 
         Raises LocalError if the disk fails.
@@ -569,7 +570,7 @@ class CacheDir:
             return None
         return SmallFile(replica.version_id, manifest.digests[0], data)
 
-    def knows(self, version_id: bytes) -> bool:
+    def knows(self, version_id: VersionId) -> bool:
         """Whether there is a replica, trusted or not, or a partial file. Raises LocalError."""
         # Checks the disk, because the index may not list all objects yet.
         return self.partials.knows(version_id) or self._objects.stamp(version_id) is not None
@@ -636,11 +637,11 @@ class CacheDir:
         """The node's eviction log, which all its disks share."""
         return self.evictor.hooks.evictions
 
-    def hold(self, version_id: bytes) -> None:
+    def hold(self, version_id: CopyId) -> None:
         """Protect a file version, cached or not, from eviction until ``release``."""
         self._uses.hold(version_id)
 
-    def release(self, version_id: bytes) -> None:
+    def release(self, version_id: CopyId) -> None:
         """End one ``hold``."""
         self._uses.release(version_id)
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from swarmcache.base.ids import CopyId, VersionId, as_version_ids
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.eviction.evictor import Evictor
@@ -29,12 +30,12 @@ class Forgotten:
     dropped: int
     dropped_bytes: int
     kept: list[tuple[Surveyed, str]]
-    were_pinned: Sequence[bytes] = ()
+    were_pinned: Sequence[VersionId] = ()
 
 
 # Called with candidates by id and a time. It evicts the candidates that were not used after that
 # time, and returns the file count and the bytes of each one that it has evicted.
-TakeAway = Callable[[Mapping[bytes, Surveyed], float], Mapping[bytes, tuple[int, int]]]
+TakeAway = Callable[[Mapping[CopyId, Surveyed], float], Mapping[CopyId, tuple[int, int]]]
 
 
 def forget_among(
@@ -52,7 +53,7 @@ def forget_among(
     for page in pages:
         newest_s = time.time() - (min_age_s if unused_s is None else unused_s)
         kept: list[tuple[Surveyed, str]] = []
-        going: dict[bytes, Surveyed] = {}
+        going: dict[CopyId, Surveyed] = {}
         for copy in page:
             if copy.last_used_s > newest_s:
                 if unused_s is None:
@@ -68,7 +69,8 @@ def forget_among(
         kept = [(copy, why) for copy, why in kept if not is_synthetic(copy.path)]
         files = sum(count for count, _ in gone.values())
         size_bytes = sum(size for _, size in gone.values())
-        yield Forgotten(files, size_bytes, kept, [key for key in gone if going[key].pinned])
+        were_pinned = as_version_ids(key for key in gone if going[key].pinned)
+        yield Forgotten(files, size_bytes, kept, were_pinned)
 
 
 class CacheListing:
@@ -127,13 +129,15 @@ class CacheListing:
     ) -> Iterator[Forgotten]:
         """Remove the replicas whose source path is ``wanted``, by the rules of ``forget_among``."""
 
-        def take_away(going: Iterable[bytes], newest_s: float) -> dict[bytes, tuple[int, int]]:
-            removed = self._evictor.take_away(going, newest_s, time.time(), even_pinned=force)
+        def take_away(going: Iterable[CopyId], newest_s: float) -> dict[CopyId, tuple[int, int]]:
+            removed = self._evictor.take_away(
+                as_version_ids(going), newest_s, time.time(), even_pinned=force
+            )
             return {replica.version_id: (1, replica.stamp.size_bytes) for replica in removed}
 
         return forget_among(self.survey(wanted), take_away, unused_s, self._min_age_s, force=force)
 
     def _with_use(self, found: Surveyed) -> Surveyed:
         """The row with its latest time of use."""
-        used_s = max(self._last_used_s(found.version_id), found.last_used_s)
+        used_s = max(self._last_used_s(VersionId(found.version_id)), found.last_used_s)
         return dataclasses.replace(found, last_used_s=used_s)

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
+from swarmcache.base.ids import CopyId, DirectoryId, VersionId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import DiskFailed
@@ -37,12 +38,12 @@ class SmallFiles:
     """
 
     segment: int
-    pack_id: bytes
+    pack_id: VersionId
     files: list[tuple[bytes, int]]
 
-    def file_id(self, path: bytes) -> bytes:
+    def file_id(self, path: bytes) -> VersionId:
         """Takes the place of a version id in listings; it is the same on all nodes."""
-        return blake3(self.pack_id + path).digest()
+        return VersionId(blake3(self.pack_id + path).digest())
 
 
 @dataclass(frozen=True)
@@ -111,7 +112,7 @@ class Selected:
         record, listing = self.record, self.cached.listing
         others = [other for other in earlier if other._overlaps(self)]
         if record.scope is Scope.EXTRACTION:
-            yield SmallFiles(0, record.directory_id, [(record.root, record.size_bytes)])
+            yield SmallFiles(0, VersionId(record.directory_id), [(record.root, record.size_bytes)])
         for index in listing.indexes_below(self.part):
             if index not in record.checksums:
                 continue
@@ -262,9 +263,9 @@ class _Forgetting:
         }
         with directory.gate.visit():
             self._pins = directory.registry.protection.pins()
-        self._parts: dict[bytes, tuple[list[bytes], int, int]] = {}  # paths, files and bytes
+        self._parts: dict[DirectoryId, tuple[list[bytes], int, int]] = {}  # paths, files and bytes
 
-    def _surveyed(self, key: bytes, path: bytes, size_bytes: int) -> Surveyed:
+    def _surveyed(self, key: DirectoryId, path: bytes, size_bytes: int) -> Surveyed:
         return Surveyed(key, path, size_bytes, self._copies[key].record.used_s, key in self._pins)
 
     def copies(self) -> Iterator[list[Surveyed]]:
@@ -279,11 +280,14 @@ class _Forgetting:
         return any(map(self._wanted, filter(None, [record.root, record.source])))
 
     def take_copies_away(
-        self, ids: Iterable[bytes], newest_s: float
-    ) -> dict[bytes, tuple[int, int]]:
+        self, ids: Iterable[CopyId], newest_s: float
+    ) -> dict[CopyId, tuple[int, int]]:
         """Evict copies unused since ``newest_s``; return the file count and bytes of each."""
         with self._directory.gate.visit():
-            gone = self._evictor.take_directories_away(list(ids), newest_s, even_pinned=self._force)
+            directory_ids = list(map(DirectoryId, ids))
+            gone = self._evictor.take_directories_away(
+                directory_ids, newest_s, even_pinned=self._force
+            )
             records = [self._copies[key].record for key in gone]
             packs = [pack_id for record in records for pack_id in record.pack_ids]
             self._evictor.take_away(packs, math.inf, time.time())
@@ -314,11 +318,11 @@ class _Forgetting:
         return tops, len(sizes), sum(sizes)
 
     def take_parts_away(
-        self, ids: Iterable[bytes], newest_s: float
-    ) -> dict[bytes, tuple[int, int]]:
+        self, ids: Iterable[CopyId], newest_s: float
+    ) -> dict[CopyId, tuple[int, int]]:
         """Evict what ``parts`` found in these copies; return the file count and bytes of each."""
-        gone = {}
-        for key in ids:
+        gone: dict[CopyId, tuple[int, int]] = {}
+        for key in map(DirectoryId, ids):
             paths, files, size_bytes = self._parts.pop(key)
             with self._directory.gate.visit():
                 packs = self._evictor.directories.evict_parts(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.disk_choice import Offer, order_offers
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import DiskFailed, NoSpace
@@ -20,9 +21,9 @@ from swarmcache.storage.space import Demand
 class Forecaster(Protocol):
     """Predicts what one disk would evict. ``Evictor`` implements and describes the methods."""
 
-    def oldest_replicas(self) -> list[tuple[float, bytes]]: ...
+    def oldest_replicas(self) -> list[tuple[float, VersionId]]: ...
 
-    def ask_elsewhere(self, version_ids: Sequence[bytes]) -> None: ...
+    def ask_elsewhere(self, version_ids: Sequence[VersionId]) -> None: ...
 
     def victims_for(self, demand: Demand) -> list[Candidate]: ...
 
@@ -64,7 +65,7 @@ def _ask_elsewhere(disks: Sequence[EvictingDisk]) -> None:
     Its reply is reused for some seconds. If it covered only the first disk, the replicas of the
     others would all seem to be the last ones, and would stay.
     """
-    oldest: list[tuple[float, bytes]] = []
+    oldest: list[tuple[float, VersionId]] = []
     for disk in disks:
         with suppress(DiskFailed), disk.gate.visit():
             oldest += disk.evictor.oldest_replicas()

@@ -23,6 +23,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TypeVar
 
+from swarmcache.base.ids import CopyId
 from swarmcache.errors import DiskFailed, DiskHangs, LocalError
 from swarmcache.fs.in_use import OpenFiles
 from swarmcache.storage.cache_dir import CacheDir
@@ -92,7 +93,7 @@ class DiskSet:
         self.opening = dict(opening)
         # Lost directories that ``reopen`` can replace, with the number of failed attempts.
         self.emptied: dict[CacheDir, int] = {}
-        self.held: Counter[bytes] = Counter()  # also applies to directories that open later
+        self.held: Counter[CopyId] = Counter()  # also applies to directories that open later
         self._open_directory = open_directory
         self._on_lost = on_lost
         self._suspects: set[CacheDir] = set()
@@ -107,13 +108,13 @@ class DiskSet:
             except LocalError as error:  # the next start copes without the unwritten state
                 log.error("while closing %s: %s", directory.path, error)
 
-    def hold(self, version_id: bytes) -> None:
+    def hold(self, version_id: CopyId) -> None:
         with self._lock:
             self.held[version_id] += 1
             for directory in self.all:
                 directory.hold(version_id)
 
-    def release(self, version_id: bytes) -> None:
+    def release(self, version_id: CopyId) -> None:
         with self._lock:
             self.held[version_id] -= 1
             if not self.held[version_id]:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.storage.eviction_log import EvictionLog
 
-CountElsewhere = Callable[[Sequence[bytes]], Mapping[bytes, int]]
+CountElsewhere = Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
 
 
 @dataclass(slots=True)
@@ -19,11 +20,11 @@ class EvictionHooks:
     many other nodes have each candidate.
     """
 
-    notify: Callable[[Sequence[bytes]], Future[None]] | None = None
+    notify: Callable[[Sequence[VersionId]], Future[None]] | None = None
     count_elsewhere: CountElsewhere | None = None
     # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
     # time of the last one. See ``Cache.stream``.
-    streamed: dict[bytes, float] = field(default_factory=dict)
+    streamed: dict[VersionId, float] = field(default_factory=dict)
     # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
     # until it ends, and what earlier jobs have left may go at once.
     job_start_s: float | None = None

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterable
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.core.eviction_figures import EvictionCounter, GhostList
 from swarmcache.protocol.control import Evictions
@@ -32,7 +33,7 @@ class EvictionLog:
     def totals(self) -> Evictions:
         return self._counter.totals
 
-    def outdated(self, version_id: bytes) -> None:
+    def outdated(self, version_id: VersionId) -> None:
         """Exclude a replica whose source has changed from the statistics.
 
         No larger disk would make it useful.

@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
@@ -187,7 +188,9 @@ class PartialStore:
         demand = Demand(files[0][0], wanted_bytes, inodes, len(sizes), user)
         return self.reserve(demand, sizes, may_evict=may_evict)
 
-    def reserve(self, demand: Demand, sizes: dict[bytes, int], *, may_evict: bool) -> Reservation:
+    def reserve(
+        self, demand: Demand, sizes: dict[VersionId, int], *, may_evict: bool
+    ) -> Reservation:
         """Reserve room in the account, without a file. Raises NoSpace, LocalError."""
 
         def attempt() -> Reservation:
@@ -404,7 +407,7 @@ class PartialStore:
             outdated = self._store.other_versions(demand.version)
             self._evictor.make_room(missing, measure, outdated, demand)
 
-    def _evict_abandoned(self, wanted: int, measure: Measure, keep: bytes) -> int:
+    def _evict_abandoned(self, wanted: int, measure: Measure, keep: VersionId) -> int:
         """Remove long-abandoned partial files; returns what that has freed."""
         freed = 0
         newest_s = time.time() - max(self.account.limits.min_age_s, ABANDONED_S)

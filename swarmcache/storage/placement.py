@@ -12,6 +12,7 @@ import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.disk_order import eviction_order
@@ -38,11 +39,11 @@ class Placement:
     def __init__(self, disks: DiskSet) -> None:
         self._disks = disks
         self._homes: OrderedDict[bytes, CacheDir] = OrderedDict()  # by source directory
-        self._found: dict[bytes, CacheDir] = {}  # where a version was last found
+        self._found: dict[VersionId, CacheDir] = {}  # where a version was last found
         self._of_trees: OrderedDict[bytes, None] = OrderedDict()  # paths; see ``keep_together``
         self._lock = threading.Lock()
 
-    def likely(self, version_id: bytes) -> Sequence[CacheDir]:
+    def likely(self, version_id: VersionId) -> Sequence[CacheDir]:
         """The directories in use, starting with the one where the version was last found."""
         directories = self._disks.in_use
         found = self._found.get(version_id)
@@ -50,7 +51,7 @@ class Placement:
             return directories
         return sorted(directories, key=lambda directory: directory is not found)
 
-    def note_found(self, version_id: bytes, directory: CacheDir) -> None:
+    def note_found(self, version_id: VersionId, directory: CacheDir) -> None:
         if len(self._disks.all) > 1 and self._found.get(version_id) is not directory:
             if len(self._found) >= FOUND_MAX:
                 self._found.clear()

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.shares import Shares
@@ -122,7 +123,7 @@ class Demand:
 class Reservation:
     """The space reserved for a batch of tiny files: bytes by version id, and inodes."""
 
-    sizes_bytes: dict[bytes, int]
+    sizes_bytes: dict[VersionId, int]
     inodes: int
     user: str = ""
 
@@ -140,15 +141,15 @@ class SpaceAccount:
         # Also keeps two reservations from counting on the same free space.
         self.lock = threading.RLock()
         self.open_paths: Callable[[], list[bytes]] = list  # the sources of the open partial files
-        self.partials: dict[bytes, int] = {}  # the bytes reserved for each partial file
-        self.requesters: dict[bytes, str] = {}  # the user charged for each, if any
+        self.partials: dict[VersionId, int] = {}  # the bytes reserved for each partial file
+        self.requesters: dict[VersionId, str] = {}  # the user charged for each, if any
         # The data that a partial file may come to hold; 0 where the disk has allocated all of it.
-        self.unallocated: dict[bytes, int] = {}
+        self.unallocated: dict[VersionId, int] = {}
         self.batches: dict[Reservation, tuple[int, int]] = {}  # bytes and files still to come
         self.evicting_for: Demand | None = None  # the demand that the current eviction is for
         # What each cached directory takes besides its replicas: user, number of copies, bytes.
         self.directory_usage: Callable[[], list[tuple[str, int, int]]] = list
-        self.listed_replicas: Callable[[], set[bytes]] = set  # those that the site list pins
+        self.listed_replicas: Callable[[], set[VersionId]] = set  # those that the site list pins
 
     def reserved_bytes(self) -> int:
         """The total of all reservations, used or not."""
@@ -365,7 +366,7 @@ class SpaceAccount:
             taken_bytes -= Measure.CHARGED_BYTES.of(sum(exempt.values()), len(exempt))
         return taken_bytes - max_bytes
 
-    def exempt_replicas(self, user: str) -> dict[bytes, int]:
+    def exempt_replicas(self, user: str) -> dict[VersionId, int]:
         """The user's replicas that do not count against the limit, with their disk space in bytes.
 
         The site list keeps them anyway. Raises LocalError.
@@ -385,7 +386,7 @@ class SpaceAccount:
             reason_code=ReasonCode.USER_LIMIT,
         )
 
-    def unallocated_now(self, version_id: bytes) -> int:
+    def unallocated_now(self, version_id: VersionId) -> int:
         """How much of the free space a partial file may still take. Raises OSError."""
         most = self.unallocated.get(version_id, 0)  # absent if it was discarded meanwhile
         try:

@@ -31,6 +31,7 @@ from blake3 import blake3
 
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.slot import Slot
@@ -104,7 +105,7 @@ class FileCopy:
                 self.outcome.record(error)
                 return
             if self._run.register:
-                offer(self._run, self.outcome, self._digest.digest(), fd, source.fd)
+                offer(self._run, self.outcome, Digest(self._digest.digest()), fd, source.fd)
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
         """Copy the file without publishing it. Returns None after an error, see ``outcome``.
@@ -138,7 +139,9 @@ class FileCopy:
         except (SourceUnreadable, CopyFailed) as error:
             self.outcome.record(error)
             return None
-        return Written(self.outcome, place.path, staged, status, self._found, self._digest.digest())
+        return Written(
+            self.outcome, place.path, staged, status, self._found, Digest(self._digest.digest())
+        )
 
     def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
         """Open the source and the target's directory. Raises SourceUnreadable, CopyFailed."""

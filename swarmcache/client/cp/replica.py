@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.run import CopyOutcome, Run
@@ -41,10 +42,10 @@ class Written:
     staged: bytes
     status: os.stat_result
     source_status: os.stat_result
-    digest: bytes
+    digest: Digest
 
 
-def offer(run: Run, outcome: CopyOutcome, digest: bytes, file_fd: int, source_fd: int) -> None:
+def offer(run: Run, outcome: CopyOutcome, digest: Digest, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in ``outcome``."""
     if outcome.size_bytes > TINY_FILE_MAX_BYTES:
         run.close()  # building a replica is slow and needs no slot

@@ -6,6 +6,7 @@ import heapq
 from itertools import count
 
 from swarmcache.base.file_servers import metric_label
+from swarmcache.base.ids import VersionId
 from swarmcache.core.dashboard.document import Transfer
 from swarmcache.core.tracker.torrents import Torrent
 from swarmcache.core.tracker.view import TrackerView
@@ -18,7 +19,7 @@ class Transfers:
     """Describes the transfers by number: a version id would let a viewer confirm a guessed path."""
 
     def __init__(self) -> None:
-        self._numbers: dict[bytes, int] = {}
+        self._numbers: dict[VersionId, int] = {}
         self._next_number = count(1)
 
     def describe(self, view: TrackerView) -> list[Transfer]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from swarmcache.base.ids import Digest
 from swarmcache.core.directories.revision import Revised, Revision
 from swarmcache.core.directories.snapshot import Entry, Snapshot
 from swarmcache.protocol.control import GroupOfPacks, SnapshotId
@@ -18,7 +19,7 @@ from swarmcache.protocol.control import GroupOfPacks, SnapshotId
 class Scanned(Struct, frozen=True):
     """A snapshot, and when its scan began. Without ``data`` it is a replica, here or on peers."""
 
-    digest: bytes
+    digest: Digest
     size_bytes: int
     began_s: float
     data: bytes | None = None

@@ -15,9 +15,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
+from swarmcache.base.ids import DirectoryId
 from swarmcache.core.directories.overlaps import NOTHING, Size
 
-Rank = Callable[[bytes], float]  # by directory id; the copy of the highest rank pays first
+Rank = Callable[[DirectoryId], float]  # by directory id; the copy of the highest rank pays first
 
 
 class Lot(Struct, array_like=True, frozen=True, gc=False):
@@ -26,7 +27,7 @@ class Lot(Struct, array_like=True, frozen=True, gc=False):
     ``token`` tells them from files that were written later, with the same names and content.
     """
 
-    lender: bytes
+    lender: DirectoryId
     token: bytes
     size_bytes: int
     files: int
@@ -60,11 +61,13 @@ class Ledger:
     """The loans of the copies on one disk, by directory id."""
 
     def __init__(self) -> None:
-        self._loans: dict[bytes, Sequence[Loan]] = {}
-        self._lenders: dict[bytes, frozenset[bytes]] = {}  # by borrower
-        self._standing: dict[bytes, Size] | None = None  # the result of ``standing_discounts``
+        self._loans: dict[DirectoryId, Sequence[Loan]] = {}
+        self._lenders: dict[DirectoryId, frozenset[DirectoryId]] = {}  # by borrower
+        self._standing: dict[DirectoryId, Size] | None = (
+            None  # the result of ``standing_discounts``
+        )
 
-    def enter(self, directory_id: bytes, loans: Sequence[Loan]) -> None:
+    def enter(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> None:
         """Replace the loans of a copy. A copy that is gone has none."""
         self._standing = None
         if loans:
@@ -75,26 +78,26 @@ class Ledger:
             self._loans.pop(directory_id, None)
             self._lenders.pop(directory_id, None)
 
-    def lenders_of(self, directory_id: bytes) -> frozenset[bytes]:
+    def lenders_of(self, directory_id: DirectoryId) -> frozenset[DirectoryId]:
         """The site copies whose files a copy has links to. They may be gone."""
         return self._lenders.get(directory_id, frozenset())
 
-    def borrowers_of(self, directory_ids: Iterable[bytes]) -> list[bytes]:
+    def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The copies that have links to files of these site copies."""
         wanted = set(directory_ids)
         return [borrower for borrower, lenders in self._lenders.items() if lenders & wanted]
 
-    def discounts(self, rank: Rank) -> dict[bytes, Size]:
+    def discounts(self, rank: Rank) -> dict[DirectoryId, Size]:
         """For each copy, the part of its loans that copies of a higher rank pay for."""
         return _discounts(self._loans, rank)
 
-    def standing_discounts(self) -> dict[bytes, Size]:
+    def standing_discounts(self) -> dict[DirectoryId, Size]:
         """``discounts`` if the site copies pay first, and then the oldest borrowers."""
         if self._standing is None:
             self._standing = self.discounts(lambda key: not self._lenders[key])
         return self._standing
 
-    def paid_by_others(self, directory_id: bytes, loans: Sequence[Loan]) -> Size:
+    def paid_by_others(self, directory_id: DirectoryId, loans: Sequence[Loan]) -> Size:
         """The part of a copy's loans, present or planned, that stays on the disk without it."""
         if not loans:
             return NOTHING
@@ -102,7 +105,7 @@ class Ledger:
         return _discounts(with_copy, lambda key: key != directory_id)[directory_id]
 
 
-def _discounts(loans: Mapping[bytes, Sequence[Loan]], rank: Rank) -> dict[bytes, Size]:
+def _discounts(loans: Mapping[DirectoryId, Sequence[Loan]], rank: Rank) -> dict[DirectoryId, Size]:
     """Compute the discounts: by rank, each copy pays for its loans until the lot is paid for.
 
     Two partial loans may be of different files, so neither can be taken to include the other.

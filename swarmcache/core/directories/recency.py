@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 
+from swarmcache.base.ids import NO_DIGEST, Digest, DirectoryId
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 
@@ -42,7 +43,7 @@ class Sighting:
 
     root: bytes
     whole: bool
-    digest: bytes
+    digest: Digest
     entry: Callable[[bytes], Entry | None]
     began_s: float
     ended_s: float
@@ -85,31 +86,33 @@ class Recency:
     """The sightings and marks on the names of one user. Not thread-safe."""
 
     def __init__(self) -> None:
-        self.sightings: dict[bytes, Sighting] = {}  # by the id of the copy
-        self._first_seen_s: dict[bytes, float] = {}  # likewise: since when its scans have agreed
+        self.sightings: dict[DirectoryId, Sighting] = {}  # by the id of the copy
+        self._first_seen_s: dict[
+            DirectoryId, float
+        ] = {}  # likewise: since when its scans have agreed
         self.generation = 0  # grows with each change of the sightings
         self.marked_s = -math.inf  # the latest mark
         # By path: the time, and the digest of a snapshot that is known to agree.
         self._marks: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
         self._everywhere_s = -math.inf
 
-    def add_sighting(self, key: bytes, sighting: Sighting) -> None:
+    def add_sighting(self, key: DirectoryId, sighting: Sighting) -> None:
         """Record the latest scan of the copy whose id is ``key``."""
         if key not in self.sightings or self.sightings[key].digest != sighting.digest:
             self._first_seen_s[key] = sighting.ended_s
         self.sightings[key] = sighting
         self.generation += 1
 
-    def withdraw(self, key: bytes) -> None:
+    def withdraw(self, key: DirectoryId) -> None:
         """Turn the sighting of a removed copy into a mark, since the files that it shared stay."""
         if (sighting := self.sightings.pop(key, None)) is not None:
             self.generation += 1
             del self._first_seen_s[key]
             marked_s, digest = self._marks.get(sighting.root, (-math.inf, b""))
             agrees = digest == sighting.digest or marked_s <= sighting.began_s
-            self.mark(sighting.root, sighting.ended_s, sighting.digest if agrees else b"")
+            self.mark(sighting.root, sighting.ended_s, sighting.digest if agrees else NO_DIGEST)
 
-    def mark(self, path: bytes, at_s: float, digest: bytes = b"") -> None:
+    def mark(self, path: bytes, at_s: float, digest: Digest = NO_DIGEST) -> None:
         """Record that something at or below a path was current at ``at_s``.
 
         The snapshot with ``digest`` is known to agree, so the mark does not restrict it.
@@ -123,7 +126,7 @@ class Recency:
             _, (oldest_s, _) = self._marks.popitem(last=False)
             self._everywhere_s = max(self._everywhere_s, oldest_s)
 
-    def is_marked(self, path: bytes, after_s: float, digest: bytes) -> bool:
+    def is_marked(self, path: bytes, after_s: float, digest: Digest) -> bool:
         """Whether a mark after that time forbids the snapshot with this digest to change a path."""
         marks = filter(None, map(self._marks.get, with_ancestors(path)))
         return self._everywhere_s > after_s or any(
@@ -152,7 +155,7 @@ class Recency:
             )
         return not (changed or self.is_marked(source, began_s, sighting.digest))
 
-    def rivals(self, key: bytes, sighting: Sighting) -> list[Sighting]:
+    def rivals(self, key: DirectoryId, sighting: Sighting) -> list[Sighting]:
         """The other sightings that overlap this one and are not certainly older."""
         return [
             other

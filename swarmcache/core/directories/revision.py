@@ -7,6 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from msgspec import Struct
 
+from swarmcache.base.ids import Digest
 from swarmcache.core.directories import portion
 from swarmcache.core.directories.snapshot import Kind, Snapshot, changed_files, with_originals
 from swarmcache.errors import NoSpace, SourceChanged
@@ -61,7 +62,7 @@ class Revision(Struct, frozen=True):
     no_room: bool
     ration: Ration | None = None
 
-    def apply(self, data: bytes, digest: bytes) -> Revised:
+    def apply(self, data: bytes, digest: Digest) -> Revised:
         """Decode and revise a snapshot. Slow. Raises BadMessage, SourceChanged, OverQuota.
 
         A growing file is given up at once, any other when the second attempt has failed too.

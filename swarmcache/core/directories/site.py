@@ -15,6 +15,7 @@ from collections.abc import Sequence
 import msgspec
 from blake3 import blake3
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.directories.reuse import is_same_file
 from swarmcache.core.directories.snapshot import Entry
 
@@ -44,7 +45,7 @@ def may_share(ours: Entry, our_root: bytes, site: Entry, site_root: bytes) -> bo
     return bool(site.inode) or site.mode & _READABLE_BY_ALL == _READABLE_BY_ALL
 
 
-def permit_key(pack_ids: Sequence[bytes]) -> bytes:
+def permit_key(pack_ids: Sequence[VersionId]) -> bytes:
     """The key under which the tracker coordinates the check of these packs.
 
     The ids include the uid. The key of a scan begins with a path, so it is never the same.

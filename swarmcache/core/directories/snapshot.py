@@ -31,6 +31,7 @@ import msgspec
 from blake3 import blake3
 from msgspec import Meta, Struct
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.errors import BadMessage
 
@@ -138,7 +139,7 @@ class Segment:
     """
 
     data: bytes
-    pack_digest: bytes
+    pack_digest: Digest
     pack_bytes: int
     pack_files: int
     self_identifying: bool = False
@@ -175,7 +176,7 @@ class Snapshot:
     def __init__(self, data: bytes) -> None:
         """Decode and validate a snapshot. Raises BadMessage."""
         self.data = data
-        self.digest = blake3(data).digest()
+        self.digest = Digest(blake3(data).digest())
         self.segments: list[Segment] = []
         self.originals: list[Entry] = []
         self.sparse: dict[bytes, int] = {}
@@ -240,13 +241,13 @@ class DirectorySource:
         parts = (self.root, self._origin, self.identity, self.selection, *self.unneeded)
         return blake3(_encode((*parts, True) if self.is_portion else parts)).digest()
 
-    def snapshot_version(self, digest: bytes, size_bytes: int) -> FileVersion:
+    def snapshot_version(self, digest: Digest, size_bytes: int) -> FileVersion:
         return self._version(b"snapshot", digest, size_bytes)
 
     def pack_version(self, segment: Segment) -> FileVersion:
         return self._version(b"pack", segment.pack_digest, segment.pack_bytes)
 
-    def permit_version(self, digest: bytes, size_bytes: int) -> FileVersion:
+    def permit_version(self, digest: Digest, size_bytes: int) -> FileVersion:
         """The version of a permit (``site.py``). No client supplies its content."""
         return self._version(b"permit", digest, size_bytes)
 
@@ -260,15 +261,15 @@ class DirectorySource:
     def _origin(self) -> str:
         return f"{self.home} tree-of-{self.uid}"
 
-    def _version(self, kind: bytes, digest: bytes, size_bytes: int) -> FileVersion:
+    def _version(self, kind: bytes, digest: Digest, size_bytes: int) -> FileVersion:
         """The synthetic file version under which a snapshot, pack or permit travels."""
         unique = blake3(digest + self.identity.encode()).hexdigest(20).encode()
         path = _join(self.root, SYNTHETIC_PREFIX + kind + b"-" + unique)
         return FileVersion(path, size_bytes, 0, self._origin, executable=False)
 
 
-def _pack_digest(files: list[Entry]) -> bytes:
-    return blake3(_encode(list(map(state_of, files)))).digest()
+def _pack_digest(files: list[Entry]) -> Digest:
+    return Digest(blake3(_encode(list(map(state_of, files)))).digest())
 
 
 def _join(directory: bytes, name: bytes) -> bytes:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from swarmcache.base.ids import NO_VERSION, VersionId
 from swarmcache.core.groups import BaseGroup, Group, group_id
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.batches import Batches, BatchEvent, batchable
@@ -41,9 +42,9 @@ class BatchedFiles:
         self.batches = Batches()
         self.groups = Groups(torrents.is_seeded)
 
-    def awaited(self, version_id: bytes) -> Fetching | None:
+    def awaited(self, version_id: VersionId) -> Fetching | None:
         """The download that brings a file: that of its group, or else its own."""
-        group = self._wanted.get(self.groups.group_of(version_id) or b"")
+        group = self._wanted.get(self.groups.group_of(version_id) or NO_VERSION)
         return group or self._wanted.get(version_id)
 
     # --- batches ----------------------------------------------------------------------------------
@@ -116,7 +117,7 @@ class BatchedFiles:
     # --- groups -----------------------------------------------------------------------------------
 
     def chunks_received(
-        self, version_id: bytes, chunks: Iterable[int], now_s: float, effects: list[NodeEffect]
+        self, version_id: VersionId, chunks: Iterable[int], now_s: float, effects: list[NodeEffect]
     ) -> None:
         """If these chunks are of a group, their files are now replicas."""
         for member_id in self.groups.received(version_id, chunks):
@@ -135,7 +136,7 @@ class BatchedFiles:
         if isinstance(group, Group):
             self.batches.group_ended(group.version_id, now_s, effects)
 
-    def close_group(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+    def close_group(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """Announce the files of a group that has ended, and unblock those that have not arrived.
 
         Announcing them earlier would make a node that comes late form another group.
@@ -161,7 +162,7 @@ class BatchedFiles:
             # A ``Leave`` may be under way.
             self._session.send(control.Replicas([version_id]), effects)
 
-    def forget_groups(self, ids: list[bytes], now_s: float, effects: list[NodeEffect]) -> None:
+    def forget_groups(self, ids: list[VersionId], now_s: float, effects: list[NodeEffect]) -> None:
         for version_id in ids:
             effects.append(ev.ForgetGroup(version_id))
             self._torrents.drop_replica(version_id, now_s, effects)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import (
     CHUNK_SIZE_MIN_BYTES,
     FileVersion,
@@ -67,15 +68,15 @@ class Batch:
 
     wanted: FilesWanted
     answer: AnswerFiles
-    open: dict[bytes, FileVersion]
+    open: dict[VersionId, FileVersion]
     began_s: float
     until_s: float
     query: int | None = None
-    asked: list[bytes] = field(default_factory=list)
+    asked: list[VersionId] = field(default_factory=list)
     ask_at_s: float = 0.0
-    in_flight: dict[int, dict[bytes, FileVersion]] = field(default_factory=dict)
+    in_flight: dict[int, dict[VersionId, FileVersion]] = field(default_factory=dict)
     avoided: set[str] = field(default_factory=set)
-    groups: set[bytes] = field(default_factory=set)
+    groups: set[VersionId] = field(default_factory=set)
 
     @property
     def request(self) -> int:
@@ -89,23 +90,23 @@ class Batches:
         self._batches: dict[int, Batch] = {}  # by request
         self._queries: dict[int, Batch] = {}
         self._fetches: dict[int, Batch] = {}
-        self._groups: dict[bytes, Batch] = {}
+        self._groups: dict[VersionId, Batch] = {}
         self._numbers = 0  # the last id of a query or fetch
         self._count = 0  # the files that are open or in flight
-        self._ended: dict[bytes, bool] = {}
+        self._ended: dict[VersionId, bool] = {}
 
     @property
     def capacity(self) -> int:
         """How many more file versions may be added."""
         return BATCHED_MAX - self._count
 
-    def take_ended(self) -> dict[bytes, bool]:
+    def take_ended(self) -> dict[VersionId, bool]:
         """The file versions that have left their batches since the last call, and whether each
         arrived."""
         ended, self._ended = self._ended, {}
         return ended
 
-    def is_open(self, version_id: bytes) -> bool:
+    def is_open(self, version_id: VersionId) -> bool:
         """Whether a file waits in a batch for the tracker or for another node."""
         return any(version_id in batch.open for batch in self._batches.values())
 
@@ -161,14 +162,14 @@ class Batches:
         self._advance(batch, now_s, effects)
         return [(group, batch.wanted) for group in groups if group is not None]
 
-    def group_ended(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def group_ended(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """A group is complete, or has been given up."""
         batch = self._groups.pop(version_id)
         batch.groups.remove(version_id)
         self._advance(batch, now_s, effects)
 
     def group_timed_out(
-        self, version_id: bytes, missing: Sequence[bytes], reason: str, reason_code: str
+        self, version_id: VersionId, missing: Sequence[VersionId], reason: str, reason_code: str
     ) -> None:
         """Have the reply say why these files of a group have not arrived."""
         answer = self._groups[version_id].answer
@@ -221,7 +222,7 @@ class Batches:
 
     def check(self) -> None:
         """Assert the invariant."""
-        seen: set[bytes] = set()
+        seen: set[VersionId] = set()
         count = 0
         for request, batch in self._batches.items():
             assert request == batch.request, "a batch under the wrong key"
@@ -317,13 +318,13 @@ class Batches:
             del self._queries[batch.query]
             batch.query = None
 
-    def _leave(self, batch: Batch, version_ids: Sequence[bytes]) -> None:
+    def _leave(self, batch: Batch, version_ids: Sequence[VersionId]) -> None:
         """Remove those of the files that are still open, as not arrived."""
         for version_id in version_ids:
             if batch.open.pop(version_id, None) is not None:
                 self._end(version_id, arrived=False)
 
-    def _end(self, version_id: bytes, *, arrived: bool) -> None:
+    def _end(self, version_id: VersionId, *, arrived: bool) -> None:
         self._count -= 1
         self._ended[version_id] = arrived
 
@@ -335,7 +336,7 @@ def batchable(versions: Sequence[FileVersion], *, grouped: bool) -> list[FileVer
     return [each for each in versions if 0 < each.size_bytes <= TINY_FILE_MAX_BYTES]
 
 
-def _open_among(batch: Batch, asked: Sequence[bytes], mask: bytes) -> list[FileVersion]:
+def _open_among(batch: Batch, asked: Sequence[VersionId], mask: bytes) -> list[FileVersion]:
     """The open files that a mask in the tracker's reply selects."""
     ids = [asked[index] for index in chunks_in(mask_from_bytes(mask)) if index < len(asked)]
     return [batch.open[each] for each in ids if each in batch.open]

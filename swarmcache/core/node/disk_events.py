@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.groups import BaseGroup, layout_of
 from swarmcache.core.node import events as ev
@@ -131,7 +132,9 @@ class DiskEvents:
         if not isinstance(event, ev.WriteFailed):
             self._downloads.end_io(event.version_id, effects)
 
-    def _handle_dropped(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def _handle_dropped(
+        self, version_id: VersionId, now_s: float, effects: list[NodeEffect]
+    ) -> None:
         """Stop serving a replica that is gone, and the groups that contain it."""
         self._batched_files.forget_groups(
             self._batched_files.groups.take_broken(version_id), now_s, effects
@@ -148,7 +151,7 @@ class DiskEvents:
             self._downloads.pending_io.begin(version_id)
             effects.append(ev.AddReplica(event.request, version_id))
 
-    def _handle_added(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def _handle_added(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         self._session.send(control.Replicas([version_id]), effects)
         self._downloads.answer_blocked(version_id, now_s, effects)
         self._downloads.end_io(version_id, effects)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_to_bytes
 from swarmcache.core.groups import BaseGroup, PackGroup, nominal_size_bytes
 from swarmcache.core.node import events as ev
@@ -39,14 +40,14 @@ class Downloads:
 
     def __init__(
         self,
-        wanted: dict[bytes, Fetching],
+        wanted: dict[VersionId, Fetching],
         flights: InFlight,
         session: Session,
         torrents: Torrents,
         leases: Leases,
         stall_s: float,
         on_group_ended: Callable[[BaseGroup, bool, float, list[NodeEffect]], None],
-        on_idle: Callable[[bytes, list[NodeEffect]], None],
+        on_idle: Callable[[VersionId, list[NodeEffect]], None],
         file_workers: int,
     ) -> None:
         self._session = session
@@ -56,12 +57,12 @@ class Downloads:
         self._on_group_ended = on_group_ended
         self._on_idle = on_idle
         self._file_workers = file_workers
-        self._requests: dict[int, bytes] = {}
-        self._in_memory: set[bytes] = set()  # the downloads that have ``open_members``
+        self._requests: dict[int, VersionId] = {}
+        self._in_memory: set[VersionId] = set()  # the downloads that have ``open_members``
         self.wanted = wanted
         self.flights = flights
         self.pending_io = PendingIO()
-        self.timers: Timers[bytes] = Timers()
+        self.timers: Timers[VersionId] = Timers()
 
     # --- start ------------------------------------------------------------------------------------
 
@@ -154,7 +155,7 @@ class Downloads:
 
     # --- progress ---------------------------------------------------------------------------------
 
-    def advance(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def advance(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Request chunks, announce new ones, and publish the file once it is complete."""
         fetching = self.wanted.get(version_id)
         if fetching is None:
@@ -199,7 +200,7 @@ class Downloads:
             self.advance(event.version_id, now_s, effects)
 
     def _request(
-        self, version_id: bytes, download: Download, now_s: float, effects: list[NodeEffect]
+        self, version_id: VersionId, download: Download, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Send as many chunk requests as the download and the node's buffers allow."""
         layout = download.layout
@@ -253,7 +254,7 @@ class Downloads:
         for version_id in self.flights.take_starved():
             self.advance(version_id, now_s, effects)
 
-    def end_io(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+    def end_io(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """One I/O operation has ended. After the last one, a blocked download starts."""
         if self.pending_io.end(version_id, effects):
             fetching = self.wanted.get(version_id)
@@ -264,7 +265,7 @@ class Downloads:
 
     # --- end --------------------------------------------------------------------------------------
 
-    def published(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def published(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Finish a download whose file is in place: reply, tell the tracker, and seed it."""
         fetching = self.wanted.get(version_id)
         if fetching is None or fetching.phase is not Phase.PUBLISHING:
@@ -281,7 +282,9 @@ class Downloads:
             self._session.send(control.Replicas([version_id]), effects)
         self._torrents.complete(version_id, fetching, now_s, effects)
 
-    def answer_blocked(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def answer_blocked(
+        self, version_id: VersionId, now_s: float, effects: list[NodeEffect]
+    ) -> None:
         """The file has arrived by another route: reply to the requests of its blocked download.
 
         Partners introduced in the meantime have had no announcement yet.
@@ -312,7 +315,7 @@ class Downloads:
 
     def abandon(
         self,
-        version_id: bytes,
+        version_id: VersionId,
         reason: str,
         now_s: float,
         effects: list[NodeEffect],
@@ -376,7 +379,7 @@ class Downloads:
                     join.file_workers = self._file_workers
             self._session.send(join, effects)
 
-    def join_again(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+    def join_again(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """Repeat ``Join``, which says what this node holds and whether it can read the file."""
         fetching = self.wanted.get(version_id)
         if fetching is not None and fetching.joined and fetching.on_disk:
@@ -415,17 +418,17 @@ class Downloads:
 
     # --- time -------------------------------------------------------------------------------------
 
-    def _arm(self, version_id: bytes, now_s: float) -> None:
+    def _arm(self, version_id: VersionId, now_s: float) -> None:
         """Schedule the next tick of one download."""
         self.timers.set_by(version_id, self.wanted[version_id].due_s(now_s))
 
-    def _disarm(self, version_id: bytes) -> None:
+    def _disarm(self, version_id: VersionId) -> None:
         """Cancel a download's timer and its requests for buffers and memory."""
         self.timers.set(version_id, None)
         self.flights.forget(version_id)
         self._in_memory.discard(version_id)
 
-    def tick(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def tick(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Handle one download's timeouts, and report the chunks that it cannot get."""
         fetching = self.wanted[version_id]
         if fetching.is_abandoned(now_s):

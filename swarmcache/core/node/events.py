@@ -15,6 +15,7 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import DIGEST_BYTES, FileVersion
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import (
@@ -118,7 +119,7 @@ class HoldersWanted(Struct):
     """
 
     request: int
-    version_ids: list[bytes]
+    version_ids: list[VersionId]
     nodes_max: int = 0
 
 
@@ -126,7 +127,7 @@ class PacksWanted(Struct):
     """A directory request asks in which groups to get its packs. Ends in ``AnswerPacks``."""
 
     request: int
-    version_ids: list[bytes]
+    version_ids: list[VersionId]
 
 
 class FilesWanted(Struct):
@@ -152,15 +153,15 @@ class SpaceReserved(Struct):
     ``older``: the digests of older copies on this node, from which the driver takes whole spans.
     """
 
-    version_id: bytes
+    version_id: VersionId
     chunk_size_bytes: int
-    older: tuple[tuple[bytes, ...], ...] = ()
+    older: tuple[tuple[Digest, ...], ...] = ()
 
 
 class SpaceRefused(Struct):
     """There is no space for the file, or the disk failed."""
 
-    version_id: bytes
+    version_id: VersionId
     reason: str
     reason_code: str = ReasonCode.NO_SPACE
 
@@ -168,20 +169,20 @@ class SpaceRefused(Struct):
 class ChunksRecovered(Struct):
     """The chunks that an earlier attempt left on disk, each hashed again."""
 
-    version_id: bytes
-    digests: dict[int, bytes]
+    version_id: VersionId
+    digests: dict[int, Digest]
 
 
 class FilePublished(Struct):
     """The file is complete, in place and servable."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class PublishFailed(Struct):
     """The complete file could not be put in place."""
 
-    version_id: bytes
+    version_id: VersionId
     reason: str
     reason_code: str = ReasonCode.DISK_FAILED
 
@@ -193,7 +194,7 @@ class WriteFailed(Struct):
     (``PeerUnreachable`` or ``RangeReadFailed``).
     """
 
-    version_id: bytes
+    version_id: VersionId
     reason: str
     reason_code: str = ReasonCode.DISK_FAILED
 
@@ -201,7 +202,7 @@ class WriteFailed(Struct):
 class ReplicaDropped(Struct):
     """A cached copy is no longer there (evicted, tampered with, removed)."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class ReplicasLost(Struct):
@@ -224,19 +225,19 @@ class CopyWanted(Struct):
 class ReplicasRecovered(Struct):
     """Unverified replicas have passed verification."""
 
-    version_ids: list[bytes]
+    version_ids: list[VersionId]
 
 
 class PacksArrived(Struct):
     """A group has brought packs, which this node can now serve under these ids too."""
 
-    version_ids: list[bytes]
+    version_ids: list[VersionId]
 
 
 class PacksUnpacked(Struct):
     """The packs with these indexes in a group are in their copy, and need no more memory."""
 
-    version_id: bytes
+    version_id: VersionId
     members: list[int]
 
 
@@ -244,27 +245,27 @@ class ReplicaOffered(Struct):
     """A local client offers its copy of a file that it has just written to the file server."""
 
     request: int
-    version_id: bytes
+    version_id: VersionId
 
 
 class ReplicaAdded(Struct):
     """The offered replica is in place and servable."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class ReplicaNotAdded(Struct):
     """The offered replica could not be added."""
 
-    version_id: bytes
+    version_id: VersionId
     reason: str
 
 
 class ManifestLoaded(Struct):
     """The chunk digests of a replica, in order; empty if the replica no longer exists."""
 
-    version_id: bytes
-    digests: tuple[bytes, ...]
+    version_id: VersionId
+    digests: tuple[Digest, ...]
     chunk_size_bytes: int
 
 
@@ -334,7 +335,7 @@ class ChunkArrived(Struct):
     ``receive_s``: the time from its first byte to its last, or 0 if that is not known.
     """
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     node: str
     reused: bool = False
@@ -345,14 +346,14 @@ class ChunkArrived(Struct):
 class SpanProgressed(Struct):
     """More bytes of a slow span have arrived from a peer. Not one of its final events."""
 
-    version_id: bytes
+    version_id: VersionId
     node: str
 
 
 class ChunkCorrupt(Struct):
     """The chunk from this peer does not match the digest that the peer announced."""
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     node: str
 
@@ -360,7 +361,7 @@ class ChunkCorrupt(Struct):
 class ChunkAbsent(Struct):
     """This peer does not have a chunk that it announced."""
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     node: str
 
@@ -368,7 +369,7 @@ class ChunkAbsent(Struct):
 class PeerBusy(Struct):
     """This peer has no free upload slot."""
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     node: str
 
@@ -376,14 +377,14 @@ class PeerBusy(Struct):
 class UploadSlotFree(Struct):
     """This node has refused a request of ``node``, and now has a free upload slot."""
 
-    version_id: bytes
+    version_id: VersionId
     node: str
 
 
 class PeerUnreachable(Struct):
     """The chunk request was refused, reset, stalled or missed its deadline."""
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     node: str
     reason: str
@@ -400,7 +401,7 @@ class FilesArrived(Struct):
 
     fetch: int
     node: str
-    version_ids: list[bytes]
+    version_ids: list[VersionId]
     size_bytes: int
 
 
@@ -410,7 +411,7 @@ class FilesCorrupt(Struct):
 
     fetch: int
     node: str
-    version_id: bytes
+    version_id: VersionId
 
 
 class HolderBusy(Struct):
@@ -442,15 +443,15 @@ class FilesNotKept(Struct):
 class ChunksRead(Struct):
     """Chunks of a leased range were read and are on disk. ``digests``: by chunk number."""
 
-    version_id: bytes
+    version_id: VersionId
     lease_id: int
-    digests: Mapping[int, bytes]
+    digests: Mapping[int, Digest]
 
 
 class RangeReadDone(Struct):
     """The whole leased range was read."""
 
-    version_id: bytes
+    version_id: VersionId
     lease_id: int
     read_bytes: int
     elapsed_s: float
@@ -463,7 +464,7 @@ class RangeReadFailed(Struct):
     not be read.
     """
 
-    version_id: bytes
+    version_id: VersionId
     lease_id: int
     reason: str
     source_changed: bool = False
@@ -616,7 +617,7 @@ class FetchChunk(Struct):
     address and stream are pipelined on one connection; the timeouts of each start at its turn.
     """
 
-    version_id: bytes
+    version_id: VersionId
     chunk: int
     length_bytes: int
     digest: bytes
@@ -655,7 +656,7 @@ class ReadRange(Struct):
     ``Leases.may_read`` before every piece, and ``Leases.progressed`` after it.
     """
 
-    version_id: bytes
+    version_id: VersionId
     lease_id: int
     first: int
     count: int
@@ -664,7 +665,7 @@ class ReadRange(Struct):
 class PublishFile(Struct):
     """Put the complete file in place. Ends in ``FilePublished`` or ``PublishFailed``."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class DropPartial(Struct):
@@ -673,21 +674,21 @@ class DropPartial(Struct):
     ``keep``: leave the partial file on disk, so that a later attempt can resume.
     """
 
-    version_id: bytes
+    version_id: VersionId
     keep: bool
 
 
 class LoadManifest(Struct):
     """Read a replica's digests. Ends in ``ManifestLoaded``."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class AddReplica(Struct):
     """Add the offered replica. Ends in ``ReplicaAdded`` or ``ReplicaNotAdded``."""
 
     request: int
-    version_id: bytes
+    version_id: VersionId
 
 
 class RefuseReplica(Struct):
@@ -703,7 +704,7 @@ class CheckCopy(Struct):
     Ends in ``ReplicaDropped`` if it is corrupt, and in no event otherwise.
     """
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class AnnounceReplicas(Struct):
@@ -717,7 +718,7 @@ class AnswerCached(Struct):
     """Reply to this request with the cached copy."""
 
     request: int
-    version_id: bytes
+    version_id: VersionId
 
 
 class AnswerOriginal(Struct):
@@ -729,7 +730,7 @@ class AnswerOriginal(Struct):
     """
 
     request: int
-    version_id: bytes
+    version_id: VersionId
     reason: str
     reason_code: str
     unreadable: bool = False
@@ -807,7 +808,7 @@ class AnswerFiles(Struct):
     """
 
     request: int
-    timed_out: tuple[bytes, ...] = ()
+    timed_out: tuple[VersionId, ...] = ()
     reason: str = ""
     reason_code: str = ""
 
@@ -822,15 +823,15 @@ class DetachReader(Struct):
 class KeepGroup(Struct):
     """Serve these replicas or ``packs`` as a group, until ``ForgetGroup``."""
 
-    version_id: bytes
-    member_ids: list[bytes]
+    version_id: VersionId
+    member_ids: list[VersionId]
     packs: bool = False
 
 
 class ForgetGroup(Struct):
     """Stop serving a group. Its files stay."""
 
-    version_id: bytes
+    version_id: VersionId
 
 
 class DistrustPeer(Struct):

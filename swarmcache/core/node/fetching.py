@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
 from swarmcache.core.groups import Group
@@ -288,7 +289,7 @@ class Fetching:
         return max(self.progress_at_s, self.missing_reported_at_s) + REPORT_MISSING_S
 
 
-def progress_of(downloads: Mapping[bytes, Fetching]) -> dict[bytes, int]:
+def progress_of(downloads: Mapping[VersionId, Fetching]) -> dict[VersionId, int]:
     """The percentage of the chunks that each of the largest downloads has, by version id."""
     started = [each.download for each in downloads.values() if each.download is not None]
     return {

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec import Struct, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.groups import Group
 
 # A group is served for this long after it was completed or offered, and then as long as a partner
@@ -25,7 +26,7 @@ class _Open(Struct):
     """A group that is being downloaded. ``arrived``: the ids of its complete files."""
 
     group: Group
-    arrived: list[bytes] = field(default_factory=list)
+    arrived: list[VersionId] = field(default_factory=list)
     held: int = 0  # the mask of its chunks
 
 
@@ -35,12 +36,12 @@ class Groups:
     ``is_seeded``: whether a partner wants a complete file version from this node.
     """
 
-    def __init__(self, is_seeded: Callable[[bytes], bool]) -> None:
+    def __init__(self, is_seeded: Callable[[VersionId], bool]) -> None:
         self._is_seeded = is_seeded
-        self._open: dict[bytes, _Open] = {}
-        self._group_of: dict[bytes, bytes] = {}  # by the files that have not arrived
+        self._open: dict[VersionId, _Open] = {}
+        self._group_of: dict[VersionId, VersionId] = {}  # by the files that have not arrived
         # The members and the expiry time of each served group, the earliest first.
-        self._served: OrderedDict[bytes, tuple[frozenset[bytes], float]] = OrderedDict()
+        self._served: OrderedDict[VersionId, tuple[frozenset[VersionId], float]] = OrderedDict()
 
     # --- downloading ------------------------------------------------------------------------------
 
@@ -48,10 +49,10 @@ class Groups:
     def awaited_count(self) -> int:
         return len(self._group_of)
 
-    def is_open(self, version_id: bytes) -> bool:
+    def is_open(self, version_id: VersionId) -> bool:
         return version_id in self._open
 
-    def group_of(self, member_id: bytes) -> bytes | None:
+    def group_of(self, member_id: VersionId) -> VersionId | None:
         """The open group with which a file will arrive."""
         return self._group_of.get(member_id)
 
@@ -60,7 +61,7 @@ class Groups:
         self._open[group.version_id] = _Open(group)
         self._group_of |= dict.fromkeys(group.member_ids, group.version_id)
 
-    def received(self, version_id: bytes, chunks: Iterable[int]) -> list[bytes]:
+    def received(self, version_id: VersionId, chunks: Iterable[int]) -> list[VersionId]:
         """Chunks of any file version are on the disk. Returns the files that have thus arrived."""
         found = self._open.get(version_id)
         if found is None:
@@ -78,7 +79,7 @@ class Groups:
         found.arrived += new
         return new
 
-    def close(self, version_id: bytes) -> tuple[list[bytes], list[bytes]]:
+    def close(self, version_id: VersionId) -> tuple[list[VersionId], list[VersionId]]:
         """No more chunks will arrive. Returns the files that have arrived, and those that have
         not."""
         found = self._open.pop(version_id)
@@ -93,19 +94,19 @@ class Groups:
 
     # --- serving ----------------------------------------------------------------------------------
 
-    def served(self) -> list[bytes]:
+    def served(self) -> list[VersionId]:
         return list(self._served)
 
-    def serve(self, version_id: bytes, member_ids: Sequence[bytes], now_s: float) -> None:
+    def serve(self, version_id: VersionId, member_ids: Sequence[VersionId], now_s: float) -> None:
         """Serve a group for ``SERVED_S`` from now."""
         self._served[version_id] = (frozenset(member_ids), now_s + SERVED_S)
         self._served.move_to_end(version_id)
 
-    def stop_serving(self, version_id: bytes) -> None:
+    def stop_serving(self, version_id: VersionId) -> None:
         """Stop serving a group that is about to be downloaded. Any other id is ignored."""
         self._served.pop(version_id, None)
 
-    def take_broken(self, dropped_id: bytes) -> list[bytes]:
+    def take_broken(self, dropped_id: VersionId) -> list[VersionId]:
         """A replica or a group is gone. Returns the groups that can no longer be served."""
         for found in self._open.values():
             if dropped_id in found.arrived:
@@ -116,7 +117,7 @@ class Groups:
             del self._served[version_id]
         return broken
 
-    def take_all(self) -> list[bytes]:
+    def take_all(self) -> list[VersionId]:
         """Stop serving every group, and return them."""
         served = self.served()
         self._served.clear()
@@ -128,7 +129,7 @@ class Groups:
             return None
         return 0.0 if len(self._served) > SERVED_MAX else next(iter(self._served.values()))[1]
 
-    def take_expired(self, now_s: float) -> list[bytes]:
+    def take_expired(self, now_s: float) -> list[VersionId]:
         """The groups that are no longer served."""
         expired = []
         while (at_s := self.wake_at_s()) is not None and at_s <= now_s:

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
 
+from swarmcache.base.ids import VersionId
 from swarmcache.protocol.control import HeldLease, Lease
 
 # A transfer that has completed nothing for this long is hung. Twenty times the duration of a read
@@ -34,7 +35,7 @@ class NodeLease:
     disk, so it is not pending I/O. ``gap_max_s``: the longest time between two completed reads.
     """
 
-    version_id: bytes
+    version_id: VersionId
     first: int
     count: int
     file_server: str
@@ -68,7 +69,7 @@ class Leases:
         """Whether anything is being read."""
         return bool(self._leases)
 
-    def reads(self, version_id: bytes) -> bool:
+    def reads(self, version_id: VersionId) -> bool:
         """Whether this file version has a reader, hung or not."""
         return any(lease.version_id == version_id for lease in self._leases.values())
 
@@ -163,7 +164,7 @@ class Leases:
         """Stop all readers, because the daemon shuts down."""
         self.until_s = 0.0
 
-    def cancel(self, version_id: bytes, reason: str) -> None:
+    def cancel(self, version_id: VersionId, reason: str) -> None:
         """Stop all reads of this file version."""
         for lease in self._leases.values():
             if lease.version_id == version_id and lease.cancelled is None:
@@ -180,7 +181,7 @@ class Leases:
             self._timeouts_s.pop(lease.file_server, None)
         return lease
 
-    def check(self, pending_io: Container[bytes]) -> None:
+    def check(self, pending_io: Container[VersionId]) -> None:
         """Assert that every lease has a reader, and that no hung reader holds a slot.
 
         ``pending_io``: the file versions with pending I/O.

@@ -8,6 +8,7 @@ Invariant: a partial file is dropped only when it has no pending I/O.
 
 from __future__ import annotations
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.node.events import DropPartial, NodeEffect
 
 
@@ -15,17 +16,17 @@ class PendingIO:
     """A file version is ``in`` this container while it has pending I/O."""
 
     def __init__(self) -> None:
-        self._counts: dict[bytes, int] = {}
-        self._ending: dict[bytes, bool] = {}  # the postponed drops, each with its ``keep``
+        self._counts: dict[VersionId, int] = {}
+        self._ending: dict[VersionId, bool] = {}  # the postponed drops, each with its ``keep``
 
     def __contains__(self, version_id: object) -> bool:
         return version_id in self._counts
 
-    def begin(self, version_id: bytes) -> None:
+    def begin(self, version_id: VersionId) -> None:
         """Count an effect that will end in an event."""
         self._counts[version_id] = self._counts.get(version_id, 0) + 1
 
-    def end(self, version_id: bytes, effects: list[NodeEffect]) -> bool:
+    def end(self, version_id: VersionId, effects: list[NodeEffect]) -> bool:
         """Count that event. Returns whether it was the last one."""
         self._counts[version_id] -= 1
         if self._counts[version_id]:
@@ -35,7 +36,7 @@ class PendingIO:
             effects.append(DropPartial(version_id, self._ending.pop(version_id)))
         return True
 
-    def drop(self, version_id: bytes, effects: list[NodeEffect], *, keep: bool) -> None:
+    def drop(self, version_id: VersionId, effects: list[NodeEffect], *, keep: bool) -> None:
         """Emit ``DropPartial`` now, or after the last pending operation."""
         if version_id in self._counts:
             self._ending[version_id] = keep

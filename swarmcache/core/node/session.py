@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import UNSET, UnsetType
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.eviction_figures import combined
 from swarmcache.core.node.events import NodeEffect, SendToTracker, TrackerConnected, WarnHung
 from swarmcache.errors import REASON_CODES, known_reason_code
@@ -61,7 +62,7 @@ class Session:
         address: NodeAddress,
         life: int,
         period_s: Callable[[], float],
-        progress: Callable[[], dict[bytes, int]] = dict,
+        progress: Callable[[], dict[VersionId, int]] = dict,
     ) -> None:
         """``life``: the daemon's incarnation number, which differs at every start.
 
@@ -88,7 +89,7 @@ class Session:
         self._sent_s = 0.0
         self._unanswered_s = math.inf  # when the oldest heartbeat without a reply was sent
         self._silent_until_s = -math.inf  # the last reply that was late
-        self._unannounced: list[bytes] = []
+        self._unannounced: list[VersionId] = []
         self._announces_with_heartbeat = False
         self._site: list[SiteCopy] | UnsetType = UNSET
         self._site_due = False
@@ -112,7 +113,7 @@ class Session:
             self._announce(effects)
         effects.append(SendToTracker(message))
 
-    def announce_later(self, version_ids: list[bytes], *, with_heartbeat: bool) -> None:
+    def announce_later(self, version_ids: list[VersionId], *, with_heartbeat: bool) -> None:
         """Announce replicas with the next change of what the node has or wants.
 
         ``with_heartbeat``: or with the next heartbeat, if that comes first.

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from random import Random
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_from_bytes, mask_to_bytes
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.batched_files import BatchedFiles
@@ -76,7 +77,7 @@ class NodeState:
         self._peers_max = peers_max
         window = min(window, STREAMS_MAX)
         self._stall_s = stall_s
-        self._fetching: dict[bytes, Fetching] = {}
+        self._fetching: dict[VersionId, Fetching] = {}
         self.leases = Leases()
         self.session = Session(
             address, life, self._heartbeat_period_s, lambda: progress_of(self._fetching)
@@ -188,7 +189,7 @@ class NodeState:
 
     # --- called by the I/O driver -----------------------------------------------------------------
 
-    def fetching(self, version_id: bytes) -> Fetching | None:
+    def fetching(self, version_id: VersionId) -> Fetching | None:
         """The state of one wanted file version, for progress displays."""
         return self._fetching.get(version_id)
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_to_bytes
 from swarmcache.core.node.events import (
     DistrustPeer,
@@ -49,7 +50,7 @@ class Torrents:
     def __init__(
         self,
         node: str,
-        wanted: Mapping[bytes, Fetching],
+        wanted: Mapping[VersionId, Fetching],
         session: Session,
         is_saturated: Callable[[str], bool],
     ) -> None:
@@ -77,14 +78,14 @@ class Torrents:
         for node in sorted({*known, *distrusted}):
             yield node, known.get(node, False), node in distrusted
 
-    def held(self, version_id: bytes) -> int:
+    def held(self, version_id: VersionId) -> int:
         """Mask of the chunks that this node can serve."""
         fetching = self._wanted.get(version_id)
         if fetching is not None:
             return fetching.download.held if fetching.download is not None else 0
         return self._seeds.held(version_id)
 
-    def is_seeded(self, version_id: bytes) -> bool:
+    def is_seeded(self, version_id: VersionId) -> bool:
         """Whether a partner wants this complete file version."""
         return bool(self._seeds.nodes(version_id))
 
@@ -93,7 +94,7 @@ class Torrents:
     def meet(
         self,
         address: NodeAddress,
-        version_id: bytes,
+        version_id: VersionId,
         now_s: float,
         effects: list[NodeEffect],
         chunk_size_bytes: int = 0,
@@ -107,7 +108,7 @@ class Torrents:
         if partner.up:
             self._greet(partner, version_id, now_s, effects)
 
-    def greet_all(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def greet_all(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Announce all held chunks to every connected partner in this torrent."""
         for partner in self._partners.of(version_id):
             if partner.up:
@@ -149,13 +150,13 @@ class Torrents:
             self._greet(partner, version_id, now_s, effects)
         return fetching.download
 
-    def unchoke(self, node: str, version_id: bytes, effects: list[NodeEffect]) -> None:
+    def unchoke(self, node: str, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """Tell a refused partner of a free upload slot, if both are still in the torrent."""
         partner = self._partners.get(node)
         if partner is not None and partner.up and version_id in partner.versions:
             effects.append(SendToPeer(node, Have(version_id, [], b"", unchoke=True)))
 
-    def part(self, node: str, version_id: bytes, now_s: float) -> None:
+    def part(self, node: str, version_id: VersionId, now_s: float) -> None:
         """Remove a partner from one torrent."""
         self._partners.part(node, version_id, now_s)
         fetching = self._wanted.get(version_id)
@@ -164,7 +165,7 @@ class Torrents:
         self._seeds.part(version_id, node)
 
     def distrust(
-        self, node: str, version_id: bytes, now_s: float, effects: list[NodeEffect]
+        self, node: str, version_id: VersionId, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Stop using a peer that delivered corrupt data of this file version.
 
@@ -184,7 +185,7 @@ class Torrents:
         effects.append(DistrustPeer(node))
 
     def _greet(
-        self, partner: Partner, version_id: bytes, now_s: float, effects: list[NodeEffect]
+        self, partner: Partner, version_id: VersionId, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Announce all held chunks of a file version to one partner."""
         node = partner.address.node
@@ -211,7 +212,7 @@ class Torrents:
         event: PeerConnected | PeerLost | NodesChanged,
         now_s: float,
         effects: list[NodeEffect],
-    ) -> Iterator[bytes]:
+    ) -> Iterator[VersionId]:
         """Handle a change of connections or liveness. Yields each torrent whose sources have
         changed."""
         match event:
@@ -228,7 +229,7 @@ class Torrents:
 
     def _connected(
         self, address: NodeAddress, now_s: float, effects: list[NodeEffect]
-    ) -> Iterator[bytes]:
+    ) -> Iterator[VersionId]:
         former = self._partners.get(address.node)
         replaced = former is not None and former.up
         partner = self._partners.connected(address, now_s)
@@ -242,7 +243,7 @@ class Torrents:
             self._greet(partner, version_id, now_s, effects)
             yield version_id
 
-    def _lost(self, node: str, reason: str, now_s: float) -> Iterator[bytes]:
+    def _lost(self, node: str, reason: str, now_s: float) -> Iterator[VersionId]:
         for version_id in self._partners.lost(node, reason, self._wanted, now_s):
             fetching = self._wanted.get(version_id)
             if fetching is None:
@@ -253,7 +254,7 @@ class Torrents:
 
     # --- unreachable peers ----------------------------------------------------------------------
 
-    def all_unreachable(self, version_id: bytes, now_s: float) -> bool:
+    def all_unreachable(self, version_id: VersionId, now_s: float) -> bool:
         """Whether earlier downloads have found every partner in this torrent unreachable."""
         known = self.unreachable.current(now_s)
         partners = self._partners.of(version_id) if known else []
@@ -335,7 +336,7 @@ class Torrents:
     # --- ending downloads -------------------------------------------------------------------------
 
     def complete(
-        self, version_id: bytes, fetching: Fetching, now_s: float, effects: list[NodeEffect]
+        self, version_id: VersionId, fetching: Fetching, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Turn a finished download, already removed from ``wanted``, into a seed for its incomplete
         partners."""
@@ -350,7 +351,7 @@ class Torrents:
                     version_id, node, download.digests, fetching.chunk_size_bytes, effects
                 )
 
-    def leave(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def leave(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Leave a torrent and notify its partners."""
         for partner in self._partners.of(version_id):
             node = partner.address.node
@@ -366,7 +367,7 @@ class Torrents:
         if not self._seeds.loaded(version_id, event.digests or (), chunk_size_bytes, effects):
             self._end_seed(version_id, now_s, effects)
 
-    def drop_replica(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def drop_replica(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Stop seeding a replica that no longer exists."""
         self._seeds.send_gone(version_id, effects)
         self._end_seed(version_id, now_s, effects)
@@ -376,17 +377,17 @@ class Torrents:
         for version_id in self._seeds.version_ids():
             self.stop_serving(version_id, now_s)
 
-    def stop_serving(self, version_id: bytes, now_s: float) -> None:
+    def stop_serving(self, version_id: VersionId, now_s: float) -> None:
         """End the seed of this file version, if there is one."""
         for node in self._seeds.nodes(version_id):
             self.part(node, version_id, now_s)
 
-    def verify(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def verify(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Peers report corrupt chunks from this node: verify the replica."""
         if version_id not in self._wanted:  # a download's chunks have just been hashed
             self._seeds.verify(version_id, now_s, effects)
 
-    def _end_seed(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def _end_seed(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """End a seed that the torrent cannot use, and notify the tracker."""
         self.stop_serving(version_id, now_s)
         self._session.send(Leave(version_id), effects)

@@ -18,6 +18,7 @@ from collections import Counter, OrderedDict, deque
 
 from msgspec import Struct, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.tracker.events import SendMessage, TrackerEffect
 from swarmcache.protocol.control import (
     DividePacks,
@@ -59,7 +60,7 @@ class _Queue(Struct):
 
     messages: deque[bytes] = field(default_factory=deque)
     urgent: int = 0  # how many of the messages are urgent
-    joins: Counter[bytes] = field(default_factory=Counter)
+    joins: Counter[VersionId] = field(default_factory=Counter)
 
 
 class Admission:
@@ -131,7 +132,7 @@ class Admission:
         self.budget = SLICE_WORK + OVERTAKEN_WORK * self._overtaken
         self._overtaken = 0
 
-    def queued_joins(self, session: int) -> list[bytes]:
+    def queued_joins(self, session: int) -> list[VersionId]:
         """The file versions for which this session has a ``Join`` in the queue."""
         queue = self._urgent.get(session)
         return [] if queue is None else list(queue.joins)

@@ -20,6 +20,7 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_from_bytes, range_mask
 from swarmcache.core.tracker import events as ev
 from swarmcache.core.tracker.events import TrackerEffect
@@ -63,7 +64,7 @@ class LeasedRange(Struct):
     expects its chunks."""
 
     lease_id: int
-    version_id: bytes
+    version_id: VersionId
     file_server: str
     node: str
     first: int
@@ -153,7 +154,7 @@ class Grants:
                         continue
                     self._lease_write(write, now_s, effects)
                     break
-                torrent = self._torrents[ticket]
+                torrent = self._torrents[VersionId(ticket)]
                 chosen = self._choose_reader(torrent, now_s) or self._choose_stranded(
                     torrent, now_s
                 )
@@ -380,9 +381,9 @@ class Grants:
         self._servers.active[leased.file_server].ledger.release(leased.lease_id)
         effects.append(ev.JournalEnd(leased.lease_id))
 
-    def void_ranges(self, node: Node) -> dict[bytes, int]:
+    def void_ranges(self, node: Node) -> dict[VersionId, int]:
         """Stop expecting the chunks that a lost node was reading. Returns them by version id."""
-        reading: dict[bytes, int] = {}
+        reading: dict[VersionId, int] = {}
         for lease_id in node.leases:
             leased = self.ranges[lease_id]
             if not leased.void and leased.version_id in self._torrents.of(node.address.node):
@@ -493,7 +494,7 @@ class Grants:
 
     # --- queries ----------------------------------------------------------------------------------
 
-    def waits(self, version_id: bytes) -> bool:
+    def waits(self, version_id: VersionId) -> bool:
         """Whether unread chunks of this torrent wait for a slot, a group or the grace period."""
         torrent = self._torrents.get(version_id)
         if torrent is None or not torrent.unread:
@@ -507,7 +508,7 @@ class Grants:
             lease.ticket != version_id for lease in ledger.leases.values()
         )
 
-    def waits_for_file_server(self, version_id: bytes, now_s: float) -> bool:
+    def waits_for_file_server(self, version_id: VersionId, now_s: float) -> bool:
         """Whether this torrent has a slow reader, or lacks a reader or a slot since nodes hang."""
         torrent = self._torrents[version_id]
         ledger = self._servers.get(torrent.file_server).ledger
@@ -521,7 +522,7 @@ class Grants:
             return False
         return not ledger.free or any(name in torrent.members for name in ledger.hung)
 
-    def waits_to_reread(self, version_id: bytes, name: str, now_s: float) -> bool:
+    def waits_to_reread(self, version_id: VersionId, name: str, now_s: float) -> bool:
         """Whether this member is queued for chunks that it cannot get from peers."""
         torrent = self._torrents[version_id]
         stranded = torrent.stranded.get(name)
@@ -529,7 +530,7 @@ class Grants:
             return False
         return self._can_reread(torrent, name, now_s)
 
-    def leased_chunks(self, version_id: bytes, *, with_void: bool = True) -> int:
+    def leased_chunks(self, version_id: VersionId, *, with_void: bool = True) -> int:
         """The mask of a version's chunks that are under a lease."""
         leased = 0
         for item in self.ranges.values():
@@ -548,10 +549,10 @@ class Grants:
             for ticket, _ in server.ledger.waiting():
                 known = (
                     self._writes.with_ticket(ticket) is not None,
-                    self._torrents.get(ticket) is not None,
+                    self._torrents.get(VersionId(ticket)) is not None,
                 )
                 assert any(known), "a ticket has no torrent or write"
-        leased: dict[bytes, int] = {}
+        leased: dict[VersionId, int] = {}
         for lease_id, item in self.ranges.items():
             ledger = self._servers.active[item.file_server].ledger
             assert lease_id in ledger.leases, "a lease has no slot"

@@ -18,6 +18,7 @@ from itertools import islice
 
 from msgspec import UNSET, Struct
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import chunks_in, mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.core.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
 from swarmcache.core.tracker.events import TrackerEffect
@@ -44,7 +45,7 @@ class _Claim(Struct):
     or else when it is next examined.
     """
 
-    member_ids: Sequence[bytes]
+    member_ids: Sequence[VersionId]
     until_s: float
     joined: bool = False
 
@@ -58,9 +59,9 @@ class TrackerGroups:
         self._nodes = nodes
         self._replicas = replicas
         self._torrents = torrents
-        self._claims: OrderedDict[bytes, _Claim] = OrderedDict()  # by group
-        self._claimed: dict[bytes, bytes] = {}  # the group of each file
-        self._deferred: dict[bytes, float] = {}  # the deadline of each torrent
+        self._claims: OrderedDict[VersionId, _Claim] = OrderedDict()  # by group
+        self._claimed: dict[VersionId, VersionId] = {}  # the group of each file
+        self._deferred: dict[VersionId, float] = {}  # the deadline of each torrent
         self._poll_at_s = 0.0
 
     def answer(
@@ -109,13 +110,13 @@ class TrackerGroups:
         masks = [mask_to_bytes(each) for each in groups]
         return HeldBy(message.request_id, holders, masks, mask_to_bytes(later), split)
 
-    def unread_among(self, own: str, ids: Sequence[bytes], now_s: float) -> list[bytes]:
+    def unread_among(self, own: str, ids: Sequence[VersionId], now_s: float) -> list[VersionId]:
         """Those file versions that no other node has, downloads or has claimed."""
         self._expire(ids, now_s)
         unheld, _ = self._sort_out(own, ids, 0)
         return [version_id for version_id in select(ids, unheld) if version_id not in self._claimed]
 
-    def is_claiming(self, version_id: bytes, now_s: float) -> bool:
+    def is_claiming(self, version_id: VersionId, now_s: float) -> bool:
         """Whether this group has a claim that it is expected to fulfil."""
         return version_id in self._claims and self._is_valid(version_id, now_s)
 
@@ -123,7 +124,7 @@ class TrackerGroups:
         self,
         own: str,
         holder: BatchHolder,
-        member_ids: list[bytes],
+        member_ids: list[VersionId],
         effects: list[TrackerEffect],
         *,
         packs: bool = False,
@@ -148,7 +149,7 @@ class TrackerGroups:
             self._replicas.add(name, [version_id])
         return bool(seeds) or (torrent is not None and not packs)
 
-    def claim(self, member_ids: list[bytes], now_s: float, *, split: bool) -> bool:
+    def claim(self, member_ids: list[VersionId], now_s: float, *, split: bool) -> bool:
         """Claim unclaimed members for a new group. Returns whether they can form one."""
         count = len(member_ids)
         if count < MEMBERS_MIN or len(set(member_ids)) < count:
@@ -172,7 +173,7 @@ class TrackerGroups:
                 self._poll_at_s = self._poll_at_s if self._deferred else now_s + POLL_S
                 self._deferred[version_id] = now_s + CLAIM_WAIT_S
 
-    def left(self, version_id: bytes) -> None:
+    def left(self, version_id: VersionId) -> None:
         """Release the claim of a group that a node has given up, unless the group has a torrent."""
         if version_id in self._claims and not self._has_torrent(version_id):
             self._release(version_id)
@@ -202,10 +203,10 @@ class TrackerGroups:
         for torrent in self._torrents:
             assert not torrent.deferred or torrent.version_id in self._deferred, "deferred for good"
 
-    def _has_torrent(self, version_id: bytes) -> bool:
+    def _has_torrent(self, version_id: VersionId) -> bool:
         return self._torrents.get(version_id) is not None
 
-    def _under_way(self, member_ids: Sequence[bytes], may_be_split: bool) -> bytes | None:
+    def _under_way(self, member_ids: Sequence[VersionId], may_be_split: bool) -> VersionId | None:
         """The id of a group of exactly these files that has a claim or a torrent."""
         for split in (False, True) if may_be_split else (False,):
             version_id = group_id(member_ids, split=split)
@@ -217,7 +218,7 @@ class TrackerGroups:
         node = self._nodes[name]
         return not node.silent and (node.serves_pack_groups if packs else node.serves_groups)
 
-    def _sort_out(self, own: str, ids: Sequence[bytes], named: int) -> tuple[int, int]:
+    def _sort_out(self, own: str, ids: Sequence[VersionId], named: int) -> tuple[int, int]:
         """Classify the files outside the mask ``named``, for which the reply names no holder.
 
         Returns two masks: the files that must be read from the file server, and the files whose
@@ -233,7 +234,7 @@ class TrackerGroups:
                 unheld |= 1 << place
         return unheld, later
 
-    def _expire(self, ids: Sequence[bytes], now_s: float) -> None:
+    def _expire(self, ids: Sequence[VersionId], now_s: float) -> None:
         """End the claims on these files that no group will fulfil, and any others that are due."""
         for version_id in {self._claimed[each] for each in ids if each in self._claimed}:
             if not self._is_valid(version_id, now_s):
@@ -248,16 +249,16 @@ class TrackerGroups:
             else:
                 self._release(version_id)
 
-    def _is_valid(self, version_id: bytes, now_s: float) -> bool:
+    def _is_valid(self, version_id: VersionId, now_s: float) -> bool:
         """Whether a claim's torrent has a reader, or its first node still has time to join."""
         claim, torrent = self._claims[version_id], self._torrents.get(version_id)
         return torrent.has_reader if torrent else not claim.joined and now_s < claim.until_s
 
-    def _release(self, version_id: bytes) -> None:
+    def _release(self, version_id: VersionId) -> None:
         for member_id in self._claims.pop(version_id).member_ids:
             del self._claimed[member_id]
 
 
-def select(ids: Sequence[bytes], mask: int) -> list[bytes]:
+def select(ids: Sequence[VersionId], mask: int) -> list[VersionId]:
     """The ids at the places that a mask names."""
     return [ids[place] for place in chunks_in(mask)]

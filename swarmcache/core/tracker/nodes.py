@@ -20,6 +20,7 @@ from itertools import islice
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
 from swarmcache.errors import EncryptionMismatch, TurnedAway
 from swarmcache.protocol.control import (
@@ -71,7 +72,7 @@ class Node(Struct):
     since_s: float = 0.0
     incarnations: dict[int, float] = field(default_factory=dict)
     version: str = ""
-    progress: dict[bytes, int] | None = None
+    progress: dict[VersionId, int] | None = None
     disks_lost: int = 0
     disk_full: bool = False
     site: dict[bytes, SiteCopy] | None = None  # its site list by path, if it keeps one
@@ -83,7 +84,7 @@ class Node(Struct):
     def __str__(self) -> str:
         return f"{self.address.name or 'an unnamed host'} ({self.remote})"
 
-    def percent_of(self, version_id: bytes) -> int | None:
+    def percent_of(self, version_id: VersionId) -> int | None:
         """The progress of one of its downloads, or None if the node does not report it."""
         progress = self.progress or {}
         reports_all = self.version and len(progress) < PROGRESS_MAX

@@ -17,6 +17,7 @@ from collections import OrderedDict
 
 from msgspec import Struct
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_from_bytes, mask_of, mask_to_bytes
 from swarmcache.core.groups import group_id
 from swarmcache.core.tracker.events import TrackerEffect
@@ -42,8 +43,8 @@ class _Group(Struct):
     ``until_s``: when it is forgotten, unless it has a torrent then.
     """
 
-    version_id: bytes
-    pack_ids: list[bytes]
+    version_id: VersionId
+    pack_ids: list[VersionId]
     split: bool
     until_s: float
 
@@ -57,8 +58,10 @@ class TrackerPackGroups:
         self._groups = groups
         self._replicas = replicas
         self._torrents = torrents
-        self._formed: OrderedDict[bytes, _Group] = OrderedDict()  # by id, in order of ``until_s``
-        self._by_first_pack: dict[bytes, list[_Group]] = {}
+        self._formed: OrderedDict[VersionId, _Group] = (
+            OrderedDict()
+        )  # by id, in order of ``until_s``
+        self._by_first_pack: dict[VersionId, list[_Group]] = {}
 
     def divide(
         self,
@@ -91,7 +94,7 @@ class TrackerPackGroups:
             reply.groups.append(GroupOfPacks(mask_to_bytes(packs), group.split))
         return reply
 
-    def _take_under_way(self, left: dict[bytes, None], now_s: float) -> list[_Group]:
+    def _take_under_way(self, left: dict[VersionId, None], now_s: float) -> list[_Group]:
         """The groups to join, largest first. Removes their packs from ``left``."""
         if self._torrents.get(group_id(left, split=True)) is not None:
             self._form(list(left), now_s, split=True)  # it may be an earlier tracker's
@@ -120,7 +123,7 @@ class TrackerPackGroups:
         return not group.split and bool(self._replicas.holders(group.version_id))
 
     def _take_held(
-        self, own: str, left: dict[bytes, None], now_s: float, effects: list[TrackerEffect]
+        self, own: str, left: dict[VersionId, None], now_s: float, effects: list[TrackerEffect]
     ) -> list[_Group]:
         """New groups, which holders are told to serve. Removes their packs from ``left``."""
         asked = list(left)
@@ -132,7 +135,7 @@ class TrackerPackGroups:
                 _remove(left, pack_ids)
         return taken
 
-    def _form(self, pack_ids: list[bytes], now_s: float, *, split: bool) -> _Group:
+    def _form(self, pack_ids: list[VersionId], now_s: float, *, split: bool) -> _Group:
         """Remember the group of these packs, or prolong it if it is known."""
         version_id = group_id(pack_ids, split=split)
         group = self._formed.get(version_id)
@@ -166,6 +169,6 @@ class TrackerPackGroups:
             del self._by_first_pack[first_id]
 
 
-def _remove(left: dict[bytes, None], pack_ids: list[bytes]) -> None:
+def _remove(left: dict[VersionId, None], pack_ids: list[VersionId]) -> None:
     for pack_id in pack_ids:
         del left[pack_id]

@@ -24,6 +24,7 @@ from random import Random
 
 from msgspec import Struct
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_of, mask_to_bytes
 from swarmcache.core.tracker.nodes import TrackerNodes
 from swarmcache.core.tracker.statistics import TrackerStatistics
@@ -79,18 +80,18 @@ class TrackerReplicas:
         self._rng = rng
         self._nodes = nodes
         self._statistics = statistics
-        self._shards: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
+        self._shards: defaultdict[int, dict[VersionId, str]] = defaultdict(dict)
         self._holders: dict[str, _Holder] = {}  # by name
         self._names: dict[str, str] = {}  # by code
         self._retired: dict[str, int] = {}  # the value of ``_swept`` that frees it, oldest first
         self._free: list[str] = []
         self._swept = 0  # shards, in total
 
-    def holders(self, version_id: bytes) -> Collection[str]:
+    def holders(self, version_id: VersionId) -> Collection[str]:
         """The holders of a file version, in announcement order."""
         return _Names(self._codes(version_id), self._names)
 
-    def holds_all(self, node: str, version_ids: Iterable[bytes]) -> bool:
+    def holds_all(self, node: str, version_ids: Iterable[VersionId]) -> bool:
         return all(self._code_in(self._entry(each), node) for each in version_ids)
 
     def count(self, node: str) -> int:
@@ -106,7 +107,7 @@ class TrackerReplicas:
             holder.previous, holder.code = holder.code, self._new_code(node)
             holder.unconfirmed = holder.count
 
-    def end_announcement(self, node: str, among: Iterable[bytes]) -> list[bytes]:
+    def end_announcement(self, node: str, among: Iterable[VersionId]) -> list[VersionId]:
         """Drop the replicas that the announcement did not repeat; return those ``among`` these."""
         holder = self._holder(node)
         if not holder.previous:
@@ -117,7 +118,7 @@ class TrackerReplicas:
         holder.previous, holder.unconfirmed = "", 0
         return dropped
 
-    def add(self, node: str, version_ids: Iterable[bytes]) -> None:
+    def add(self, node: str, version_ids: Iterable[VersionId]) -> None:
         """Record a node's replicas. Entries under its previous code move to the current one."""
         holder = self._holder(node)
         code, shards = holder.code, self._shards
@@ -135,7 +136,7 @@ class TrackerReplicas:
         for length, files in Counter(lengths).items():
             self._statistics.holders_changed(length, length + 1, files)
 
-    def drop(self, node: str, version_id: bytes) -> None:
+    def drop(self, node: str, version_id: VersionId) -> None:
         codes = self._entry(version_id)
         if code := self._code_in(codes, node):
             holder = self._holders[node]
@@ -245,11 +246,11 @@ class TrackerReplicas:
             return holder.code
         return holder.previous if holder.previous in codes else ""
 
-    def _entry(self, version_id: bytes) -> str:
+    def _entry(self, version_id: VersionId) -> str:
         """A version's codes, including retired ones."""
         return self._shards[version_id[0]].get(version_id, "")
 
-    def _codes(self, version_id: bytes) -> str:
+    def _codes(self, version_id: VersionId) -> str:
         return self._without_retired(self._entry(version_id))
 
     def _without_retired(self, codes: str) -> str:
@@ -259,7 +260,7 @@ class TrackerReplicas:
             codes = codes.replace(code, "")
         return codes
 
-    def _store(self, version_id: bytes, before: str, after: str) -> None:
+    def _store(self, version_id: VersionId, before: str, after: str) -> None:
         """Replace the codes of a version, and update the statistics."""
         self._statistics.holders_changed(len(before), len(after))
         if after:

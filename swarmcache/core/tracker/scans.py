@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection
 
 from msgspec import Struct, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.timers import Timers
 from swarmcache.core.tracker.events import TrackerEffect
 from swarmcache.core.tracker.handover import LEASE_S
@@ -46,7 +47,7 @@ class TrackerScans:
 
     def __init__(
         self,
-        holders: Callable[[bytes], Collection[str]],
+        holders: Callable[[VersionId], Collection[str]],
         send: Callable[[str, ScanTurn | ScanResult, list[TrackerEffect]], None],
     ) -> None:
         self._holders = holders

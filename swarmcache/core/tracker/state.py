@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.tracker import events as ev
 from swarmcache.core.tracker.admission import SLICE_GAP_S, Admission
@@ -434,7 +435,7 @@ class TrackerState:
         self._grants.grant(torrent.file_server, now_s, effects)
 
     def _leave(
-        self, node: Node, version_id: bytes, now_s: float, effects: list[TrackerEffect]
+        self, node: Node, version_id: VersionId, now_s: float, effects: list[TrackerEffect]
     ) -> None:
         name = node.address.node
         self._replicas.drop(name, version_id)

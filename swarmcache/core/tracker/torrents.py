@@ -26,6 +26,7 @@ from random import Random
 
 from msgspec import Struct, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, full_mask, mask_from_bytes, mask_to_bytes
 from swarmcache.core.timers import Timers
 from swarmcache.core.tracker.events import TrackerEffect
@@ -100,7 +101,7 @@ class Search(Struct):
     If it does not have them, its partners are queried next.
     """
 
-    version_id: bytes
+    version_id: VersionId
     wanted: int
     waiting: set[str]
     suspect: str | None = None
@@ -123,7 +124,7 @@ class Torrent(Struct):
     ``span_bytes``: the least that is worth one request between peers, as a reader last reported.
     """
 
-    version_id: bytes
+    version_id: VersionId
     file_server: str
     users: dict[str, None]
     layout: ChunkLayout
@@ -186,7 +187,7 @@ class TrackerTorrents:
         rng: Random,
         nodes: TrackerNodes,
         ledger: Callable[[str], SlotLedger],
-        holders: Callable[[bytes], Collection[str]],
+        holders: Callable[[VersionId], Collection[str]],
         *,
         peers_max: int,
         stall_s: float = 0.0,
@@ -197,8 +198,8 @@ class TrackerTorrents:
         self._ledger = ledger
         self._holders = holders
         self._peers_max = peers_max
-        self._torrents: dict[bytes, Torrent] = {}
-        self._of_node: dict[str, set[bytes]] = {}
+        self._torrents: dict[VersionId, Torrent] = {}
+        self._of_node: dict[str, set[VersionId]] = {}
         self._searches: dict[int, Search] = {}
         self._next_query_id = 1
         self._timers: Timers[int] = Timers()  # by query
@@ -209,20 +210,20 @@ class TrackerTorrents:
     def __iter__(self) -> Iterator[Torrent]:
         return iter(self._torrents.values())
 
-    def __getitem__(self, version_id: bytes) -> Torrent:
+    def __getitem__(self, version_id: VersionId) -> Torrent:
         return self._torrents[version_id]
 
-    def get(self, version_id: bytes) -> Torrent | None:
+    def get(self, version_id: VersionId) -> Torrent | None:
         return self._torrents.get(version_id)
 
     def sorted(self) -> Iterator[Torrent]:
         return (torrent for _, torrent in sorted(self._torrents.items()))
 
-    def among(self, version_ids: list[bytes]) -> list[bytes]:
+    def among(self, version_ids: list[VersionId]) -> list[VersionId]:
         """Those of these file versions that have a torrent."""
         return [version_id for version_id in version_ids if version_id in self._torrents]
 
-    def of(self, node: str) -> Collection[bytes]:
+    def of(self, node: str) -> Collection[VersionId]:
         """The file versions whose torrents a node belongs to."""
         return self._of_node.get(node, ())
 
@@ -348,7 +349,7 @@ class TrackerTorrents:
     # --- leaving ----------------------------------------------------------------------------------
 
     def leave(
-        self, version_id: bytes, name: str, now_s: float, effects: list[TrackerEffect]
+        self, version_id: VersionId, name: str, now_s: float, effects: list[TrackerEffect]
     ) -> Torrent | None:
         """Remove a node from a torrent. Returns None if it was not a member."""
         torrent = self._torrents.get(version_id)
@@ -358,7 +359,11 @@ class TrackerTorrents:
         return torrent
 
     def lose_node(
-        self, name: str, reading: Mapping[bytes, int], now_s: float, effects: list[TrackerEffect]
+        self,
+        name: str,
+        reading: Mapping[VersionId, int],
+        now_s: float,
+        effects: list[TrackerEffect],
     ) -> None:
         """Remove a lost node from all torrents. ``reading``: its leased chunks, by version."""
         for version_id in sorted(self.of(name)):
@@ -412,7 +417,7 @@ class TrackerTorrents:
         for name in torrent.members:
             self._forget_membership(name, torrent.version_id)
 
-    def _forget_membership(self, name: str, version_id: bytes) -> None:
+    def _forget_membership(self, name: str, version_id: VersionId) -> None:
         of_node = self._of_node[name]
         of_node.discard(version_id)
         if not of_node:
@@ -713,7 +718,7 @@ class TrackerTorrents:
                 self._nodes[name].silent = True
             self._end_search(query_id, now_s, effects)
 
-    def check(self, leased: Mapping[bytes, int]) -> None:
+    def check(self, leased: Mapping[VersionId, int]) -> None:
         """Assert the invariants. ``leased``: the chunks being read, by version."""
         self._timers.check()
         for version_id, torrent in self._torrents.items():

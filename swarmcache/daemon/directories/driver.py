@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import PackBudget
@@ -123,7 +124,7 @@ class RequestDriver:
         self._context = shared.context
         self.machine = DirectoryRequest(goal, shared.budget, self._context.config.get.stall_s)
         self.copy: FinishedCopy | None = None
-        self.downloading: set[bytes] = set()  # the version ids of packs and of their groups
+        self.downloading: set[VersionId] = set()  # the version ids of packs and of their groups
         self._listing = b""
 
         oldest_age_s = now_s() - goal.called_s + goal.stale_s
@@ -441,7 +442,9 @@ class RequestDriver:
 
 
 def _found(data: bytes | memoryview, began_s: float) -> ev.SnapshotFound:
-    return ev.SnapshotFound(ev.Scanned(blake3(data).digest(), len(data), began_s, bytes(data)))
+    return ev.SnapshotFound(
+        ev.Scanned(Digest(blake3(data).digest()), len(data), began_s, bytes(data))
+    )
 
 
 def _wall_s(at_s: float) -> float:

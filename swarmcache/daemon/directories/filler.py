@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.events import (
     FillGroup,
@@ -56,7 +57,7 @@ class Filler:
     user: str
     channel: Channel | None
     in_thread: Callable[..., Awaitable[Any]]
-    downloading: set[bytes]
+    downloading: set[VersionId]
     is_counted: bool
 
     def __post_init__(self) -> None:
@@ -94,7 +95,7 @@ class Filler:
                     each, *await self._read(segment_of_read(segments, each), lease_id)
                 )
 
-        async def unpack(delivery: Delivery) -> list[bytes]:
+        async def unpack(delivery: Delivery) -> list[VersionId]:
             packs = [
                 PackAt(indexes[member], offset, delivery.received[member].pack.digest)
                 for member, offset in delivery.offsets.items()
@@ -149,13 +150,15 @@ class Filler:
         has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
 
-    async def _unpack(self, first: Segment, data: memoryview, packs: list[PackAt]) -> list[bytes]:
+    async def _unpack(
+        self, first: Segment, data: memoryview, packs: list[PackAt]
+    ) -> list[VersionId]:
         """Write received packs into the copy; return the ids under which they can be served."""
         async with self._turn(first):
-            served: list[bytes] = await self.in_thread(self.build.unpack_all, data, packs)
+            served: list[VersionId] = await self.in_thread(self.build.unpack_all, data, packs)
         return served
 
-    def _assemble(self, index: int, segment: Segment) -> list[bytes] | None:
+    def _assemble(self, index: int, segment: Segment) -> list[VersionId] | None:
         """Write a segment from files that this node has already. Blocks.
 
         Returns the ids under which its pack can be served, or None if files are missing.

@@ -17,6 +17,7 @@ from contextlib import ExitStack
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import site
 from swarmcache.core.directories.events import PermitSettled, TurnGranted
@@ -101,7 +102,7 @@ class PermitSearch:
             return PermitSettled()
 
         permit = site.encode_permit(self._key, [index in readable for index in self._indexes])
-        digest = blake3(permit).digest()
+        digest = Digest(blake3(permit).digest())
         version = self._hold(digest, len(permit))
         self.files.permit(readable, version.version_id)
 
@@ -109,7 +110,7 @@ class PermitSearch:
             return PermitSettled()
         return PermitSettled(SnapshotId(version.version_id, digest, len(permit)))
 
-    def _hold(self, digest: bytes, size_bytes: int) -> FileVersion:
+    def _hold(self, digest: Digest, size_bytes: int) -> FileVersion:
         """Keep the replica of a permit until the user's copy holds it."""
         version = self._source.permit_version(digest, size_bytes)
         self._context.cache.hold(version.version_id)

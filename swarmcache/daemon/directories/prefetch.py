@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.events import Scanned
 from swarmcache.core.directories.request import DirectoryRequest, Goal
@@ -29,7 +30,7 @@ class DirectoryPlacer:
         self._store = shared.context.cache.trees
         self._running: dict[bytes, DirectoryRequest] = {}  # by the version id of the snapshot
 
-    def done_bytes(self, version_id: bytes) -> int:
+    def done_bytes(self, version_id: VersionId) -> int:
         """The bytes that peers have sent so far for the directory with this snapshot."""
         request = self._running.get(version_id)
         return 0 if request is None else request.progress.from_peers_bytes

@@ -11,6 +11,7 @@ import os
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.core.node.events import (
     AddReplica,
@@ -96,7 +97,7 @@ class SnapshotTransfers:
             for chunk in range(partial.layout.chunk_count):
                 start = partial.layout.offset_bytes(chunk)
                 piece = memoryview(data)[start : start + partial.layout.chunk_size_bytes]
-                partial.write_chunk(chunk, piece, blake3(piece).digest())
+                partial.write_chunk(chunk, piece, Digest(blake3(piece).digest()))
             partial.publish(())
         except BaseException:
             partial.discard()
@@ -120,7 +121,7 @@ class SnapshotTransfers:
             raise NotCached("its snapshot was removed from the cache while it was copied")
         return data
 
-    async def _load(self, version_id: bytes) -> bytes | None:
+    async def _load(self, version_id: VersionId) -> bytes | None:
         """The verified content of a replica. A corrupt one is dropped."""
         try:
             return await self._context.on_disk(self._read_replica, version_id)
@@ -130,7 +131,7 @@ class SnapshotTransfers:
             await self._context.on_disk(self._cache.drop, version_id)
             return None
 
-    def _read_replica(self, version_id: bytes) -> bytes | None:
+    def _read_replica(self, version_id: VersionId) -> bytes | None:
         """Read a whole replica; None if it is absent. Raises _Corrupt on a wrong digest."""
         manifest = self._cache.manifest(version_id) if self._cache.renew(version_id) else None
         source = None if manifest is None else self._cache.open_source(version_id)

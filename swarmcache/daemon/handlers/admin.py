@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import TypeAlias
 
+from swarmcache.base.ids import VersionId
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
@@ -103,10 +104,10 @@ class AdminHandler:
 def _message(page: Page) -> ReplicasSurveyed | ReplicasForgotten:
     """A page for another node. It contains no paths."""
     if isinstance(page, Forgotten):
-        kept = [KeptReplica(file.version_id, why) for file, why in page.kept]
+        kept = [KeptReplica(VersionId(file.version_id), why) for file, why in page.kept]
         return ReplicasForgotten(page.dropped, page.dropped_bytes, kept)
     return ReplicasSurveyed(
-        [HeldReplica(file.version_id, file.size_bytes, _idle_s(file)) for file in page]
+        [HeldReplica(VersionId(file.version_id), file.size_bytes, _idle_s(file)) for file in page]
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
@@ -125,7 +126,7 @@ class CacheHandler:
 
     def _fetched_for(self, user: User) -> list[FileVersion]:
         """The files that are being downloaded and that this user may see."""
-        found: dict[bytes, FileVersion] = {}
+        found: dict[VersionId, FileVersion] = {}
         for fetching in self._state.downloads():
             version = fetching.version
             grouped = isinstance(version, Group) and user.name in fetching.users
@@ -162,7 +163,7 @@ class CacheHandler:
                     outcomes = []
         yield outcomes
 
-    def _pin(self, items: Sequence[Stored], user: User, denied: set[bytes]) -> list[str]:
+    def _pin(self, items: Sequence[Stored], user: User, denied: set[VersionId]) -> list[str]:
         """Pin the items; return for each why it was refused, or "". Runs in a thread."""
         refusals = []
         pinnable_bytes = math.inf if is_admin(user) else self._cache.pinnable_bytes()

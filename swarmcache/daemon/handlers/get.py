@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
@@ -436,7 +437,7 @@ class WaitingGet:
         self._cache.release(version.version_id)
         self._want()
 
-    async def _discard(self, version_id: bytes) -> None:
+    async def _discard(self, version_id: VersionId) -> None:
         """Remove the copy from a reread that was not confirmed."""
         self._context.submit(ReplicaDropped(version_id))
         try:
@@ -453,31 +454,31 @@ class Holds:
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._held: dict[LocalConnection, dict[int, bytes]] = {}
+        self._held: dict[LocalConnection, dict[int, CopyId]] = {}
 
-    def add(self, connection: LocalConnection, number: int, version_id: bytes) -> bool:
+    def add(self, connection: LocalConnection, number: int, copy_id: CopyId) -> bool:
         """Hold a copy under the client's number.
 
         False if the client has disconnected, holds too many copies, or has used the number.
         """
         held = self._held.get(connection, {})
-        if held.get(number) == version_id:
+        if held.get(number) == copy_id:
             return True
         if not connection.is_open or len(held) >= HOLDS_MAX or number in held:
             return False
         if connection not in self._held:
             self._held[connection] = held
             connection.on_closed[self] = lambda: self._release_all(connection)
-        self._cache.hold(version_id)
-        held[number] = version_id
+        self._cache.hold(copy_id)
+        held[number] = copy_id
         return True
 
     def release(self, connection: LocalConnection, number: int) -> None:
         """End a hold. An unknown number is ignored."""
-        version_id = self._held.get(connection, {}).pop(number, None)
-        if version_id is not None:
-            self._cache.release(version_id)
+        copy_id = self._held.get(connection, {}).pop(number, None)
+        if copy_id is not None:
+            self._cache.release(copy_id)
 
     def _release_all(self, connection: LocalConnection) -> None:
-        for version_id in self._held.pop(connection).values():
-            self._cache.release(version_id)
+        for copy_id in self._held.pop(connection).values():
+            self._cache.release(copy_id)

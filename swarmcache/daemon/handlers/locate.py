@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
@@ -89,12 +90,12 @@ Result = TypeVar("Result")
 class Sought:
     """A replica to locate, and the source path and size under which it is reported."""
 
-    version_id: bytes
+    version_id: VersionId
     path: bytes
     size_bytes: int
 
     @classmethod
-    def of(cls, version: FileVersion, version_id: bytes | None = None) -> Sought:
+    def of(cls, version: FileVersion, version_id: VersionId | None = None) -> Sought:
         return cls(version_id or version.version_id, version.path, version.size_bytes)
 
 
@@ -247,7 +248,7 @@ class LocateHandler:
             self._context.spawn,
         )
 
-        found: dict[bytes, tuple[list[tuple[NodeAddress, ReplicaPlace]], int]] = {}
+        found: dict[VersionId, tuple[list[tuple[NodeAddress, ReplicaPlace]], int]] = {}
         for number, version_id in enumerate(version_ids):
             own = here[number]
             places = [(self._context.address, own)] if own is not None else []
@@ -268,7 +269,7 @@ class LocateHandler:
         return answers
 
     async def _holders(
-        self, version_ids: Sequence[bytes], limit: int | None
+        self, version_ids: Sequence[VersionId], limit: int | None
     ) -> tuple[list[Holders], str]:
         """The tracker's holders of each file version; none, and the reason, if it is unavailable.
 
@@ -293,7 +294,7 @@ class LocateHandler:
     # --- the ``holder`` RPC ---------------------------------------------------------------------
 
     async def remote_places(
-        self, address: NodeAddress, user: str, version_ids: Sequence[bytes]
+        self, address: NodeAddress, user: str, version_ids: Sequence[VersionId]
     ) -> Places:
         """``own_places`` of another node. Raises RemoteError."""
         async with self._context.rpc.call(address.node, "holder", decode_about_replicas) as channel:
@@ -311,7 +312,7 @@ class LocateHandler:
             await channel.receive()
         raise BadMessage("expected exactly one query about replicas")
 
-    async def own_places(self, user: str, version_ids: Sequence[bytes]) -> Places:
+    async def own_places(self, user: str, version_ids: Sequence[VersionId]) -> Places:
         """For each intact replica here, the directory below which this user's copy lies.
 
         The caller knows the source's path, so that never travels.

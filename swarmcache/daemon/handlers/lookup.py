@@ -19,6 +19,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.batches import batchable
 from swarmcache.core.node.events import AnswerFiles
@@ -75,7 +76,7 @@ class Lookup:
         self._hits: dict[int, bytes] = {}  # the paths of the copies that were already there
         self._hit_bytes = 0
         self._missing: dict[int, FileVersion] = {}  # the files of the batches
-        self._held: list[bytes] = []
+        self._held: list[VersionId] = []
         self._lent = LentFiles(connection.user, self._files, {})
         self._answers: list[AnswerFiles] = []
         self._timers: dict[str, asyncio.TimerHandle] = {}

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion, choose_chunk_size
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.core.node.events import AnswerOriginal
@@ -129,7 +130,7 @@ class PrefetchHandler:
         self, connection: LocalConnection, files: Sequence[ClientFile]
     ) -> list[WantedFile]:
         """The files that can be prefetched. The client gets the reason for each of the others."""
-        wanted: dict[bytes, WantedFile] = {}
+        wanted: dict[VersionId, WantedFile] = {}
         for number, file in enumerate(files):
             try:
                 source = await self._context.examine(connection, file.fd)
@@ -279,7 +280,7 @@ class PrefetchHandler:
         finally:
             progress.cancel()
 
-    async def _send_progress(self, channel: Channel[PlaceReplica], version_id: bytes) -> None:
+    async def _send_progress(self, channel: Channel[PlaceReplica], version_id: VersionId) -> None:
         while True:
             fetched_bytes = done_bytes(self._context.state.fetching(version_id))
             channel.send(Placing(version_id, self._placer.done_bytes(version_id) or fetched_bytes))
@@ -370,13 +371,13 @@ class Prefetch:
         A file counts in a directory too, if this node has that directory and so knows its pack.
         """
         context, user = self._context, self._connection.user
-        nodes: dict[bytes, set[str]] = {version_id: set() for version_id in self._files}
+        nodes: dict[VersionId, set[str]] = {version_id: set() for version_id in self._files}
         holders, _ = await context.pending.holders(list(self._files), LOCATED_NODES_MAX)
         for (version_id, file), known in zip(self._files.items(), holders or [], strict=False):
             file.needs_read = not known.count
             nodes[version_id].update(address.node for address in known.nodes)
 
-        packs: dict[bytes, bytes] = {}
+        packs: dict[VersionId, VersionId] = {}
         for version_id, file in self._files.items():
             version = file.source.version
             try:

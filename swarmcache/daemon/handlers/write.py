@@ -27,6 +27,7 @@ from typing import TypeVar
 from msgspec import UNSET
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.events import (
     AddReplica,
@@ -82,7 +83,7 @@ class Offer:
     version: FileVersion
     file: ClientFile
     copy: ClientFile
-    digest: bytes
+    digest: Digest
 
 
 class WriteHandler:

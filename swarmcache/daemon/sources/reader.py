@@ -31,6 +31,7 @@ from typing import Any, TypeVar
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES, ChunkLayout, FileVersion
 from swarmcache.config import Config
 from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES, commit_interval_s
@@ -76,7 +77,7 @@ class RangeSink:
 
     lease_valid: Callable[[], bool]
     write_piece: Callable[[int, memoryview], None]
-    on_chunks: Callable[[Mapping[int, bytes]], None]
+    on_chunks: Callable[[Mapping[int, Digest]], None]
     progressed: Callable[[], bool] = lambda: True
 
 
@@ -265,7 +266,7 @@ class _Piece:
     size_bytes: int
     buffer: memoryview
     in_flight_bytes: int
-    outcome: Future[tuple[float, dict[int, bytes]]]
+    outcome: Future[tuple[float, dict[int, Digest]]]
 
 
 class _RangeReading:
@@ -287,7 +288,7 @@ class _RangeReading:
         self._pieces: deque[_Piece] = deque()  # in flight, by offset
         self._base_latency_s = math.inf
         self._relay = _Relay()  # from the latest piece
-        self._uncommitted: dict[int, bytes] = {}
+        self._uncommitted: dict[int, Digest] = {}
         self._committing: Future[None] | None = None
         self._committed_s = time.monotonic()
         with _SOURCE_ERRORS, acting_as(source.client):
@@ -339,7 +340,7 @@ class _RangeReading:
 
     def _transfer(
         self, offset: int, size_bytes: int, buffer: memoryview, before: _Relay, after: _Relay
-    ) -> tuple[float, dict[int, bytes]]:
+    ) -> tuple[float, dict[int, Digest]]:
         """Read a piece, write it to the sink and hash it; see ``_Piece.outcome``."""
         elapsed_s = self._access.read(self._source, offset, size_bytes, buffer)
         self._sink.write_piece(offset, buffer[:size_bytes])
@@ -347,7 +348,7 @@ class _RangeReading:
 
     def _hash(
         self, start: int, data: memoryview, before: _Relay, after: _Relay
-    ) -> dict[int, bytes]:
+    ) -> dict[int, Digest]:
         """The digests of the chunks that end in a piece.
 
         Its last part comes first: the next piece waits for that, and only the first part waits for
@@ -362,7 +363,7 @@ class _RangeReading:
 
             hasher.update(part)
             if within + len(part) == self._layout.length_bytes(chunk):
-                digests[chunk] = hasher.digest()
+                digests[chunk] = Digest(hasher.digest())
             else:
                 after.put(hasher)
         return dict(reversed(digests.items()))
@@ -414,7 +415,7 @@ class _RangeReading:
         if self._committing:
             self._committing.result()
 
-    def _commit(self, digests: dict[int, bytes]) -> None:
+    def _commit(self, digests: dict[int, Digest]) -> None:
         """Check that the source is unchanged, and then report these chunks as complete."""
         self._access.require_unchanged(self._source)
         self._sink.on_chunks(digests)

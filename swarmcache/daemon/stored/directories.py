@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from msgspec import UNSET, structs
 
+from swarmcache.base.ids import VersionId
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import POSTPONED, Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
@@ -39,7 +40,7 @@ class StoredDirectory:
     context: Context
     selected: Selected
     earlier: Sequence[Selected]
-    answered: set[bytes]
+    answered: set[VersionId]
     pinned_by: Sequence[int]
     in_use: bool
     mounted: Sequence[MountedCopy]
@@ -168,7 +169,7 @@ class StoredDirectory:
             line.replicas_elsewhere = await self._holders(page.pack_id)
             yield [_file(line, page, *file) for file in page.files]
 
-    async def _holders(self, version_id: bytes) -> int | None:
+    async def _holders(self, version_id: VersionId) -> int | None:
         """How many other nodes have a snapshot or pack; None if the tracker is unavailable."""
         if not version_id:
             return 0

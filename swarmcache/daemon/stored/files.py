@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.daemon.context import Context
@@ -40,7 +41,7 @@ class Verifier:
         self._maintenance = maintenance
         self._lock = asyncio.Lock()
 
-    async def corrupt_chunks(self, version_id: bytes) -> int | None:
+    async def corrupt_chunks(self, version_id: VersionId) -> int | None:
         """Verify a replica, and return its number of corrupt chunks; None if it is gone."""
         async with self._lock:
             corrupt = await self._maintenance.verify(version_id)
@@ -63,7 +64,7 @@ class StoredFile:
     is_announced: bool  # the reply for one of those directories has reported the postponement
 
     @property
-    def version_id(self) -> bytes:
+    def version_id(self) -> VersionId:
         return self.entry.replica.version_id
 
     @property
@@ -192,7 +193,7 @@ class FilePage:
             for number, entry in enumerate(entries)
         ]
 
-    def _use_and_pins(self, version_ids: list[bytes]) -> tuple[set[bytes], dict[int, str]]:
+    def _use_and_pins(self, version_ids: list[VersionId]) -> tuple[set[VersionId], dict[int, str]]:
         """The files that are in use, and the names of the users who pinned any. Blocks."""
         uids = {uid for item in self.items for uid in item.entry.pinned_by}
         names = dict(zip(uids, user_names(uids), strict=True))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.daemon.context import Context
@@ -37,10 +38,10 @@ class Selection:
         # The user whose copies the request is about; None for all.
         self._visible_to = None if is_admin(user) and not self._denied else user
         self._selected: list[Selected] = []
-        self._answered: set[bytes] = set()  # large files that need no further reply
+        self._answered: set[VersionId] = set()  # large files that need no further reply
         self._outside: dict[bytes, bytes] = {}  # copies of large files that the path does not cover
-        self._pins: dict[bytes, set[int]] = {}  # of directories, and through them of large files
-        self._in_use: set[bytes] = set()
+        self._pins: dict[CopyId, set[int]] = {}  # of directories, and through them of large files
+        self._in_use: set[CopyId] = set()
         self._found_mounted: list[MountedCopy] | None = None
 
     async def pages(self) -> AsyncIterator[Page]:
@@ -86,7 +87,7 @@ class Selection:
         for disk in {selected.directory for selected in self._selected}:
             with disk.gate.visit():
                 self._in_use |= disk.registry.in_use(ids, to_evict=as_eviction)
-                self._pins |= disk.registry.protection.pins()
+                self._pins.update(disk.registry.protection.pins().items())
 
     def _covers(self, source: bytes) -> bool:
         """Whether the request applies to a source at or below its path.
@@ -123,7 +124,7 @@ class Selection:
             )
         return FilePage(self._context, files)
 
-    def _mounted_with(self, version_id: bytes) -> list[MountedCopy]:
+    def _mounted_with(self, version_id: VersionId) -> list[MountedCopy]:
         """The mounted copies that hold a replica, and so postpone its removal."""
         if version_id not in self._cache.trees.holds.counts:
             return []

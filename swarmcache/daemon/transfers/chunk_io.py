@@ -15,6 +15,7 @@ from functools import lru_cache
 from functools import partial as bind
 
 from swarmcache import errors
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, SmallFile
 from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
@@ -34,7 +35,7 @@ log = logging.getLogger(__name__)
 BATCH_THREADS = 2  # one receives while the other writes; more would only contend for the GIL
 SOURCE_ERRORS = errors.SourceChanged | errors.SourceFailed | errors.LeaseExpired
 
-OnStored = Callable[[Sequence[bytes]], None]  # gets the version ids of a batch's new replicas
+OnStored = Callable[[Sequence[VersionId]], None]  # gets the version ids of a batch's new replicas
 
 
 @lru_cache(1024)  # parsing an address for every chunk shows in profiles
@@ -208,7 +209,7 @@ class ChunkIO:
             )
 
     def _fetch_batch(self, effect: events.FetchFiles, users: Sequence[User]) -> events.FilesArrived:
-        installed: list[bytes] = []
+        installed: list[VersionId] = []
         size_bytes = 0
         address = (address_of(effect.address.node).host, effect.address.data_port)
         chunk_size_bytes = self._context.config.transfer.chunk_size_bytes or CHUNK_SIZE_MIN_BYTES

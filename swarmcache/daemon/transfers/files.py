@@ -21,6 +21,7 @@ from functools import partial as bind
 from typing import Any
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.node import events
 from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
@@ -85,16 +86,16 @@ class FileTransfers:
         self._context = context
         self._cache = context.cache
         self._submit = context.submit
-        self._transfers: dict[bytes, FileTransfer] = {}
-        self._recently_ended: OrderedDict[bytes, None] = OrderedDict()
-        self._tail: dict[bytes, Task] = {}  # the last disk task queued for each file version
-        self._unsynced: set[bytes] = set()  # for the next fsync
+        self._transfers: dict[VersionId, FileTransfer] = {}
+        self._recently_ended: OrderedDict[VersionId, None] = OrderedDict()
+        self._tail: dict[VersionId, Task] = {}  # the last disk task queued for each file version
+        self._unsynced: set[VersionId] = set()  # for the next fsync
         self._sync_lock = asyncio.Lock()
         self._next_sync_s = 0.0  # by the event loop's clock
         self._sync_tasks: set[Task | None] = set()  # their copies are published, but not durable
         self._stopping = threading.Event()
 
-    def __getitem__(self, version_id: bytes) -> FileTransfer:
+    def __getitem__(self, version_id: VersionId) -> FileTransfer:
         return self._transfers[version_id]
 
     def stop(self) -> None:
@@ -106,17 +107,17 @@ class FileTransfers:
         """Whether a published copy is not yet durable."""
         return bool(self._sync_tasks)
 
-    def partial(self, version_id: bytes) -> Partial | None:
+    def partial(self, version_id: VersionId) -> Partial | None:
         """The file that is being filled, once its space is reserved. Thread-safe."""
         transfer = self._transfers.get(version_id)
         return None if transfer is None else transfer.partial
 
-    def uids(self, version_id: bytes) -> Collection[int]:
+    def uids(self, version_id: VersionId) -> Collection[int]:
         """The users who have asked for a download."""
         transfer = self._transfers.get(version_id)
         return () if transfer is None else transfer.users
 
-    def ended_recently(self, version_id: bytes) -> bool:
+    def ended_recently(self, version_id: VersionId) -> bool:
         """Whether a download has ended lately, so that a cache miss may be out of date."""
         return version_id in self._recently_ended
 
@@ -180,7 +181,7 @@ class FileTransfers:
         self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
         self.release_if_unwanted(version.version_id)
 
-    def _end(self, version_id: bytes) -> list[Task]:
+    def _end(self, version_id: VersionId) -> list[Task]:
         """End a download, unless it is wanted again. Returns the tasks that reply to clients."""
         self._recently_ended[version_id] = None
         while len(self._recently_ended) > RECENT_MAX:
@@ -189,7 +190,7 @@ class FileTransfers:
         self.release_if_unwanted(version_id)
         return [] if transfer is None else transfer.replies
 
-    def release_if_unwanted(self, version_id: bytes) -> None:
+    def release_if_unwanted(self, version_id: VersionId) -> None:
         """Close the sources of a download that the state machine has ended."""
         if version_id in self._transfers and self._context.state.fetching(version_id) is None:
             for file in self._transfers.pop(version_id).files.values():
@@ -200,7 +201,7 @@ class FileTransfers:
     def reserve(self, effect: events.ReserveSpace) -> None:
         self._enqueue(effect.version.version_id, self._reserve(effect), events.SpaceRefused)
 
-    def publish(self, version_id: bytes) -> None:
+    def publish(self, version_id: VersionId) -> None:
         transfer = self._transfers[version_id]
         fetching = self._context.state.fetching(version_id)
         if fetching is not None and fetching.download is not None:
@@ -216,7 +217,7 @@ class FileTransfers:
         self._end(version_id)
         self._enqueue(version_id, self._drop(version_id, partial, keep=effect.keep))
 
-    def load_manifest(self, version_id: bytes) -> None:
+    def load_manifest(self, version_id: VersionId) -> None:
         """Load a replica's digests after its queued disk work, unless only an fsync is left."""
         load = self._load_manifest(version_id)
         last_task = self._tail.get(version_id)
@@ -225,7 +226,7 @@ class FileTransfers:
         else:
             self._enqueue(version_id, load)
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         return self._cache.open_source(version_id)
 
     def fetch(self, effect: events.FetchChunk) -> None:
@@ -239,7 +240,7 @@ class FileTransfers:
             self._fetch_into(partial, effect)
 
     async def _reuse_chunk(
-        self, older: Predecessors, holder: bytes, partial: Partial, effect: events.FetchChunk
+        self, older: Predecessors, holder: VersionId, partial: Partial, effect: events.FetchChunk
     ) -> None:
         """Copy chunks from the older copy ``holder``, and fall back to the peer if that fails."""
         try:
@@ -281,7 +282,7 @@ class FileTransfers:
         if (partial := self.partial(version_id)) is None:
             raise LeaseExpired("the download was abandoned before its range was read")
 
-        def on_chunks(digests: Mapping[int, bytes]) -> None:
+        def on_chunks(digests: Mapping[int, Digest]) -> None:
             nonlocal kept_bytes
             partial.commit_chunks(digests)
             kept_bytes += sum(map(partial.layout.length_bytes, digests))
@@ -315,7 +316,7 @@ class FileTransfers:
             raise
         return read_bytes, time.monotonic() - began_s
 
-    def _read_failed(self, version_id: bytes, file: ClientFile, reason: str) -> None:
+    def _read_failed(self, version_id: VersionId, file: ClientFile, reason: str) -> None:
         """Count a failed read against a borrowed file descriptor."""
         transfer = self._transfers.get(version_id)
         fetching = self._context.state.fetching(version_id)
@@ -330,17 +331,17 @@ class FileTransfers:
     # --- files that arrive without a partial file -------------------------------------------------
 
     def fetch_batch(self, effect: events.FetchFiles) -> None:
-        def stored(version_ids: Sequence[bytes]) -> None:
+        def stored(version_ids: Sequence[VersionId]) -> None:
             self.files_arrived(dict.fromkeys(version_ids, 0))
             self.sync_files(version_ids)
 
         self._io.fetch_files(effect, stored)
 
-    def add_replica(self, version_id: bytes, make: Coroutine[Any, Any, None]) -> None:
+    def add_replica(self, version_id: VersionId, make: Coroutine[Any, Any, None]) -> None:
         """Carry out ``AddReplica``. ``make`` creates the replica or raises LocalError."""
         self._enqueue(version_id, self._add_replica(version_id, make), events.ReplicaNotAdded)
 
-    def files_arrived(self, read_bytes: dict[bytes, int]) -> None:
+    def files_arrived(self, read_bytes: dict[VersionId, int]) -> None:
         """Record the origin of files that a batch or group has stored.
 
         ``read_bytes``: how much of each came from the file server, by version id.
@@ -352,7 +353,7 @@ class FileTransfers:
                 transfer.from_peers_bytes = transfer.size_bytes - from_server_bytes
                 transfer.from_file_server_bytes = from_server_bytes
 
-    def sync_files(self, version_ids: Sequence[bytes]) -> None:
+    def sync_files(self, version_ids: Sequence[VersionId]) -> None:
         """Make files that have arrived durable."""
         task = self._context.spawn(self._reply_and_sync(version_ids))
         self._tail |= dict.fromkeys(version_ids, task)
@@ -368,9 +369,9 @@ class FileTransfers:
 
     def _enqueue(
         self,
-        version_id: bytes,
+        version_id: VersionId,
         work: Coroutine[Any, Any, None],
-        failed: Callable[[bytes, str], events.NodeEvent] | None = None,
+        failed: Callable[[VersionId, str], events.NodeEvent] | None = None,
     ) -> None:
         """Run disk work after all earlier work on the same file version.
 
@@ -409,7 +410,7 @@ class FileTransfers:
             else ()
         )
         self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
-        digests: dict[int, bytes] = {}
+        digests: dict[int, Digest] = {}
         if partial.resumable:
             pool = self._context.threads.digest
             try:
@@ -443,9 +444,9 @@ class FileTransfers:
             await asyncio.wait_for(self._context.disk_restored.wait(), REOPEN_MAX_S)
         return await self._context.on_all_disks(begin)
 
-    def _recover(self, partial: Partial) -> dict[int, bytes]:
+    def _recover(self, partial: Partial) -> dict[int, Digest]:
         """Hash the chunks that an earlier download left, until ``stop``. Runs in a thread."""
-        digests: dict[int, bytes] = {}
+        digests: dict[int, Digest] = {}
         for chunk, digest in partial.recover():
             digests[chunk] = digest
             if self._stopping.is_set():
@@ -470,7 +471,7 @@ class FileTransfers:
         self._submit(events.FilePublished(version_id))
         await self._reply_and_sync([version_id])
 
-    async def _add_replica(self, version_id: bytes, make: Coroutine[Any, Any, None]) -> None:
+    async def _add_replica(self, version_id: VersionId, make: Coroutine[Any, Any, None]) -> None:
         try:
             await make
         except LocalError as error:
@@ -479,7 +480,7 @@ class FileTransfers:
         self._submit(events.ReplicaAdded(version_id))
         await self._reply_and_sync([version_id])
 
-    async def _reply_and_sync(self, version_ids: Sequence[bytes]) -> None:
+    async def _reply_and_sync(self, version_ids: Sequence[VersionId]) -> None:
         """End these downloads, let the replies to their clients go out, and then sync the files."""
         task = asyncio.current_task()
         self._sync_tasks.add(task)
@@ -491,7 +492,7 @@ class FileTransfers:
         finally:
             self._sync_tasks.remove(task)
 
-    async def _sync(self, version_ids: Sequence[bytes]) -> None:
+    async def _sync(self, version_ids: Sequence[VersionId]) -> None:
         """Group commit: wait until these copies are durable or dropped.
 
         One thread syncs for all waiters. An fsync per small file would occupy every disk thread.
@@ -508,7 +509,7 @@ class FileTransfers:
                 log.error("dropped copies that could not be synced to disk: %s", error)
             self._next_sync_s = self._context.loop.time() + SYNC_PAUSE_S
 
-    async def _drop(self, version_id: bytes, partial: Partial | None, *, keep: bool) -> None:
+    async def _drop(self, version_id: VersionId, partial: Partial | None, *, keep: bool) -> None:
         """Discard a partial file, or the replica if there is none. With ``keep``, only close it."""
         try:
             if partial is not None:
@@ -520,7 +521,7 @@ class FileTransfers:
             level = logging.INFO if isinstance(error, DiskFailed) else logging.ERROR
             log.log(level, "cannot remove a partial download: %s", error)
 
-    async def _load_manifest(self, version_id: bytes) -> None:
+    async def _load_manifest(self, version_id: VersionId) -> None:
         """Submit a replica's digests to the state machine; none if they cannot be read."""
         loaded = events.ManifestLoaded(version_id, (), 0)
         try:

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial as bind
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
@@ -55,8 +56,8 @@ class LentFiles:
 
     user: User
     owner: ClientFile
-    fds: Mapping[bytes, int]
-    arrived: dict[bytes, int] = field(default_factory=dict)
+    fds: Mapping[VersionId, int]
+    arrived: dict[VersionId, int] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -65,7 +66,7 @@ class _Download:
     lent: LentFiles
     files: GroupFiles
     writer: GroupWriter | None = None  # once space is reserved
-    stored: list[bytes] = field(default_factory=list)
+    stored: list[VersionId] = field(default_factory=list)
 
 
 class GroupTransfers:
@@ -80,10 +81,12 @@ class GroupTransfers:
         self._reader = io.reader
         self._buffers = BufferPool(READ_BUFFERS_MAX_BYTES)
         self._lent: dict[int, LentFiles] = {}  # by request
-        self._downloads: dict[bytes, _Download] = {}
+        self._downloads: dict[VersionId, _Download] = {}
         self._fences: dict[int, StoreFence] = {}  # of the running reads, by lease
-        self._served: dict[bytes, GroupFiles] = {}  # complete or not
-        self._offered: dict[bytes, list[bytes]] = {}  # whose manifests have not been read yet
+        self._served: dict[VersionId, GroupFiles] = {}  # complete or not
+        self._offered: dict[
+            VersionId, list[VersionId]
+        ] = {}  # whose manifests have not been read yet
 
     def want(
         self,
@@ -136,7 +139,7 @@ class GroupTransfers:
         self._submit(events.SpaceReserved(group.version_id, group.layout.chunk_size_bytes))
         self._submit(events.ChunksRecovered(group.version_id, {}))
 
-    def publish(self, version_id: bytes) -> None:
+    def publish(self, version_id: VersionId) -> None:
         self._end(version_id)
         self._submit(events.FilePublished(version_id))
 
@@ -144,7 +147,7 @@ class GroupTransfers:
         self._end(effect.version_id)
         self._served.pop(effect.version_id, None)
 
-    def _end(self, version_id: bytes) -> None:
+    def _end(self, version_id: VersionId) -> None:
         """Release a group's space, descriptors and holds, and sync the files that it has stored."""
         download = self._downloads.pop(version_id)
         if download.writer is not None:
@@ -159,7 +162,7 @@ class GroupTransfers:
     def _store(
         self,
         download: _Download,
-        digests: Mapping[int, bytes],
+        digests: Mapping[int, Digest],
         fragments: Sequence[HashedFragment],
         *,
         read: bool,
@@ -172,7 +175,7 @@ class GroupTransfers:
         if stored := download.writer.store(digests, fragments, read=read):
             self._context.loop.call_soon_threadsafe(self._stored, download, stored)
 
-    def _stored(self, download: _Download, read_bytes: dict[bytes, int]) -> None:
+    def _stored(self, download: _Download, read_bytes: dict[VersionId, int]) -> None:
         download.stored += read_bytes.keys()
         download.lent.arrived |= read_bytes
         self._transfers.files_arrived(read_bytes)
@@ -183,7 +186,7 @@ class GroupTransfers:
         """Fetch chunks from a peer. The digests that verify them also go into the manifests."""
         download = self._downloads[effect.version_id]
         fragments: list[HashedFragment] = []
-        digests: dict[int, bytes] = {}
+        digests: dict[int, Digest] = {}
 
         def digest_of(rest: memoryview) -> bytes:
             for fragment in download.group.layout.fragments(effect.chunk, effect.count):
@@ -268,16 +271,16 @@ class GroupTransfers:
 
     # --- serving ----------------------------------------------------------------------------------
 
-    def serves(self, version_id: bytes) -> bool:
+    def serves(self, version_id: VersionId) -> bool:
         return version_id in self._served or version_id in self._offered
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         if (files := self._served.get(version_id)) is None:
             return None
         broken = bind(self._context.submit_from_thread, events.ReplicaDropped(version_id))
         return GroupSource(files, self._cache.open_source, broken)
 
-    def member_ids(self, version_id: bytes) -> Sequence[bytes]:
+    def member_ids(self, version_id: VersionId) -> Sequence[VersionId]:
         """The replicas that a file version is served from."""
         files = self._served.get(version_id)
         return [version_id] if files is None else files.member_ids
@@ -291,10 +294,10 @@ class GroupTransfers:
         self._served.pop(effect.version_id, None)
         self._offered.pop(effect.version_id, None)
 
-    def load_manifest(self, version_id: bytes) -> None:
+    def load_manifest(self, version_id: VersionId) -> None:
         self._context.spawn(self._load_manifest(version_id))
 
-    async def _load_manifest(self, version_id: bytes) -> None:
+    async def _load_manifest(self, version_id: VersionId) -> None:
         """Submit the digests of a complete group, or none.
 
         An offered group gets them from its files' manifests, and is served from then on.

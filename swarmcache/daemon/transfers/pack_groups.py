@@ -18,6 +18,7 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import PackGroup
@@ -53,7 +54,7 @@ class Delivery(NamedTuple):
 # Has a client read consecutive fragments under the lease with this id, some at a time.
 FragmentReader = Callable[[list[Fragment], int], AsyncIterator[FragmentsRead]]
 # Unpacks a delivery. Returns the ids under which the copy serves its packs.
-Unpacker = Callable[[Delivery], Awaitable[list[bytes]]]
+Unpacker = Callable[[Delivery], Awaitable[list[VersionId]]]
 _Arrived = tuple[int, int, Pack]  # with its index in the group, and its offset in a buffer
 
 
@@ -69,7 +70,7 @@ class _Download:
     read: FragmentReader | None
     arrivals: asyncio.Queue[Delivery | None] = field(default_factory=asyncio.Queue)
     ended: bool = False
-    held: set[bytes] = field(default_factory=set)  # in ``PackMemory``
+    held: set[VersionId] = field(default_factory=set)  # in ``PackMemory``
     lock: threading.Lock = field(default_factory=threading.Lock)
     complete: set[int] = field(default_factory=set)
     read_bytes: Counter[int] = field(default_factory=Counter)
@@ -89,13 +90,13 @@ class PackGroupTransfers:
         self._submit = context.submit
         self._packs = packs
         self._io = io
-        self._requested: dict[bytes, _Download] = {}
-        self._downloads: dict[bytes, _Download] = {}  # may outlast their requests
-        self._served: dict[bytes, ServedPacks] = {}
+        self._requested: dict[VersionId, _Download] = {}
+        self._downloads: dict[VersionId, _Download] = {}  # may outlast their requests
+        self._served: dict[VersionId, ServedPacks] = {}
 
     # --- for requests ---------------------------------------------------------------------------
 
-    async def divide(self, pack_ids: list[bytes]) -> events.AnswerPacks:
+    async def divide(self, pack_ids: list[VersionId]) -> events.AnswerPacks:
         """Ask the tracker in which groups to get these packs."""
         answer: events.AnswerPacks = await self._context.pending.ask(
             lambda number: self._submit(events.PacksWanted(number, pack_ids))
@@ -172,7 +173,7 @@ class PackGroupTransfers:
         download = self._downloads[effect.version_id]
         layout = download.served.layout
         fragments = layout.fragments(effect.chunk, effect.count)
-        digests: dict[int, bytes] = {}
+        digests: dict[int, Digest] = {}
 
         def digest_of(data: memoryview) -> bytes:
             digests.update(_digests(layout, fragments, data))
@@ -217,7 +218,7 @@ class PackGroupTransfers:
                 download.read_bytes[fragment.member] += read_bytes
                 download.reused_bytes[fragment.member] += fragment.size_bytes - read_bytes
 
-    def _hash_and_store(self, download: _Download, read: FragmentsRead) -> dict[int, bytes]:
+    def _hash_and_store(self, download: _Download, read: FragmentsRead) -> dict[int, Digest]:
         """Store what a client has read, and return the digests of its chunks. Runs in a thread."""
         data = read.data()
         digests = _digests(download.served.layout, read.fragments, data)
@@ -228,7 +229,7 @@ class PackGroupTransfers:
         self,
         download: _Download,
         fragments: list[Fragment],
-        digests: dict[int, bytes],
+        digests: dict[int, Digest],
         data: memoryview,
     ) -> None:
         """Buffer verified fragments, and hand over the packs that are now complete.
@@ -278,7 +279,7 @@ class PackGroupTransfers:
             self._memory.add(pack_ids[member], pack)
             download.served.buffers.release(member)
 
-    def publish(self, version_id: bytes) -> None:
+    def publish(self, version_id: VersionId) -> None:
         del self._downloads[version_id]
         self._submit(events.FilePublished(version_id))
 
@@ -288,7 +289,7 @@ class PackGroupTransfers:
 
     # --- serving --------------------------------------------------------------------------------
 
-    def serves(self, version_id: bytes) -> bool:
+    def serves(self, version_id: VersionId) -> bool:
         return version_id in self._served
 
     def keep(self, effect: events.KeepGroup) -> None:
@@ -306,14 +307,14 @@ class PackGroupTransfers:
     def forget(self, effect: events.ForgetGroup) -> None:
         self._served.pop(effect.version_id, None)
 
-    def load_manifest(self, version_id: bytes) -> None:
+    def load_manifest(self, version_id: VersionId) -> None:
         served = self._served[version_id]
-        digests: tuple[bytes, ...] = ()
+        digests: tuple[Digest, ...] = ()
         if version_id not in self._downloads:
             digests = tuple(served.digests[chunk] for chunk in range(served.layout.chunk_count))
         self._submit(events.ManifestLoaded(version_id, digests, served.layout.chunk_size_bytes))
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         served = self._served.get(version_id)
         if served is None:
             return None
@@ -333,10 +334,10 @@ def _parts(
         offset += fragment.size_bytes
 
 
-def _digests(layout: GroupLayout, fragments: list[Fragment], data: memoryview) -> dict[int, bytes]:
+def _digests(layout: GroupLayout, fragments: list[Fragment], data: memoryview) -> dict[int, Digest]:
     """The digest of each chunk of consecutive fragments."""
     return {
-        chunk: blake3(part[place]).digest()
+        chunk: Digest(blake3(part[place]).digest())
         for fragment, _, part in _parts(fragments, data)
         for chunk, place in layout.cut(fragment).items()
     }

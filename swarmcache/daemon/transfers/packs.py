@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
@@ -59,8 +60,8 @@ class PackTransfers:
         self._files = files
         self._submit = context.submit
         self._io = io
-        self._downloads: dict[bytes, _Download] = {}
-        self._readers: dict[bytes, list[PackReader]] = {}
+        self._downloads: dict[VersionId, _Download] = {}
+        self._readers: dict[VersionId, list[PackReader]] = {}
 
     # --- for requests ---------------------------------------------------------------------------
 
@@ -120,7 +121,7 @@ class PackTransfers:
             else:
                 yield Received(pack)
 
-    def announce(self, version_ids: list[bytes]) -> None:
+    def announce(self, version_ids: list[VersionId]) -> None:
         """Tell the tracker of packs that this node serves without having downloaded them."""
         if version_ids:
             self._submit(events.ReplicasRecovered(version_ids))
@@ -167,17 +168,17 @@ class PackTransfers:
 
     # --- serving --------------------------------------------------------------------------------
 
-    def serves(self, version_id: bytes) -> bool:
+    def serves(self, version_id: VersionId) -> bool:
         return self._memory.is_on_this_node(version_id)
 
-    def load_manifest(self, version_id: bytes) -> None:
+    def load_manifest(self, version_id: VersionId) -> None:
         if (pack := self._memory.find(version_id)) is None:
             self._files.load_manifest(version_id)  # the cache knows those of the packs in copies
         else:
             size_bytes = pack.layout.chunk_size_bytes
             self._submit(events.ManifestLoaded(version_id, (pack.digest,), size_bytes))
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         """Open a pack for serving, from memory or else assembled from a copy. Blocks.
 
         An assembled pack is then kept in memory.
@@ -192,17 +193,17 @@ class PackTransfers:
             loop.call_soon_threadsafe(self._memory.dropped, version_id)
         return source
 
-    def is_in_memory(self, version_id: bytes) -> bool:
+    def is_in_memory(self, version_id: VersionId) -> bool:
         return self._memory.find(version_id) is not None
 
-    def assemble(self, version_id: bytes) -> Pack | None:
+    def assemble(self, version_id: VersionId) -> Pack | None:
         """The verified pack, from memory or from a copy. Blocks."""
         source = self.open_source(version_id)
         if source is not None:
             source.close()
         return source.pack if isinstance(source, PackSource) else None
 
-    def read_unverified(self, version_id: bytes, place: slice) -> memoryview | None:
+    def read_unverified(self, version_id: VersionId, place: slice) -> memoryview | None:
         """Some whole files of a pack, from a copy. Blocks. Raises LocalError."""
         for disk in self._context.cache.trees.disks():
             found = disk.packs.find(version_id)
@@ -227,7 +228,7 @@ class PackTransfers:
         download = self._downloads[effect.version_id]
 
         def keep(data: memoryview) -> None:
-            download.pack = download.pack or Pack(data, effect.digest)
+            download.pack = download.pack or Pack(data, Digest(effect.digest))
 
         self._io.fetch(effect, keep, keeps=True)
 
@@ -250,7 +251,7 @@ class PackTransfers:
         self._submit(events.ChunksRead(*lease, {0: pack.digest}))
         self._submit(events.RangeReadDone(*lease, read_bytes, now_s() - began_s))
 
-    def publish(self, version_id: bytes) -> None:
+    def publish(self, version_id: VersionId) -> None:
         pack = self._downloads.pop(version_id).pack
         assert pack is not None, "a pack is published before it has arrived"
         self._memory.add(version_id, pack)

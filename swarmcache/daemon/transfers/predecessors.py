@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from contextlib import closing
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest, chunk_digests
 from swarmcache.disk import Cache, Partial
 from swarmcache.fs.disk_calls import disk_errors
@@ -32,13 +33,13 @@ class Predecessors:
             and entry.replica.stamp.size_bytes == version.size_bytes
         ]
         replicas.sort(key=lambda replica: replica.created_s, reverse=True)
-        self.manifests: dict[bytes, Manifest] = {
+        self.manifests: dict[VersionId, Manifest] = {
             replica.version_id: manifest
             for replica in replicas[:PREDECESSORS_MAX]
             if (manifest := cache.manifest(replica.version_id)) is not None
         }
 
-    def holder(self, first: int, digests: bytes) -> bytes | None:
+    def holder(self, first: int, digests: bytes) -> VersionId | None:
         """The version id of a copy whose chunks from ``first`` on have these digests, if any."""
         end = first + len(digests) // DIGEST_BYTES
         for version_id, manifest in self.manifests.items():
@@ -46,7 +47,7 @@ class Predecessors:
                 return version_id
         return None
 
-    def copy_span(self, holder: bytes, first: int, digests: bytes, partial: Partial) -> bool:
+    def copy_span(self, holder: VersionId, first: int, digests: bytes, partial: Partial) -> bool:
         """Copy a span into ``partial``; False if the copy is gone or corrupt.
 
         The copy is open only during the call, so it can still be evicted. Raises LocalError.

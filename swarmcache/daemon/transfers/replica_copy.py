@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from blake3 import blake3
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.sources.examiner import same_version
@@ -55,7 +56,7 @@ class ReplicaCopy:
         cache: Cache,
         version: FileVersion,
         chunk_size_bytes: int,
-        digest: bytes,
+        digest: Digest,
         users: Sequence[User],
         waits: Waits,
     ) -> None:
@@ -141,12 +142,12 @@ class ReplicaCopy:
                 offset += len(piece)
             if recovered.get(chunk, hasher.digest()) != hasher.digest():
                 raise LocalError("the cache holds different content for this file version")
-            partial.commit_chunk(chunk, hasher.digest())
+            partial.commit_chunk(chunk, Digest(hasher.digest()))
         if whole.digest() != self._digest:
             raise SourceChanged("the copy no longer has the bytes that were written")
 
 
-def is_replica(cache: Cache, version_id: bytes, digest: bytes) -> bool:
+def is_replica(cache: Cache, version_id: VersionId, digest: Digest) -> bool:
     """Whether the replica of this file version has this checksum. Slow. Raises LocalError."""
     source = cache.open_source(version_id)
     if source is None:

@@ -16,6 +16,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.daemon.transfers.predecessors import Predecessors
 from swarmcache.disk import Cache
@@ -33,7 +34,7 @@ class Reread:
 
     version: FileVersion
     began_s: float
-    earlier_roots: frozenset[bytes]
+    earlier_roots: frozenset[Digest]
 
     @classmethod
     def prepare(cls, cache: Cache, fd: int, version: FileVersion) -> Reread:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group, PackGroup
 from swarmcache.core.node import events
@@ -24,11 +25,11 @@ class Transfers(Protocol):
     def reserve(self, effect: events.ReserveSpace) -> None: ...
     def fetch(self, effect: events.FetchChunk) -> None: ...
     def read(self, effect: events.ReadRange) -> None: ...
-    def publish(self, version_id: bytes) -> None: ...
+    def publish(self, version_id: VersionId) -> None: ...
     def drop(self, effect: events.DropPartial) -> None: ...
-    def load_manifest(self, version_id: bytes) -> None: ...
+    def load_manifest(self, version_id: VersionId) -> None: ...
 
-    def open_source(self, version_id: bytes) -> ChunkSource | None:
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
         """The chunks to serve, if there are any. Runs in an upload thread."""
 
 
@@ -50,7 +51,7 @@ class TransferRouter:
         self._groups = groups
         self._packs = packs
         self._pack_groups = pack_groups
-        self._chosen: dict[bytes, Transfers] = {}
+        self._chosen: dict[VersionId, Transfers] = {}
 
     def carry_out(self, effect: events.TransferEffect) -> None:
         match effect:
@@ -75,7 +76,7 @@ class TransferRouter:
             return self._pack_groups
         return self._packs if is_pack(version) else self._files
 
-    def serving(self, version_id: bytes) -> Transfers:
+    def serving(self, version_id: VersionId) -> Transfers:
         """Which kind serves a file version. Peers name only its id. Thread-safe."""
         if self._groups.serves(version_id):
             return self._groups

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.node.torrenting.spans import SPAN_PACKS_MAX
 from swarmcache.daemon.transfers.packs import PackTransfers
@@ -21,9 +22,9 @@ from swarmcache.storage.layout.chunk_sources import BufferedSource
 class ServedPacks:
     """A group, complete or not. ``digests``: of the chunks that this node has."""
 
-    pack_ids: Sequence[bytes]
+    pack_ids: Sequence[VersionId]
     layout: GroupLayout
-    digests: dict[int, bytes] = field(default_factory=dict)
+    digests: dict[int, Digest] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)

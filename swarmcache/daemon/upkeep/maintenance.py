@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.node.events import DiskMeasured, ReplicasLost, WriteFailed
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.files import FileTransfers
@@ -54,7 +55,7 @@ class Maintenance:
             lambda: context.loop.call_soon_threadsafe(self._repair_damaged),
         )
         self._watch = DiskWatch(cache, self._disk_restored)
-        self._unreadable: set[bytes] = set()  # being verified after a read error
+        self._unreadable: set[VersionId] = set()  # being verified after a read error
         self.shortages = Shortages(context)
         self.directories = cache.directories()  # as last measured
         self.is_full = False  # as last measured for the gossip
@@ -86,7 +87,7 @@ class Maintenance:
         self._watch.close()
         self._scrubber.stop()
 
-    def _report_evictions(self, version_ids: Sequence[bytes]) -> Future[None]:
+    def _report_evictions(self, version_ids: Sequence[VersionId]) -> Future[None]:
         """Tell the state machine, from a thread, of replicas that are about to be evicted.
 
         The future is done once it knows of them.
@@ -164,7 +165,7 @@ class Maintenance:
 
     # --- corrupt copies -------------------------------------------------------------------------
 
-    async def verify(self, version_id: bytes) -> list[int] | None:
+    async def verify(self, version_id: VersionId) -> list[int] | None:
         """``Cache.verify``, followed by a repair of the corrupt chunks. Raises LocalError.
 
         Cancellation also stops the hashing thread.
@@ -187,7 +188,7 @@ class Maintenance:
         self._repair_damaged()
         return corrupt
 
-    async def check_reported(self, version_ids: Sequence[bytes]) -> None:
+    async def check_reported(self, version_ids: Sequence[VersionId]) -> None:
         """Verify the replicas that a peer reports as corrupt."""
         for version_id in version_ids:
             try:
@@ -199,7 +200,7 @@ class Maintenance:
                 result = "and it is" if corrupt else "but it is intact"
                 log.warning("a peer reports replica %s as corrupt, %s", version_id.hex(), result)
 
-    def check_unreadable(self, version_id: bytes) -> None:
+    def check_unreadable(self, version_id: VersionId) -> None:
         """Verify a replica after a read error in an upload.
 
         Otherwise it would stay announced until it is scrubbed, and every peer would try it.
@@ -208,7 +209,7 @@ class Maintenance:
             self._unreadable.add(version_id)
             self._context.spawn(self._check_unreadable(version_id))
 
-    async def _check_unreadable(self, version_id: bytes) -> None:
+    async def _check_unreadable(self, version_id: VersionId) -> None:
         try:
             await self.verify(version_id)
         except LocalError as error:

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, wait
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.protocol.control import LOCATE_MAX
 from swarmcache.runtime.background import Spawn
@@ -37,10 +38,10 @@ class ReplicasElsewhere:
         self._spawn = spawn
         self._loop = asyncio.get_running_loop()
         self._lock = threading.Lock()
-        self._counts: Mapping[bytes, int] = {}
+        self._counts: Mapping[VersionId, int] = {}
         self._until_s = 0.0
 
-    def counts(self, version_ids: Sequence[bytes]) -> Mapping[bytes, int]:
+    def counts(self, version_ids: Sequence[VersionId]) -> Mapping[VersionId, int]:
         """The number of other holders of each file version, where known. Blocks for up to 0.25 s.
 
         Only the first ``LOCATE_MAX`` versions are queried.
@@ -51,12 +52,12 @@ class ReplicasElsewhere:
                 self._until_s = now_s() + KNOWN_S
             return self._counts
 
-    def _ask(self, version_ids: list[bytes]) -> Mapping[bytes, int]:
+    def _ask(self, version_ids: list[VersionId]) -> Mapping[VersionId, int]:
         """Run the query in the event loop and wait for it; empty if there is no timely answer."""
-        answered: Future[Mapping[bytes, int]] = Future()
+        answered: Future[Mapping[VersionId, int]] = Future()
 
         async def ask() -> None:
-            counts: dict[bytes, int] = {}
+            counts: dict[VersionId, int] = {}
             try:
                 async with asyncio.timeout(ANSWER_MAX_S):
                     holders, reason = await self._pending.holders(version_ids)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Protocol
 
+from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.disk_order import Forecaster
@@ -18,14 +19,16 @@ from swarmcache.storage.space import Demand, Reservation, SpaceAccount
 class Reserver(Protocol):
     """The part of ``PartialStore`` that a build calls."""
 
-    def reserve(self, demand: Demand, sizes: dict[bytes, int], *, may_evict: bool) -> Reservation:
+    def reserve(
+        self, demand: Demand, sizes: dict[VersionId, int], *, may_evict: bool
+    ) -> Reservation:
         """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
 
 
 class Evicting(Forecaster, Protocol):
     """The part of ``Evictor`` that a build calls."""
 
-    def take_all_or_none(self, directory_ids: Collection[bytes]) -> bool:
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId]) -> bool:
         """Evict these cached directories for space, unless one of them has to stay."""
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
 from swarmcache.base.copies import REPLACED_DIRECTORY
+from swarmcache.base.ids import VersionId
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.core.provenance import Provenance
@@ -90,7 +91,7 @@ class TreeEditor:
             return False
         return bool(self.replica_at(path, status)) or (files.user, path) in self._copies
 
-    def replica_at(self, path: bytes, status: os.stat_result | None) -> bytes | None:
+    def replica_at(self, path: bytes, status: os.stat_result | None) -> VersionId | None:
         """The version id of the replica, if the file at a path is a link to one."""
         if status is None or not stat.S_ISREG(status.st_mode) or status.st_nlink < 2:
             return None

@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
+from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.records.record import CachedDirectory, Record, Scope, copies_for
@@ -32,7 +33,7 @@ log = logging.getLogger(__name__)
 class Summary:
     """A copy as the evictor sees it. ``copies``: how many single copies its inodes count as."""
 
-    directory_id: bytes
+    directory_id: DirectoryId
     stored_bytes: int
     copies: int
     used_s: float
@@ -67,7 +68,7 @@ class DirectoryEviction:
         copies = {cached.record.directory_id: cached for cached in self._registry.all()}
         records = [cached.record for cached in copies.values()]
 
-        def worth(key: bytes) -> tuple[bool, bool, float]:
+        def worth(key: DirectoryId) -> tuple[bool, bool, float]:
             return key in pins, key in held, copies[key].record.used_s
 
         ranks = {key: rank for rank, key in enumerate(sorted(copies, key=worth))}
@@ -90,14 +91,14 @@ class DirectoryEviction:
             )
         return summaries
 
-    def replicas_of(self, directory_id: bytes) -> list[bytes]:
+    def replicas_of(self, directory_id: DirectoryId) -> list[VersionId]:
         """The version ids of the replicas that a copy holds."""
         cached = self._registry.get(directory_id)
         return [] if cached is None else list(cached.kept)
 
     def without_used(
-        self, directory_ids: Collection[bytes], look: Look | None = None
-    ) -> list[bytes]:
+        self, directory_ids: Collection[DirectoryId], look: Look | None = None
+    ) -> list[DirectoryId]:
         """The copies that no process uses. The others count as used now, so searches skip them.
 
         A site copy is in use while a copy with links to its files is.
@@ -109,16 +110,16 @@ class DirectoryEviction:
         self._touch(in_use)
         return [key for key in directory_ids if key not in in_use]
 
-    def _touch(self, directory_ids: Iterable[bytes]) -> None:
+    def _touch(self, directory_ids: Iterable[DirectoryId]) -> None:
         for cached in filter(None, map(self._registry.get, directory_ids)):
             cached.record.used_s = time.time()
             cached.saved = False
 
     def evict(
         self,
-        directory_id: bytes,
+        directory_id: DirectoryId,
         newest_s: float,
-        take_large: Callable[[str, list[bytes], float], None] | None = None,
+        take_large: Callable[[str, list[VersionId], float], None] | None = None,
         *,
         even_pinned: bool = False,
     ) -> Size | None:
@@ -185,7 +186,7 @@ class DirectoryEviction:
 
     def evict_parts(
         self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
-    ) -> list[bytes] | None:
+    ) -> list[VersionId] | None:
         """Remove paths from all copies that have them; None if one of the copies is protected.
 
         Returns the version ids of the packs that contain removed files.
@@ -213,7 +214,7 @@ class DirectoryEviction:
 
     def remove_parts(
         self, copies: Sequence[CachedDirectory], paths: Sequence[bytes]
-    ) -> list[bytes]:
+    ) -> list[VersionId]:
         """Remove what busy copies of one user have at or below these real paths.
 
         Their large files there stay as replicas that they no longer hold. Returns the version ids
@@ -222,7 +223,7 @@ class DirectoryEviction:
         registry = self._registry
         user = copies[0].record.user
 
-        packs: list[bytes] = []
+        packs: list[VersionId] = []
         for cached in copies:
             record = cached.record
             names = [name for name in map(record.name_of, paths) if name is not None]
@@ -243,7 +244,7 @@ class DirectoryEviction:
                 registry.editor.erase(files, path, is_link)
         return packs
 
-    def _replicas_within(self, record: Record, tops: set[bytes]) -> set[bytes]:
+    def _replicas_within(self, record: Record, tops: set[bytes]) -> set[VersionId]:
         """The version ids of a copy's replicas at or below these real paths."""
         found = {
             large.version_id

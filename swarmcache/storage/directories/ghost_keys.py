@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from blake3 import blake3
 
 from swarmcache.records.record import Record, Scope
 
 
-def ghost_keys(record: Record) -> list[bytes]:
+def ghost_keys(record: Record) -> Sequence[bytes]:
     """The ids of a copy's packs, or the key of an extraction. They change with the source."""
     return [extraction_key(record)] if record.scope is Scope.EXTRACTION else record.packs
 

@@ -12,6 +12,7 @@ from itertools import accumulate
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion, Manifest
 from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory, packed_among
 from swarmcache.records.record import CachedDirectory
@@ -27,11 +28,11 @@ class Pack:
     """The content of a pack, with its BLAKE3 digest."""
 
     data: memoryview
-    digest: bytes
+    digest: Digest
 
     @classmethod
     def of(cls, data: memoryview) -> Pack:
-        return cls(data, blake3(data).digest())
+        return cls(data, Digest(blake3(data).digest()))
 
     @property
     def layout(self) -> ChunkLayout:
@@ -54,9 +55,9 @@ class Packs:
         self._replicas = replicas
         self._lock = threading.Lock()
         # By version id: the copy that has the pack's files, and the index of the segment.
-        self._served: dict[bytes, tuple[CachedDirectory, int]] = {}
-        self._of_directory: dict[CachedDirectory, set[bytes]] = {}
-        self._withdrawn: set[bytes] = set()
+        self._served: dict[VersionId, tuple[CachedDirectory, int]] = {}
+        self._of_directory: dict[CachedDirectory, set[VersionId]] = {}
+        self._withdrawn: set[VersionId] = set()
 
     def add(self, cached: CachedDirectory, indexes: Iterable[int]) -> None:
         """Start serving the packs of these segments, which the copy has written."""
@@ -81,26 +82,26 @@ class Packs:
                     self._served[version_id] = (cached, index)
                     self._of_directory.setdefault(cached, set()).add(version_id)
 
-    def _withdraw(self, cached: CachedDirectory, version_ids: Iterable[bytes]) -> None:
+    def _withdraw(self, cached: CachedDirectory, version_ids: Iterable[VersionId]) -> None:
         for version_id in version_ids:
             self._withdrawn.add(version_id)
             if self._served.get(version_id, (None,))[0] is cached:
                 del self._served[version_id]
 
-    def ids(self) -> list[bytes]:
+    def ids(self) -> list[VersionId]:
         return list(self._served)
 
-    def find(self, version_id: bytes) -> tuple[CachedDirectory, int] | None:
+    def find(self, version_id: VersionId) -> tuple[CachedDirectory, int] | None:
         """The copy and the segment from which a pack can be assembled."""
         return self._served.get(version_id)
 
-    def take_withdrawn(self) -> list[bytes]:
+    def take_withdrawn(self) -> list[VersionId]:
         """The packs that this disk has ceased to serve since the last call."""
         with self._lock:
             withdrawn, self._withdrawn = self._withdrawn - self._served.keys(), set()
         return [pack for pack in withdrawn if self._replicas.objects.status(pack) is None]
 
-    def manifest(self, version_id: bytes) -> Manifest | None:
+    def manifest(self, version_id: VersionId) -> Manifest | None:
         """The manifest of a pack, from its copy's record; None if the pack is not served."""
         cached, index = self._served.get(version_id) or (None, 0)
         if cached is None:
@@ -111,7 +112,7 @@ class Packs:
             return None
         return Manifest(pack_layout(size_bytes), (digest,))
 
-    def open(self, version_id: bytes, files: UserFiles) -> ChunkSource | None:
+    def open(self, version_id: VersionId, files: UserFiles) -> ChunkSource | None:
         """Assemble a pack for serving; None if its files have changed. Raises OSError.
 
         A writable or singly cached file may differ without harm to the copy. Such a pack is

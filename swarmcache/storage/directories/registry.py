@@ -23,6 +23,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 
+from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.site_list.owners import OWNER_MIN
@@ -60,7 +61,7 @@ class LargeFileHolds:
     ``counts``: how many copies hold each version id.
     """
 
-    counts: Counter[bytes] = field(default_factory=Counter)
+    counts: Counter[VersionId] = field(default_factory=Counter)
     disks: list[Registry] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -82,7 +83,7 @@ class LargeFileHolds:
         for cached in (cached for disk in removed for cached in disk.all()):
             self.keep_only(cached, ())
 
-    def add(self, cached: CachedDirectory, version_ids: Iterable[bytes]) -> None:
+    def add(self, cached: CachedDirectory, version_ids: Iterable[VersionId]) -> None:
         """Make a copy hold these replicas too."""
         with self.lock:
             for version_id in set(version_ids) - cached.kept:
@@ -92,7 +93,7 @@ class LargeFileHolds:
                     for disk in self.disks:
                         disk.replicas.uses.hold(version_id)
 
-    def keep_only(self, cached: CachedDirectory, version_ids: Collection[bytes]) -> None:
+    def keep_only(self, cached: CachedDirectory, version_ids: Collection[VersionId]) -> None:
         """Make a copy hold exactly these replicas."""
         self.add(cached, version_ids)
         with self.lock:
@@ -150,7 +151,7 @@ class Registry:
     def all(self) -> list[CachedDirectory]:
         return list(self._by_id.values())
 
-    def get(self, directory_id: bytes) -> CachedDirectory | None:
+    def get(self, directory_id: DirectoryId) -> CachedDirectory | None:
         return self._by_id.get(directory_id)
 
     def directories_around(self, user: User, path: bytes) -> list[CachedDirectory]:
@@ -358,7 +359,7 @@ class Registry:
             (record.user.name, copies_for(size.inodes), size.size_bytes) for record, size in charged
         ]
 
-    def listed_replicas(self) -> set[bytes]:
+    def listed_replicas(self) -> set[VersionId]:
         """The replicas that the site list pins, singly or through a copy on any disk."""
         listed = {version_id for version_id, _ in self.replicas.index.pins_from(OWNER_MIN)}
         for disk in self.holds.disks:
@@ -367,13 +368,13 @@ class Registry:
                     listed |= cached.kept
         return listed
 
-    def is_held_singly(self, version_id: bytes) -> bool:
+    def is_held_singly(self, version_id: VersionId) -> bool:
         """Whether a replica is held by anything but copies."""
         with self.holds.lock:
             # All copies together account for one hold.
             return self.replicas.uses.holds(version_id) > (version_id in self.holds.counts)
 
-    def is_held_for(self, user: str, version_id: bytes) -> bool:
+    def is_held_for(self, user: str, version_id: VersionId) -> bool:
         """Whether a replica is held by anything but the copies of other users."""
         if self.is_held_singly(version_id):
             return True
@@ -383,7 +384,7 @@ class Registry:
                 copy.record.user.name == user and version_id in copy.kept for copy in cached_dirs
             )
 
-    def open_pack(self, version_id: bytes) -> ChunkSource | None:
+    def open_pack(self, version_id: VersionId) -> ChunkSource | None:
         """Assemble a pack from a copy. If that fails, its files are rewritten by the next build."""
         found = self.packs.find(version_id)
         if found is None:
@@ -397,7 +398,7 @@ class Registry:
         return source
 
 
-def held_replicas(record: Record) -> list[bytes]:
+def held_replicas(record: Record) -> list[VersionId]:
     """The version ids of the replicas that a copy holds."""
     ids = [large.version_id for large in record.large_files.values()]
     return [*ids, *record.guests, *filter(None, [record.snapshot_id, record.permit_id])]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Sequence
 
+from swarmcache.base.ids import VersionId
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
@@ -61,7 +62,7 @@ def source_of(disk: Registry, copy: FileVersion) -> FileVersion | None:
     return None
 
 
-def pack_of(disk: Registry, version: FileVersion, user: User) -> bytes | None:
+def pack_of(disk: Registry, version: FileVersion, user: User) -> VersionId | None:
     """The version id of the pack that has a file version, as far as the user's copies tell."""
     for cached in disk.covering(user, version.path):
         record, listing, entry = cached.record, cached.listing, cached.entry_at(version.path)
@@ -183,13 +184,13 @@ def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> N
             _hold_guest(disk, cached, replica, set())
 
 
-def _held_versions(disk: Registry, path: bytes) -> set[bytes]:
+def _held_versions(disk: Registry, path: bytes) -> set[VersionId]:
     """The version ids of a path's replicas that any copy holds."""
     versions = disk.replicas.index.versions_of(path) if disk.holds.counts else {}
     return {version_id for version_id in versions if version_id in disk.holds.counts}
 
 
-def _holders_of(disk: Registry, user: User, ids: set[bytes]) -> dict[CachedDirectory, Registry]:
+def _holders_of(disk: Registry, user: User, ids: set[VersionId]) -> dict[CachedDirectory, Registry]:
     """The user's copies on any disk that hold one of these replicas, if only behind a link."""
     if not ids:
         return {}
@@ -254,7 +255,7 @@ def is_in_use(disk: Registry, cached: CachedDirectory) -> bool:
 
 
 def _hold_guest(
-    disk: Registry, cached: CachedDirectory, replica: Replica, former: set[bytes]
+    disk: Registry, cached: CachedDirectory, replica: Replica, former: set[VersionId]
 ) -> None:
     """Hold a replica in place of the ``former`` versions of its path."""
     record = cached.record

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
@@ -20,14 +21,14 @@ class SpareReplicas:
 
     def __init__(self, replicas: ReplicaStore) -> None:
         self._replicas = replicas
-        self._ids: dict[bytes, None] = {}  # of all snapshots and packs, held or not
+        self._ids: dict[VersionId, None] = {}  # of all snapshots and packs, held or not
         self._searched = False
 
-    def note(self, version_id: bytes) -> None:
+    def note(self, version_id: VersionId) -> None:
         """Remember a snapshot that is being stored, which may become spare later."""
         self._ids[version_id] = None
 
-    def sizes(self) -> Iterator[tuple[bytes, int]]:
+    def sizes(self) -> Iterator[tuple[VersionId, int]]:
         """Yield the id and bytes of each spare replica. Slow the first time. Raises LocalError."""
         replicas = self._replicas
         if not self._searched:

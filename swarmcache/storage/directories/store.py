@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
 
+from swarmcache.base.ids import Digest, DirectoryId, VersionId
 from swarmcache.base.paths import is_below
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
@@ -50,12 +51,12 @@ class DirectoryStore:
         """``directories`` returns the cache directories that are in use."""
         self._directories = directories
         self.holds = LargeFileHolds()
-        self._builds: dict[bytes, Build] = {}
+        self._builds: dict[DirectoryId, Build] = {}
 
     def disks(self) -> list[Registry]:
         return [directory.registry for directory in self._directories()]
 
-    def find(self, directory_id: bytes) -> tuple[Registry, CachedDirectory] | None:
+    def find(self, directory_id: DirectoryId) -> tuple[Registry, CachedDirectory] | None:
         found = ((disk, disk.get(directory_id)) for disk in self.disks())
         return next(((disk, cached) for disk, cached in found if cached is not None), None)
 
@@ -81,7 +82,7 @@ class DirectoryStore:
         writable: Sequence[bytes],
         *,
         scanned_after_s: float | None = None,
-        digest: bytes | None = None,
+        digest: Digest | None = None,
         scanned_s: float | None = None,
         asked_s: float = math.inf,
         oldest_s: float = math.inf,
@@ -198,7 +199,7 @@ class DirectoryStore:
         blank = Record(user, root, Scope.DIRECTORY)
         return self.places(blank)[0].registry.copy_path(blank)
 
-    def pack_of(self, version: FileVersion, user: User) -> bytes | None:
+    def pack_of(self, version: FileVersion, user: User) -> VersionId | None:
         """The version id of the pack that has a file version, if the user's copies tell."""
         for disk in self.disks():
             with disk.gate.visit():
@@ -248,7 +249,7 @@ class DirectoryStore:
         if not disks:
             return None
 
-        written: set[bytes] = set()
+        written: set[VersionId] = set()
         found = self.find(directory_id(user, source.root, source.selection))
         if found is not None:
             own_disk, cached = found

@@ -14,6 +14,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from swarmcache.base.ids import VersionId
 from swarmcache.errors import LocalError
 from swarmcache.fs.user_tree import User
 from swarmcache.records.manifest_files import SUFFIX
@@ -34,7 +35,7 @@ def commit(
     *,
     reservation: Reservation | None = None,
     users: Sequence[User] = (),
-    packed: Sequence[bytes] = (),
+    packed: Sequence[VersionId] = (),
     requester: str = "",
 ) -> Iterator[None]:
     """Run steps 1 to 3, then the block as step 4. On failure, roll back with ``drop``.

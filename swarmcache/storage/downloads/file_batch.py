@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
 from swarmcache.fs.disk_calls import Stamp, disk_errors, write_all, write_file
 from swarmcache.fs.user_tree import User, UserTree
@@ -74,7 +75,7 @@ class FileBatch:
         """Release the unused space."""
         self._partials.give_back(self._reservation)
 
-    def install(self, files: Sequence[SmallFile], users: Sequence[User]) -> list[bytes]:
+    def install(self, files: Sequence[SmallFile], users: Sequence[User]) -> list[VersionId]:
         """Store files, already verified against their digests, as replicas.
 
         Ignores files that are not in ``versions``. Returns the version ids, even if a user's link
@@ -89,7 +90,7 @@ class FileBatch:
 
     def _install_some(self, files: Sequence[SmallFile], users: Sequence[User]) -> None:
         """Stage, commit and link one slice of files; remove the staged files on failure."""
-        with disk_errors("store tiny files"):
+        with disk_errors("store small files"):
             try:
                 replicas = [self._write(file) for file in files]
                 packed = self._write_manifests(files)
@@ -112,12 +113,12 @@ class FileBatch:
                 self._partials.remove_written([file.version_id for file in files])
                 raise
 
-    def _write_manifests(self, files: Sequence[SmallFile]) -> list[bytes]:
+    def _write_manifests(self, files: Sequence[SmallFile]) -> list[VersionId]:
         """Stage the manifests; returns the version ids whose manifests share one file.
 
         That file is named after the first of them, and any other manifest after its own version id.
         """
-        packed: list[tuple[bytes, bytes]] = []
+        packed: list[tuple[VersionId, bytes]] = []
         for file in files:
             version, layout = self._wanted[file.version_id]
             manifest = encode_manifest(version, Manifest(layout, split_digests(file.digest)))
@@ -158,7 +159,7 @@ class FileBatch:
             verified_s=now_s,
         )
 
-    def _restamped(self, replica: Replica) -> tuple[bytes, Stamp]:
+    def _restamped(self, replica: Replica) -> tuple[VersionId, Stamp]:
         stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
         return replica.version_id, stamp
 

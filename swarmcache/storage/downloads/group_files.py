@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import Manifest, SmallFile
 from swarmcache.core.group_layout import Fragment, GroupLayout
 from swarmcache.core.groups import (
@@ -38,14 +39,14 @@ class HashedFragment:
 class GroupFiles:
     """The files of a group, and the digest of each chunk that is in replicas or ``buffers``."""
 
-    member_ids: Sequence[bytes]
+    member_ids: Sequence[VersionId]
     layout: GroupLayout
-    digests: dict[int, bytes] = field(default_factory=dict)
+    digests: dict[int, Digest] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)
 
-    def digests_of(self, fragments: Sequence[HashedFragment]) -> dict[int, bytes]:
+    def digests_of(self, fragments: Sequence[HashedFragment]) -> dict[int, Digest]:
         """The digests of the chunks that consist of these fragments."""
         return digests_of_files(
             self.layout, [(hashed.fragment, hashed.own_digests) for hashed in fragments]
@@ -53,7 +54,7 @@ class GroupFiles:
 
     @classmethod
     def of_replicas(
-        cls, member_ids: Sequence[bytes], manifest_of: Callable[[bytes], Manifest | None]
+        cls, member_ids: Sequence[VersionId], manifest_of: Callable[[VersionId], Manifest | None]
     ) -> GroupFiles | None:
         """Describe a group whose files are all cached, from their manifests.
 
@@ -92,8 +93,8 @@ class GroupWriter:
         self._changed = threading.Condition()
 
     def store(
-        self, digests: Mapping[int, bytes], fragments: Sequence[HashedFragment], *, read: bool
-    ) -> dict[bytes, int]:
+        self, digests: Mapping[int, Digest], fragments: Sequence[HashedFragment], *, read: bool
+    ) -> dict[VersionId, int]:
         """Store verified chunks, given their digests and fragments. ``read``: from the source.
 
         Returns the files that they complete, each with its bytes that were read.
@@ -153,7 +154,7 @@ class GroupSource(BufferedSource):
     def __init__(
         self,
         files: GroupFiles,
-        open_replica: Callable[[bytes], ChunkSource | None],
+        open_replica: Callable[[VersionId], ChunkSource | None],
         on_missing: Callable[[], None],
     ) -> None:
         super().__init__(None, files.layout, self._open_chunk)

@@ -22,6 +22,7 @@ from typing import Protocol
 
 from blake3 import blake3
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, FileVersion, Manifest, split_digests
 from swarmcache.errors import LocalError
 from swarmcache.fs.disk_calls import SharedFile, clone, disk_errors, is_full, write_all
@@ -35,14 +36,14 @@ JOURNAL_MAGIC = b"swcJrnl1"
 READ_SIZE_BYTES = 1 << 20  # BLAKE3 is at full speed from 128 KiB on; this stays in the L2 cache
 
 
-def encode_record(chunk: int, digest: bytes) -> bytes:
+def encode_record(chunk: int, digest: Digest) -> bytes:
     """One record of a journal."""
     return _RECORD.pack(chunk, digest)
 
 
 def decode_journal(
     data: bytes, version: FileVersion, layout: ChunkLayout
-) -> tuple[dict[int, set[bytes]], int] | None:
+) -> tuple[dict[int, set[Digest]], int] | None:
     """The digests that a journal lists, and its byte length up to the last whole record.
 
     None if it belongs to another file version or chunk size. A chunk can have several listed
@@ -53,7 +54,7 @@ def decode_journal(
         return None
     start = decoded[2]
     end = start + (len(data) - start) // _RECORD.size * _RECORD.size
-    listed: dict[int, set[bytes]] = {}
+    listed: dict[int, set[Digest]] = {}
     for chunk, digest in _RECORD.iter_unpack(data[start:end]):
         if chunk < layout.chunk_count:
             listed.setdefault(chunk, set()).add(digest)
@@ -66,7 +67,7 @@ def journal_size_bytes(version: FileVersion, layout: ChunkLayout) -> int:
     return len(header) + layout.chunk_count * _RECORD.size
 
 
-def digest_range(fd: int, offset_bytes: int, length_bytes: int) -> bytes:
+def digest_range(fd: int, offset_bytes: int, length_bytes: int) -> Digest:
     """BLAKE3 of a range of a file, stopping at end of file. Raises OSError."""
     hasher = blake3()
     buffer = memoryview(bytearray(min(READ_SIZE_BYTES, max(length_bytes, 1))))
@@ -78,7 +79,7 @@ def digest_range(fd: int, offset_bytes: int, length_bytes: int) -> bytes:
             break
         hasher.update(wanted[:count])
         offset_bytes += count
-    return hasher.digest()
+    return Digest(hasher.digest())
 
 
 class PartialOwner(Protocol):
@@ -113,7 +114,7 @@ class Partial:
         file: SharedFile,
         journal_fd: int,
         journal_end: int,
-        claims: dict[int, set[bytes]],
+        claims: dict[int, set[Digest]],
         sparse: SparseWriter | None = None,
     ) -> None:
         """Takes over ``file`` and ``journal_fd``. ``sparse`` is None for a file without holes."""
@@ -130,7 +131,7 @@ class Partial:
         self._journal_fd = journal_fd
         self._journal_end = journal_end
         self._listed = claims
-        self._digests: dict[int, bytes] = {}
+        self._digests: dict[int, Digest] = {}
         # Two threads take this lock for every piece, so it must stay cheap. A condition with its
         # own lock, plus each writer retaining ``file``, made a 256 MiB file in memory 10 % slower.
         self._lock = threading.RLock()
@@ -156,7 +157,7 @@ class Partial:
         """Whether the chunk can be served."""
         return chunk in self._digests
 
-    def recover(self) -> Iterator[tuple[int, bytes]]:
+    def recover(self) -> Iterator[tuple[int, Digest]]:
         """Yield (chunk, digest) for each chunk of an earlier run that still matches its digest.
 
         Reads the chunks, so call it in a worker thread. If a former replica has a corrupt chunk,
@@ -182,7 +183,7 @@ class Partial:
                     self._digests.setdefault(chunk, digest)
             yield chunk, digest
 
-    def write_chunk(self, chunk: int, data: bytes | memoryview, digest: bytes) -> None:
+    def write_chunk(self, chunk: int, data: bytes | memoryview, digest: Digest) -> None:
         """Write a chunk that was verified against ``digest``, unless it is already present.
 
         Raises NoSpace, LocalError.
@@ -222,14 +223,14 @@ class Partial:
             finally:
                 self._end_use()
 
-    def commit_chunk(self, chunk: int, digest: bytes) -> None:
+    def commit_chunk(self, chunk: int, digest: Digest) -> None:
         """Journal a fully written chunk with its digest, and start serving it.
 
         Raises NoSpace, LocalError; the chunk is then not present.
         """
         self.commit_chunks({chunk: digest})
 
-    def commit_chunks(self, digests: Mapping[int, bytes]) -> None:
+    def commit_chunks(self, digests: Mapping[int, Digest]) -> None:
         """``commit_chunk`` for several chunks: all or none."""
         assert all(0 <= chunk < self.layout.chunk_count for chunk in digests)
         assert all(len(digest) == DIGEST_BYTES for digest in digests.values())
@@ -284,7 +285,7 @@ class Partial:
                 self._owner.leave(self)
                 self._end()
 
-    def _digest(self, chunk: int) -> bytes | None:
+    def _digest(self, chunk: int) -> Digest | None:
         """BLAKE3 of a chunk as it is on the disk; None on EIO, such as a bad sector."""
         begin, length = self.layout.offset_bytes(chunk), self.layout.length_bytes(chunk)
         with disk_errors("read a partial file"):

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.errors import DiskFailed, LocalError
 from swarmcache.fs.disk_calls import (
@@ -63,13 +64,13 @@ class PartialFiles:
         self.gate = gate
         self._tree = tree
         self._abandoned = False
-        self.open: dict[bytes, Partial] = {}  # changed under the account's lock
+        self.open: dict[VersionId, Partial] = {}  # changed under the account's lock
         account.open_paths = lambda: [each.version.path for each in self.opened()]
-        self.half_removed: set[bytes] = set()  # the disk failed during the removal
+        self.half_removed: set[VersionId] = set()  # the disk failed during the removal
         with disk_errors("scan the partial files"):
             self._scan()
 
-    def knows(self, version_id: bytes) -> bool:
+    def knows(self, version_id: VersionId) -> bool:
         """Whether there is a partial file, open or not, or a leftover of one."""
         return version_id in self.account.partials or version_id in self.half_removed
 
@@ -98,7 +99,7 @@ class PartialFiles:
         """The disk space of a replica in whole blocks, with its manifest unless ``packed``."""
         return self._in_blocks(*_sizes_bytes(version, layout, packed=packed))
 
-    def batch_bytes(self, files: Sequence[tuple[FileVersion, ChunkLayout]]) -> dict[bytes, int]:
+    def batch_bytes(self, files: Sequence[tuple[FileVersion, ChunkLayout]]) -> dict[VersionId, int]:
         """``stored_bytes`` by version id for tiny files that arrive together."""
         with disk_errors("query the block size"):
             block = os.fstatvfs(self.fd).f_frsize
@@ -119,7 +120,7 @@ class PartialFiles:
 
     def resumable(
         self, name: str, version: FileVersion, layout: ChunkLayout
-    ) -> tuple[dict[int, set[bytes]], int]:
+    ) -> tuple[dict[int, set[Digest]], int]:
         """The listed digests and byte length of a resumable journal; length 0 if there is none."""
         try:
             size_bytes = self._stat(name).st_size
@@ -191,7 +192,7 @@ class PartialFiles:
         """Release what is left of a batch's reservation."""
         self.account.batches.pop(reservation, None)
 
-    def remove_written(self, version_ids: Sequence[bytes]) -> None:
+    def remove_written(self, version_ids: Sequence[VersionId]) -> None:
         """Remove the staged files of a failed batch; ``tidy`` retries after a disk error."""
         with self.account.lock:
             self.half_removed.update(version_ids)
@@ -204,7 +205,7 @@ class PartialFiles:
             for version_id in self.half_removed - set(self.open):
                 self.remove(version_id)
 
-    def remove(self, version_id: bytes) -> None:
+    def remove(self, version_id: VersionId) -> None:
         """Delete a partial file with its journal, manifest and links, and release its space."""
         with self.account.lock:
             self.half_removed.add(version_id)
@@ -214,7 +215,7 @@ class PartialFiles:
             self.forget(version_id)
             self.half_removed.discard(version_id)
 
-    def forget(self, version_id: bytes) -> None:
+    def forget(self, version_id: VersionId) -> None:
         """Drop a partial file from the table and the space account, without touching the disk."""
         with self.account.lock:
             self.open.pop(version_id, None)
@@ -235,7 +236,7 @@ class PartialFiles:
             decoded = decode_header(JOURNAL_MAGIC, file.read())
         return self._tree.unlink_all(decoded[0].path, Stamp.of(status).inode) if decoded else []
 
-    def written_s(self, version_id: bytes) -> float:
+    def written_s(self, version_id: VersionId) -> float:
         """When a partial file or its journal was last written."""
         names = (version_id.hex(), version_id.hex() + JOURNAL_SUFFIX)
         with suppress(FileNotFoundError):
@@ -255,7 +256,7 @@ class PartialFiles:
             if VERSION_ID_NAME.fullmatch(name) and name + JOURNAL_SUFFIX in names:
                 pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
                 if max(status.st_mtime for status in pair) >= oldest_s:
-                    version_id = bytes.fromhex(name)
+                    version_id = VersionId(bytes.fromhex(name))
                     self.account.partials[version_id] = sum(map(allocated_bytes, pair))
                     kept |= {name, name + JOURNAL_SUFFIX}
         for name in names - kept:

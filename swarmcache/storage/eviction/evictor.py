@@ -24,6 +24,7 @@ from concurrent.futures import wait
 from dataclasses import dataclass
 from itertools import islice
 
+from swarmcache.base.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
@@ -126,7 +127,7 @@ class Evictor:
         """
         return self._search().young_excess(self._account.shares(demand, 0, Measure.DISK_BYTES))
 
-    def spare_bytes(self, version_id: bytes | None = None) -> int:
+    def spare_bytes(self, version_id: VersionId | None = None) -> int:
         """The evictable bytes of the whole disk, or of one replica. Slow. Raises LocalError.
 
         An upper bound, because open files are not checked for.
@@ -136,13 +137,14 @@ class Evictor:
             return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
 
         # Held replicas stay although they are old, and unpacked packs go although they are young.
-        old_held_bytes = sum(self._old_bytes(key, newest_s) for key in self._uses.all_held())
+        held = as_version_ids(self._uses.all_held())
+        old_held_bytes = sum(self._old_bytes(key, newest_s) for key in held)
         packs = self._registry.packs.spare.sizes()
         young_pack_bytes = sum(size - self._old_bytes(key, newest_s) for key, size in packs)
         old_bytes, _ = self._unprotected()
         return old_bytes - old_held_bytes + young_pack_bytes
 
-    def _old_bytes(self, version_id: bytes, newest_s: float) -> int:
+    def _old_bytes(self, version_id: VersionId, newest_s: float) -> int:
         """The size of a replica that is neither pinned nor recently used; otherwise 0."""
         replica = self._index.find(version_id)
         if replica is None:
@@ -174,12 +176,12 @@ class Evictor:
         _, replicas_bytes, _, _ = self._index.kept(self.newest_s())
         return replicas_bytes + directories_bytes
 
-    def oldest_replicas(self) -> list[tuple[float, bytes]]:
+    def oldest_replicas(self) -> list[tuple[float, VersionId]]:
         """The last uses and version ids of the first candidates. Raises LocalError."""
         page = next(self._index.eviction_pages(self.newest_s()), [])
         return [(used_s, version_id) for used_s, version_id, _ in page]
 
-    def ask_elsewhere(self, version_ids: Sequence[bytes]) -> None:
+    def ask_elsewhere(self, version_ids: Sequence[VersionId]) -> None:
         """Find out which of these replicas other nodes have, for the searches that follow."""
         if self.hooks.count_elsewhere is not None:
             self.hooks.count_elsewhere(version_ids)
@@ -209,7 +211,7 @@ class Evictor:
         self,
         wanted: int,
         measure: Measure = Measure.DISK_BYTES,
-        outdated: Sequence[bytes] = (),
+        outdated: Sequence[VersionId] = (),
         demand: Demand | None = None,
     ) -> None:
         """Evict copies that amount to ``wanted``.
@@ -232,7 +234,7 @@ class Evictor:
                 if not self._last_resort([*outdated, *packs], wanted, goal):
                     raise
 
-    def _spare_packs(self, wanted: int, measure: Measure) -> list[bytes]:
+    def _spare_packs(self, wanted: int, measure: Measure) -> list[VersionId]:
         """The ids of just enough unpacked packs to free ``wanted``, or else of all."""
         packs = []
         total = 0
@@ -243,7 +245,7 @@ class Evictor:
             total += measure.of(stored_bytes)
         return packs
 
-    def lower_charge(self, user: str, wanted_bytes: int, outdated: Sequence[bytes]) -> None:
+    def lower_charge(self, user: str, wanted_bytes: int, outdated: Sequence[VersionId]) -> None:
         """``make_room`` among the idle copies of one user, who is at the limit.
 
         Of a replica that others have too, only the user's link goes.
@@ -256,7 +258,7 @@ class Evictor:
                 if not self._last_resort(outdated, wanted_bytes, goal):
                     raise
 
-    def _last_resort(self, outdated: Sequence[bytes], wanted: int, goal: _Goal) -> bool:
+    def _last_resort(self, outdated: Sequence[VersionId], wanted: int, goal: _Goal) -> bool:
         """Make room with outdated and streamed replicas too; False if they free nothing."""
         expendable = [*outdated, *self._idle_streamed(wanted, goal)]
         freed = self._evict_at_any_age(expendable, wanted, goal)
@@ -264,7 +266,7 @@ class Evictor:
             self._make_room(wanted - freed, goal)
         return bool(freed)
 
-    def _idle_streamed(self, wanted: int, goal: _Goal) -> Iterator[bytes]:
+    def _idle_streamed(self, wanted: int, goal: _Goal) -> Iterator[VersionId]:
         """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
         for batch in in_slices(list(self.hooks.streamed)):
             self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
@@ -277,7 +279,7 @@ class Evictor:
                 if wanted <= 0:
                     return
 
-    def _forget_streamed(self, absent: Iterable[bytes]) -> None:
+    def _forget_streamed(self, absent: Iterable[VersionId]) -> None:
         """Drop the marks of evicted replicas, unless a request may be fetching them again."""
         before_s = time.monotonic() - STREAM_REQUEST_MAX_S
         for version_id in absent:
@@ -285,7 +287,7 @@ class Evictor:
             if requested_s < before_s and not self._uses.held(version_id):
                 self.hooks.streamed.pop(version_id, None)
 
-    def is_protected(self, version_id: bytes) -> bool:
+    def is_protected(self, version_id: VersionId) -> bool:
         """Whether a replica is pinned or young. Raises LocalError."""
         newest_s = self.newest_s()
         used = self._uses.used_s(version_id) > newest_s
@@ -295,12 +297,14 @@ class Evictor:
         """Evict up to ``count`` replicas. Slow. Raises NoSpace, LocalError."""
         self.make_room(min(count, self._unprotected()[1]), Measure.COPIES)
 
-    def outdated_bytes(self, outdated: Sequence[bytes]) -> int:
+    def outdated_bytes(self, outdated: Sequence[VersionId]) -> int:
         """What ``outdated`` replicas could free beyond ``spare_bytes``. Raises LocalError."""
         replicas = self._not_kept(outdated).values()
         return sum(row.stored_bytes - self.spare_bytes(row.version_id) for row in replicas)
 
-    def _not_kept(self, version_ids: Sequence[bytes], user: str = "") -> dict[bytes, Replica]:
+    def _not_kept(
+        self, version_ids: Sequence[VersionId], user: str = ""
+    ) -> dict[VersionId, Replica]:
         """The replicas among these that are neither pinned nor held.
 
         With ``user``, only the replicas that this user is charged for.
@@ -315,14 +319,14 @@ class Evictor:
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
         }
 
-    def _evict_at_any_age(self, version_ids: Sequence[bytes], wanted: int, goal: _Goal) -> int:
+    def _evict_at_any_age(self, version_ids: Sequence[VersionId], wanted: int, goal: _Goal) -> int:
         """Evict these replicas unless they are pinned or in use, and return the amount freed.
 
         Raises NoSpace, and evicts none, if they and the ordinary candidates together are not
         enough.
         """
         replicas = self._not_kept(version_ids, goal.limited)
-        going: set[bytes] = set()
+        going: set[VersionId] = set()
         for batch in in_slices(replicas):
             with self._store.unused(batch) as unused:
                 going |= unused
@@ -356,9 +360,9 @@ class Evictor:
             since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
-        old = [copy.version_id for copy in search.directories()]
+        old = [DirectoryId(copy.copy_id) for copy in search.directories()]
         dropped += len(self.take_directories_away(old, since_s))
-        candidates = (copy.version_id for copy in search.replicas())
+        candidates = (VersionId(copy.copy_id) for copy in search.replicas())
         for batch in in_slices(islice(candidates, files_max)):
             examined += len(batch)
             dropped += len(self.take_away(batch, since_s, now_s))
@@ -366,7 +370,7 @@ class Evictor:
 
     def take_away(
         self,
-        version_ids: Iterable[bytes],
+        version_ids: Iterable[VersionId],
         newest_s: float,
         now_s: float,
         *,
@@ -386,14 +390,14 @@ class Evictor:
                 removed += self._evict(going, newest_s, even_pinned=even_pinned)
         return removed
 
-    def take_from_user(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> None:
+    def take_from_user(self, user: str, version_ids: Sequence[VersionId], newest_s: float) -> None:
         """``take_away`` for one user. A replica that others have too only loses that link."""
         with self._pass_lock:
             self._take_from(user, version_ids, newest_s)
 
     def take_directories_away(
-        self, directory_ids: Collection[bytes], newest_s: float, *, even_pinned: bool = False
-    ) -> list[bytes]:
+        self, directory_ids: Collection[DirectoryId], newest_s: float, *, even_pinned: bool = False
+    ) -> list[DirectoryId]:
         """``take_away`` for cached directories; returns the ids of those that went."""
         idle = self.directories.without_used(directory_ids)
         with self._pass_lock:
@@ -405,7 +409,7 @@ class Evictor:
         self._registry.trash.empty()
         return gone
 
-    def take_all_or_none(self, directory_ids: Collection[bytes]) -> bool:
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId]) -> bool:
         """Evict these cached directories for space, unless one of them has to stay.
 
         This is for copies that share their files, so that only the last to go frees them.
@@ -425,7 +429,7 @@ class Evictor:
 
     def _evict_directory(
         self,
-        directory_id: bytes,
+        directory_id: DirectoryId,
         newest_s: float,
         goal: _Goal,
         *,
@@ -438,7 +442,7 @@ class Evictor:
         """
         taken: list[Replica] = []
 
-        def take_large(user: str, version_ids: list[bytes], used_s: float) -> None:
+        def take_large(user: str, version_ids: list[VersionId], used_s: float) -> None:
             from_user = user if own_only else ""
             taken.extend(self._take_from(from_user, version_ids, max(newest_s, used_s)))
 
@@ -459,20 +463,20 @@ class Evictor:
 
     def _make_room(self, wanted: int, goal: _Goal) -> None:
         """Choose and evict victims in rounds until ``wanted`` is freed. Raises NoSpace."""
-        spared: set[bytes] = set()  # not chosen twice, so that the loop ends
+        spared: set[CopyId] = set()  # not chosen twice, so that the loop ends
         trash = self._registry.trash
         wanted -= trash.amount(goal.measure, goal.limited)
         while wanted > 0:
             began_s = time.monotonic()
             search = self._search(None, goal.measure)
             victims = self._choose(search, wanted, goal, spared)
-            spared.update(victim.version_id for victim in victims)
+            spared.update(victim.copy_id for victim in victims)
 
-            old = [victim.version_id for victim in victims if not victim.young]
+            old = [victim.copy_id for victim in victims if not victim.young]
             freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
 
             # Young victims were chosen for a user's share or limit, and need only be idle.
-            young = [victim.version_id for victim in victims if victim.young]
+            young = [victim.copy_id for victim in victims if victim.young]
             freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
 
             wanted -= freed
@@ -483,24 +487,24 @@ class Evictor:
         trash.shrink_to(-wanted, goal.measure, goal.limited)
 
     def _evict_victims(
-        self, ids: Sequence[bytes], newest_s: float, goal: _Goal, *, own_only: bool
+        self, ids: Sequence[CopyId], newest_s: float, goal: _Goal, *, own_only: bool
     ) -> int:
         """Evict the chosen directories, then the chosen replicas, and return the amount freed.
 
         Those used after ``newest_s`` stay. ``own_only``: see ``_evict_directory``.
         """
         freed = 0
-        directory_ids = {key for key in ids if self._registry.get(key) is not None}
+        directory_ids = set(filter(self._registry.get, map(DirectoryId, ids)))
         for directory_id in directory_ids:
             freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
 
-        replica_ids = [key for key in ids if key not in directory_ids]
+        replica_ids = [VersionId(key) for key in ids if key not in directory_ids]
         taken = self._take_from(goal.limited, replica_ids, newest_s)
         self._log_replicas(taken, goal)
         return freed + _amount(taken, goal)
 
     def _choose(
-        self, search: Search, wanted: int, goal: _Goal, skip: Collection[bytes]
+        self, search: Search, wanted: int, goal: _Goal, skip: Collection[CopyId]
     ) -> list[Candidate]:
         """Choose victims that are not in use. Raises NoSpace if there are not enough."""
         if goal.limited:
@@ -508,7 +512,9 @@ class Evictor:
         shares = self._account.shares(goal.demand, wanted, goal.measure)
         return search.for_space(wanted, shares, self.why_young(), skip)
 
-    def _take_from(self, user: str, version_ids: Sequence[bytes], newest_s: float) -> list[Replica]:
+    def _take_from(
+        self, user: str, version_ids: Sequence[VersionId], newest_s: float
+    ) -> list[Replica]:
         """Evict replicas, and return those that ``user`` is no longer charged for.
 
         One that others are charged for stays, and only loses the link of ``user``. Without a user,
@@ -522,7 +528,7 @@ class Evictor:
             taken += filter(None, (self._unlink(user, key, newest_s) for key in shared))
         return taken
 
-    def _unlink(self, name: str, version_id: bytes, newest_s: float) -> Replica | None:
+    def _unlink(self, name: str, version_id: VersionId, newest_s: float) -> Replica | None:
         """Remove a user's link to an idle replica; None if the link stays."""
         with self._store.lock:
             users = [user for user in self._index.links(version_id) if user.name == name]
@@ -540,10 +546,10 @@ class Evictor:
         return replica
 
     def _evict(
-        self, version_ids: Sequence[bytes], newest_s: float, *, even_pinned: bool = False
+        self, version_ids: Sequence[VersionId], newest_s: float, *, even_pinned: bool = False
     ) -> list[Replica]:
         """Remove and return those of a few replicas that are still not in use."""
-        leaving: list[bytes] = []
+        leaving: list[VersionId] = []
         removed: list[Replica] = []
         try:
             with self._store.unused(version_ids) as unused:

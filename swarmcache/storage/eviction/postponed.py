@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Iterable
 
+from swarmcache.base.ids import VersionId
 from swarmcache.records.record import CachedDirectory, PostponedRemoval
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.registry import Registry
@@ -17,7 +18,7 @@ from swarmcache.storage.eviction.evictor import Evictor
 
 
 def postpone_removal(
-    copy: MountedCopy, *, parts: Iterable[bytes] = (), replicas: Iterable[bytes] = ()
+    copy: MountedCopy, *, parts: Iterable[bytes] = (), replicas: Iterable[VersionId] = ()
 ) -> None:
     """Add to the ``PostponedRemoval`` of a copy. The next flush saves it. Does not block."""
     with copy.disk.lock:
@@ -71,7 +72,7 @@ def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
 
 def _remove_small_files(
     evictor: Evictor, cached: CachedDirectory, paths: list[bytes], newest_s: float
-) -> list[bytes] | None:
+) -> list[VersionId] | None:
     """Evict these paths of a copy, or all of it if they include its root.
 
     Returns the version ids of the packs that had the files, or None if the copy is protected.

@@ -20,6 +20,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import TypeVar
 
+from swarmcache.base.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.base.units import rounded_size
 from swarmcache.core.eviction import Candidate, choose_victims
 from swarmcache.core.shares import Shares, choose_fairly
@@ -38,7 +39,7 @@ CHOICE_MIN = 256
 CHOICE_PER_USER_MIN = 32
 
 Item = TypeVar("Item")
-Page = list[tuple[float, bytes, int]]  # time of last use, version id, bytes on the disk
+Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes on the disk
 
 
 class _Reason(IntEnum):
@@ -76,14 +77,14 @@ class _Queue:
     rest: Iterator[Candidate]
     wanted: int
     count_min: int
-    offered: dict[bytes, Candidate] = field(default_factory=dict)
+    offered: dict[CopyId, Candidate] = field(default_factory=dict)
 
-    def fill(self, skip: Collection[bytes]) -> None:
+    def fill(self, skip: Collection[CopyId]) -> None:
         """Add candidates until they would free ``wanted`` and number at least ``count_min``."""
         missing = self.wanted - sum(candidate.freed_bytes for candidate in self.offered.values())
         for candidate in self.rest:
-            if candidate.version_id not in skip and candidate.version_id not in self.offered:
-                self.offered[candidate.version_id] = candidate
+            if candidate.copy_id not in skip and candidate.copy_id not in self.offered:
+                self.offered[candidate.copy_id] = candidate
                 missing -= candidate.freed_bytes
                 if missing <= 0 and len(self.offered) >= self.count_min:
                     break
@@ -112,10 +113,10 @@ class Search:
         self.idle_s = idle_s
         self._measure = measure
         self._count_elsewhere = count_elsewhere
-        self._in_use: set[bytes] = set()  # the copies that this search has found in use
+        self._in_use: set[CopyId] = set()  # the copies that this search has found in use
 
     def for_space(
-        self, wanted: int, shares: Shares, why_young: str, skip: Collection[bytes] = ()
+        self, wanted: int, shares: Shares, why_young: str, skip: Collection[CopyId] = ()
     ) -> list[Candidate]:
         """Victims that free ``wanted``. Raises NoSpace, which says what protects the rest."""
         cached_dirs = self.directories()
@@ -141,12 +142,12 @@ class Search:
             raise NoSpace(why + fair if shares.above else why)
         return victims
 
-    def for_limit(self, wanted: int, user: str, skip: Collection[bytes] = ()) -> list[Candidate]:
+    def for_limit(self, wanted: int, user: str, skip: Collection[CopyId] = ()) -> list[Candidate]:
         """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
         exempt = self._store.partials.account.exempt_replicas(user)
 
         def without_exempt(copy: Candidate) -> Candidate:
-            held = self._directories.replicas_of(copy.version_id)
+            held = self._directories.replicas_of(DirectoryId(copy.copy_id))
             sizes_bytes = [exempt[key] for key in held if key in exempt]
             exempt_amount = self._measure.of(sum(sizes_bytes), len(sizes_bytes))
             return replace(copy, freed_bytes=max(0, copy.freed_bytes - exempt_amount))
@@ -170,7 +171,7 @@ class Search:
         young_bytes, pinned_bytes, _, _ = self._index.kept(self.newest_s)
         sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
 
-        reasons: dict[bytes, _Reason] = {}
+        reasons: dict[CopyId, _Reason] = {}
         for cached in self._directories.summaries():
             reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
             if cached.pinned:
@@ -183,12 +184,13 @@ class Search:
 
         # Other replicas are in use if they were found open, or if only a hold protects them.
         reasons = dict.fromkeys(self._in_use, _Reason.USE) | reasons
-        for batch in in_slices(set(self._store.uses.all_held()) - reasons.keys()):
+        held = set(self._store.uses.all_held()) - reasons.keys()
+        for batch in in_slices(as_version_ids(held)):
             old = set(batch) - self._index.wanted(batch, self.newest_s)
             reasons |= dict.fromkeys(old, _Reason.USE)
 
         # Count each unpinned replica under its reason, and no longer as young too.
-        for batch in in_slices(key for key, reason in reasons.items() if reason):
+        for batch in in_slices(as_version_ids(key for key, reason in reasons.items() if reason)):
             pinned = self._index.wanted(batch, math.inf)
             for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in pinned:
@@ -218,45 +220,46 @@ class Search:
         self,
         queues: list[_Queue],
         choose: Callable[[list[Candidate]], list[Candidate]],
-        skip: Collection[bytes],
+        skip: Collection[CopyId],
     ) -> list[Candidate]:
         """Let the policy ``choose`` from the queues, repeatedly until no victim is in use.
 
         Returns no victims if there are not enough.
         """
-        unused: set[bytes] = set()
+        unused: set[CopyId] = set()
         skip = set(skip)
         look: Look = {}
         while True:
-            candidates: dict[bytes, Candidate] = {}
+            candidates: dict[CopyId, Candidate] = {}
             for queue in queues:
                 queue.fill(skip)
                 candidates |= queue.offered
             count = self._count_elsewhere
-            elsewhere = count(list(candidates)) if count else {}
+            elsewhere = count(as_version_ids(candidates)) if count else {}
             victims = choose(
                 [
-                    replace(candidate, replicas_elsewhere=elsewhere.get(version_id, 0))
-                    for version_id, candidate in candidates.items()
+                    replace(candidate, replicas_elsewhere=elsewhere.get(VersionId(copy_id), 0))
+                    for copy_id, candidate in candidates.items()
                 ]
             )
 
-            asked = [victim.version_id for victim in victims if victim.version_id not in unused]
-            for batch in in_slices(asked):
+            asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
+            for batch in in_slices(as_version_ids(asked)):
                 with self._store.unused(batch) as found:
                     unused |= found
-            unused -= set(asked).difference(self._directories.without_used(asked, look))
-            in_use = [version_id for version_id in asked if version_id not in unused]
+            idle = self._directories.without_used(list(map(DirectoryId, asked)), look)
+            unused -= set(asked).difference(idle)
+            in_use = [copy_id for copy_id in asked if copy_id not in unused]
             if not in_use:
                 return victims
 
             skip.update(in_use)
             self._in_use.update(in_use)
-            for version_id in in_use:
+            for copy_id in in_use:
                 for queue in queues:
-                    queue.offered.pop(version_id, None)
+                    queue.offered.pop(copy_id, None)
             # Marking them as used keeps them out of the next searches.
-            self.note_use(dict.fromkeys(in_use, time.time()))
+            self.note_use(dict.fromkeys(as_version_ids(in_use), time.time()))
 
     # --- candidates, least recently used first ------------------------------------------------
 
@@ -292,7 +295,7 @@ class Search:
         self,
         rows: Page,
         page_end_s: float,
-        users: Mapping[bytes, tuple[str, ...]],
+        users: Mapping[VersionId, tuple[str, ...]],
         newest_s: float,
     ) -> list[Candidate]:
         """The rows of a page that are not held and were last used by ``newest_s``.
@@ -314,11 +317,11 @@ class Search:
         return sorted(here, key=lambda candidate: candidate.last_used_s)
 
     def _candidate(
-        self, key: bytes, freed: int, used_s: float, users: tuple[str, ...]
+        self, key: CopyId, freed: int, used_s: float, users: tuple[str, ...]
     ) -> Candidate:
         return Candidate(key, freed, used_s, 0, users, used_s > self.newest_s)
 
-    def note_use(self, used_s: Mapping[bytes, float]) -> None:
+    def note_use(self, used_s: Mapping[VersionId, float]) -> None:
         """Record the last uses of replicas, if the index has room."""
         if not used_s:
             return

@@ -21,6 +21,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from swarmcache.base.ids import NO_VERSION, VersionId
 from swarmcache.fs.disk_calls import Stamp
 from swarmcache.fs.durability import Durability
 from swarmcache.fs.user_tree import User
@@ -80,18 +81,18 @@ class CacheIndex:
     def close(self) -> None:
         self.database.close()
 
-    def find(self, version_id: bytes) -> Replica | None:
+    def find(self, version_id: VersionId) -> Replica | None:
         query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id = ?"  # noqa: S608 (constants)
         rows = self._rows(query, version_id)
         return self._replica(rows[0]) if rows else None
 
-    def find_all(self, version_ids: Sequence[bytes]) -> dict[bytes, Replica]:
+    def find_all(self, version_ids: Sequence[VersionId]) -> dict[VersionId, Replica]:
         """The rows of a few version ids, where they exist."""
         marks = ", ".join("?" * len(version_ids))
         query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id IN ({marks})"  # noqa: S608
         return {row[0]: self._replica(row) for row in self._rows(query, *version_ids)}
 
-    def listed_among(self, version_ids: Sequence[bytes]) -> set[bytes]:
+    def listed_among(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
         """Those of a few version ids that have a row, trusted or not."""
         marks = ", ".join("?" * len(version_ids))
         query = f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608
@@ -103,7 +104,7 @@ class CacheIndex:
         query = f"SELECT path FROM replica WHERE path IN ({marks})"  # noqa: S608 (marks)
         return {path for (path,) in self._rows(query, *paths)}
 
-    def find_for(self, version_id: bytes, user: User) -> tuple[Replica, bool] | None:
+    def find_for(self, version_id: VersionId, user: User) -> tuple[Replica, bool] | None:
         """The replica, and whether the user has a link to it."""
         query = (
             f"SELECT {_COLUMNS}, EXISTS (SELECT 1 FROM link l"  # noqa: S608 (constants)
@@ -113,7 +114,7 @@ class CacheIndex:
         rows = self._rows(query, user.uid, user.name, version_id)
         return (self._replica(rows[0][:-1]), bool(rows[0][-1])) if rows else None
 
-    def find_ready(self, version_ids: Sequence[bytes], user: User) -> dict[bytes, Stamp]:
+    def find_ready(self, version_ids: Sequence[VersionId], user: User) -> dict[VersionId, Stamp]:
         """The stamps of the trusted replicas that the user has a link to.
 
         Batched, because each query costs 8 us whatever it finds.
@@ -127,12 +128,12 @@ class CacheIndex:
         rows = self._rows(query, *version_ids, user.uid, user.name, self._run_id)
         return {version_id: Stamp(*stamp) for version_id, *stamp in rows}
 
-    def links(self, version_id: bytes) -> list[User]:
+    def links(self, version_id: VersionId) -> list[User]:
         """The users who have a link to the replica."""
         rows = self._rows("SELECT uid, name FROM link WHERE version_id = ?", version_id)
         return [User(uid, name) for uid, name in rows]
 
-    def linked_to_others(self, version_id: bytes, path: bytes) -> set[User]:
+    def linked_to_others(self, version_id: VersionId, path: bytes) -> set[User]:
         """The users who have a link to another version of the same source."""
         rows = self._rows(
             "SELECT DISTINCT uid, name FROM replica r JOIN link USING (version_id)"
@@ -142,7 +143,7 @@ class CacheIndex:
         )
         return {User(uid, name) for uid, name in rows}
 
-    def versions_of(self, path: bytes) -> dict[bytes, int]:
+    def versions_of(self, path: bytes) -> dict[VersionId, int]:
         """The versions of one source: inode by version id.
 
         A user's link may lead to any of them, even one not listed as linked: a power cut can lose
@@ -150,7 +151,7 @@ class CacheIndex:
         """
         return dict(self._rows("SELECT version_id, inode FROM replica WHERE path = ?", path))
 
-    def adoption(self, version_id: bytes) -> tuple[float, bytes | None] | None:
+    def adoption(self, version_id: VersionId) -> tuple[float, bytes | None] | None:
         """When a replica was stored, and the version id that it was adopted as; None if absent.
 
         A replica from an older release has an id without the source's identity. Adoption lets it
@@ -165,7 +166,7 @@ class CacheIndex:
         )
         return rows[0] if rows else None
 
-    def adopt(self, version_id: bytes, adopted_as: bytes) -> bool:
+    def adopt(self, version_id: VersionId, adopted_as: bytes) -> bool:
         """Bind a replica to another version id; False if it is absent or bound to a third."""
         self._write(
             "INSERT OR IGNORE INTO adoption SELECT version_id, ? FROM replica WHERE version_id = ?",
@@ -229,7 +230,7 @@ class CacheIndex:
             ]
             after = rows[-1][0]
 
-    def unlink(self, version_id: bytes, user: User) -> None:
+    def unlink(self, version_id: VersionId, user: User) -> None:
         """Delete the record of a user's link."""
         self._write(
             "DELETE FROM link WHERE version_id = ? AND uid = ? AND name = ?",
@@ -279,7 +280,7 @@ class CacheIndex:
 
     def eviction_pages(
         self, newest_s: float, user: str | None = None
-    ) -> Iterator[list[tuple[float, bytes, int]]]:
+    ) -> Iterator[list[tuple[float, VersionId, int]]]:
         """The unpinned replicas last used by ``newest_s``, oldest first, in non-empty pages.
 
         Each is (time of last use, version id, disk space in bytes). With ``user``, only those that
@@ -293,7 +294,7 @@ class CacheIndex:
             " ORDER BY last_used_s, version_id LIMIT ?"
         )
         name, count = ((), PAGE_ROWS) if user is None else ((user,), USER_PAGE_ROWS)
-        after: tuple[float, bytes] = (-1.0, b"")
+        after: tuple[float, VersionId] = (-1.0, NO_VERSION)
         while page := self._rows(query, *name, *after, newest_s, count):
             yield page
             after = page[-1][:2]
@@ -302,13 +303,13 @@ class CacheIndex:
         """Each user who is charged for replicas, with their number and disk space in bytes."""
         return self._rows("SELECT name, file_count, stored_bytes FROM usage WHERE file_count")
 
-    def charges_of(self, user: str) -> list[tuple[bytes, int]]:
+    def charges_of(self, user: str) -> list[tuple[VersionId, int]]:
         """The version id and disk space in bytes of each replica that a user is charged for."""
         return self._rows("SELECT version_id, stored_bytes FROM charge WHERE name = ?", user)
 
-    def charged(self, version_ids: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
+    def charged(self, version_ids: Sequence[VersionId]) -> dict[VersionId, tuple[str, ...]]:
         """The users who are charged for each of these replicas, where there are any."""
-        found: dict[bytes, tuple[str, ...]] = {}
+        found: dict[VersionId, tuple[str, ...]] = {}
         for start in range(0, len(version_ids), LISTED_ROWS):
             batch = version_ids[start : start + LISTED_ROWS]
             query = (
@@ -335,8 +336,8 @@ class CacheIndex:
         return count, total_bytes or 0, largest_bytes or 0
 
     def wanted(
-        self, version_ids: Sequence[bytes], newest_s: float, *, pins: bool = True
-    ) -> set[bytes]:
+        self, version_ids: Sequence[VersionId], newest_s: float, *, pins: bool = True
+    ) -> set[VersionId]:
         """The replicas among a few that eviction must spare.
 
         They were used after ``newest_s`` or, with ``pins``, are pinned.
@@ -351,15 +352,15 @@ class CacheIndex:
         )
         return {version_id for (version_id,) in rows}
 
-    def trusted_ids(self) -> Iterator[bytes]:
+    def trusted_ids(self) -> Iterator[VersionId]:
         """Version ids of all replicas that may be served, read a page at a time."""
         return self._ids(trusted=True)
 
-    def untrusted_ids(self) -> Iterator[bytes]:
+    def untrusted_ids(self) -> Iterator[VersionId]:
         """Version ids of all replicas that must be hashed before they are served."""
         return self._ids(trusted=False)
 
-    def with_in_path(self, part: bytes) -> Iterator[bytes]:
+    def with_in_path(self, part: bytes) -> Iterator[VersionId]:
         """Version ids of the replicas whose path contains ``part``, read a page at a time."""
         query = "SELECT rowid, version_id, instr(path, ?) FROM replica WHERE rowid > ?"
         after = 0
@@ -367,13 +368,13 @@ class CacheIndex:
             yield from (version_id for _, version_id, found in rows if found)
             after = rows[-1][0]
 
-    def listed(self, first_byte: int) -> set[bytes]:
+    def listed(self, first_byte: int) -> set[VersionId]:
         """The version ids of all rows, trusted or not, that begin with this byte."""
         begin, end = bytes([first_byte]), bytes([first_byte]) + bytes([255]) * 32
         query = "SELECT version_id FROM replica WHERE version_id BETWEEN ? AND ?"
         return {version_id for (version_id,) in self._rows(query, begin, end)}
 
-    def stalest(self, before_s: float) -> tuple[float, bytes] | None:
+    def stalest(self, before_s: float) -> tuple[float, VersionId] | None:
         """The time and version id of the least recently verified trusted replica.
 
         None if all have been verified since ``before_s``.
@@ -424,7 +425,7 @@ class CacheIndex:
         self._write("UPDATE total SET complete = 1")
         self.complete = True
 
-    def doubt(self, version_id: bytes, users: Iterable[User] = ()) -> None:
+    def doubt(self, version_id: VersionId, users: Iterable[User] = ()) -> None:
         """Mark a row DOUBTFUL before its object changes, and record the links ``users`` will get.
 
         Links are recorded first, so that no unknown link can exist.
@@ -435,7 +436,7 @@ class CacheIndex:
 
     def settle(
         self,
-        version_id: bytes,
+        version_id: VersionId,
         stamp: Stamp,
         trust: Trust,
         linked: Iterable[User] = (),
@@ -468,7 +469,7 @@ class CacheIndex:
                     (version_id, version_id),
                 )
 
-    def settle_all(self, stamps: Iterable[tuple[bytes, Stamp]]) -> None:
+    def settle_all(self, stamps: Iterable[tuple[VersionId, Stamp]]) -> None:
         """Mark new objects WRITTEN, given their stamps by version id.
 
         Their sources must have no other versions here.
@@ -483,7 +484,7 @@ class CacheIndex:
                 ],
             )
 
-    def mark_durable(self, inodes: Mapping[bytes, int]) -> None:
+    def mark_durable(self, inodes: Mapping[VersionId, int]) -> None:
         """Mark synced objects DURABLE, given their inodes by version id. Skips DOUBTFUL rows."""
         with self._transaction() as connection:
             connection.executemany(
@@ -492,7 +493,7 @@ class CacheIndex:
                 [(version_id, inode, self._run_id) for version_id, inode in inodes.items()],
             )
 
-    def touch(self, last_used_s: Mapping[bytes, float]) -> None:
+    def touch(self, last_used_s: Mapping[VersionId, float]) -> None:
         """Record when replicas were last used, in seconds since the epoch."""
         with self._transaction() as connection:
             connection.executemany(
@@ -500,7 +501,7 @@ class CacheIndex:
                 [(at_s, version_id) for version_id, at_s in last_used_s.items()],
             )
 
-    def retire(self, version_id: bytes, user: User, last_used_s: float) -> None:
+    def retire(self, version_id: VersionId, user: User, last_used_s: float) -> None:
         """Charge a replica without links to its last user, and set its time of use."""
         with self._transaction() as connection:
             connection.execute(
@@ -530,30 +531,30 @@ class CacheIndex:
                 (reading.wall_s, reading.up_s, reading.boot_id, reading.steady_since_s),
             )
 
-    def mark_verified(self, version_id: bytes, at_s: float) -> None:
+    def mark_verified(self, version_id: VersionId, at_s: float) -> None:
         """Record that all chunks of the replica matched their digests."""
         self._write("UPDATE replica SET verified_s = ? WHERE version_id = ?", at_s, version_id)
 
-    def pin(self, version_id: bytes, uid: int) -> None:
+    def pin(self, version_id: VersionId, uid: int) -> None:
         """Pin a file version for a user, whether or not it is cached."""
         self._write("INSERT OR IGNORE INTO pin VALUES (?, ?)", version_id, uid)
 
-    def unpin(self, version_id: bytes, uid: int | None) -> None:
+    def unpin(self, version_id: VersionId, uid: int | None) -> None:
         """Remove one user's pin, or (None) all pins."""
         self._write(
             "DELETE FROM pin WHERE version_id = ? AND (? IS NULL OR uid = ?)", version_id, uid, uid
         )
 
-    def pinned_by(self, version_id: bytes) -> list[int]:
+    def pinned_by(self, version_id: VersionId) -> list[int]:
         """The uids that have pinned the file version."""
         rows = self._rows("SELECT uid FROM pin WHERE version_id = ? ORDER BY uid", version_id)
         return [uid for (uid,) in rows]
 
-    def pins_from(self, uid_min: int) -> list[tuple[bytes, int]]:
+    def pins_from(self, uid_min: int) -> list[tuple[VersionId, int]]:
         """The version id and uid of each pin whose uid is at least this."""
         return self._rows("SELECT version_id, uid FROM pin WHERE uid >= ?", uid_min)
 
-    def delete(self, version_id: bytes) -> None:
+    def delete(self, version_id: VersionId) -> None:
         self._write("DELETE FROM replica WHERE version_id = ?", version_id)
 
     def delete_all(self, replicas: Iterable[Replica]) -> None:
@@ -564,7 +565,7 @@ class CacheIndex:
                 [(row.version_id, row.stamp.inode, row.created_s) for row in replicas],
             )
 
-    def _ids(self, *, trusted: bool) -> Iterator[bytes]:
+    def _ids(self, *, trusted: bool) -> Iterator[VersionId]:
         """Yield the version ids of the trusted or of the untrusted replicas.
 
         Scans all rows, so that each page takes the same time. An index on ``trust`` would change

@@ -16,6 +16,7 @@ import os
 from dataclasses import dataclass
 from enum import IntEnum
 
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.fs.disk_calls import Stamp
 from swarmcache.fs.user_tree import User
 
@@ -39,7 +40,7 @@ class Replica:
     ``verified_s``: when all chunks last matched their digests; 0 for never.
     """
 
-    version_id: bytes
+    version_id: VersionId
     path: bytes
     chunk_size_bytes: int
     stored_bytes: int
@@ -76,9 +77,9 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Surveyed:
-    """One replica in a survey of all. ``path``: real path of the source."""
+    """One replica or cached directory in a survey of all. ``path``: real path of the source."""
 
-    version_id: bytes
+    version_id: CopyId
     path: bytes
     size_bytes: int
     last_used_s: float

@@ -13,6 +13,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.fs.disk_calls import SharedFile
 from swarmcache.records.object_files import ObjectFiles
@@ -94,9 +95,9 @@ class OpenReplicas:
     def __init__(self, objects: ObjectFiles) -> None:
         self._objects = objects
         self._lock = threading.Lock()
-        self._kept: OrderedDict[bytes, _Kept] = OrderedDict()
+        self._kept: OrderedDict[VersionId, _Kept] = OrderedDict()
 
-    def open(self, version_id: bytes, layout: ChunkLayout) -> ChunkSource:
+    def open(self, version_id: VersionId, layout: ChunkLayout) -> ChunkSource:
         """The chunks of a replica; the caller closes it. Raises OSError."""
         with self._lock:
             kept = self._kept.get(version_id)
@@ -109,14 +110,14 @@ class OpenReplicas:
             kept.file.retain()
             return ChunkSource(kept.file, kept.layout, kept.has)
 
-    def withhold(self, version_id: bytes) -> None:
+    def withhold(self, version_id: VersionId) -> None:
         """Stop serving a corrupt replica, also through chunk sources that are already open."""
         with self._lock:
             kept = self._kept.get(version_id)
             if kept is not None:
                 kept.good = False
 
-    def uncache(self, version_id: bytes) -> None:
+    def uncache(self, version_id: VersionId) -> None:
         """Drop a replica from this cache. Uploads in progress continue."""
         with self._lock:
             kept = self._kept.pop(version_id, None)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import DirectoryId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.loans import Ledger
 from swarmcache.core.directories.overlaps import NOTHING, Overlaps, Size
@@ -47,7 +48,7 @@ class Sharer:
     listing: Listing
     replicas: Set[bytes]
     reserved: bool = False
-    directory_id: bytes = field(init=False)
+    directory_id: DirectoryId = field(init=False)
 
     def __post_init__(self) -> None:
         self.directory_id = self.record.directory_id
@@ -72,7 +73,7 @@ class Common:
     def total(self) -> Size:
         return sum(self.sizes.values(), NOTHING)
 
-    def with_any(self, directory_ids: Set[bytes]) -> Size:
+    def with_any(self, directory_ids: Set[DirectoryId]) -> Size:
         """What it has in common with any of these copies."""
         sizes = self.sizes.items()
         found = (
@@ -91,16 +92,16 @@ class Charges:
         self.block_bytes = block_bytes
         self._joining = threading.Lock()  # held during I/O, and taken before ``_lock``
         self._lock = threading.Lock()
-        self._sharers: dict[bytes, Sharer] = {}
-        self._waiting: dict[bytes, Sharer] = {}  # for ``settle``
-        self._overlaps: Overlaps[bytes] = Overlaps()
-        self._discounts: dict[bytes, Size] = {}
+        self._sharers: dict[DirectoryId, Sharer] = {}
+        self._waiting: dict[DirectoryId, Sharer] = {}  # for ``settle``
+        self._overlaps: Overlaps[DirectoryId] = Overlaps()
+        self._discounts: dict[DirectoryId, Size] = {}
         self._ledger = Ledger()
 
     # --- reading --------------------------------------------------------------------------------
 
     def of(
-        self, records: Iterable[Record], rank: Callable[[bytes], float] | None = None
+        self, records: Iterable[Record], rank: Callable[[DirectoryId], float] | None = None
     ) -> list[Size]:
         """The charge of each record's copy.
 
@@ -136,17 +137,17 @@ class Charges:
         with self._lock:
             return self._ledger.paid_by_others(record.directory_id, record.all_loans)
 
-    def lenders_of(self, directory_id: bytes) -> Set[bytes]:
+    def lenders_of(self, directory_id: DirectoryId) -> Set[DirectoryId]:
         """The ids of the site copies whose files a copy has links to."""
         with self._lock:
             return self._ledger.lenders_of(directory_id)
 
-    def borrowers_of(self, directory_ids: Iterable[bytes]) -> list[bytes]:
+    def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
         """The ids of the copies that have links to files of these."""
         with self._lock:
             return self._ledger.borrowers_of(directory_ids)
 
-    def _whole(self, record: Record, key: bytes) -> Size:
+    def _whole(self, record: Record, key: DirectoryId) -> Size:
         """The size of a copy before discounts.
 
         An unfinished copy gets a discount for shared entries that it may not have counted yet, so
@@ -200,7 +201,7 @@ class Charges:
                 common = self.compare(sharer)
             yield join
 
-    def leave(self, directory_id: bytes) -> None:
+    def leave(self, directory_id: DirectoryId) -> None:
         """Forget a removed copy, so that the remaining copies pay for what it shared."""
         with self._lock:
             self._waiting.pop(directory_id, None)
@@ -212,13 +213,13 @@ class Charges:
         """Enter a snapshot and its overlaps, in place of the copy's former one. Needs ``_lock``."""
         key, overlaps = sharer.directory_id, self._overlaps.without(sharer.directory_id)
         present = {copy for copy in common.others if self._sharers.get(copy.directory_id) is copy}
-        sizes: defaultdict[frozenset[bytes], Size] = defaultdict(Size)
+        sizes: defaultdict[frozenset[DirectoryId], Size] = defaultdict(Size)
         for others, size in common.sizes.items():
             sizes[frozenset(copy.directory_id for copy in others & present)] += size
         self._sharers[key] = sharer
         self._set(overlaps.adding(key, sizes) if sizes else overlaps)
 
-    def _set(self, overlaps: Overlaps[bytes]) -> None:
+    def _set(self, overlaps: Overlaps[DirectoryId]) -> None:
         """Adopt new overlaps and recompute the discounts: the copy that joined first pays."""
         if overlaps is not self._overlaps:
             ages = {key: -number for number, key in enumerate(self._sharers)}

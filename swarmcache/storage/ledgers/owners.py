@@ -16,6 +16,7 @@ import time
 from collections import defaultdict
 from dataclasses import replace
 
+from swarmcache.base.ids import DirectoryId
 from swarmcache.core.directories.recency import (
     Owner,
     Recency,
@@ -75,7 +76,7 @@ class ScanView:
         self,
         lock: threading.Lock,
         recency: Recency,
-        key: bytes,
+        key: DirectoryId,
         sighting: Sighting,
         scanned_s: float,
     ) -> None:

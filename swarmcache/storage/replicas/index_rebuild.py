@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, OPEN_READ, Stamp, disk_errors
 from swarmcache.fs.user_tree import User
@@ -58,7 +59,7 @@ class IndexRebuild:
         self._index = store.index
         self._tree = store.tree
         self._users: Collection[User] = ()
-        self._orphans: dict[bytes, int] = {}  # inodes of objects with links of unknown users
+        self._orphans: dict[VersionId, int] = {}  # inodes of objects with links of unknown users
         self.found_count = 0
         self.removed_count = 0
 
@@ -81,9 +82,9 @@ class IndexRebuild:
         """Reconcile one directory of objects: the version ids that begin with this byte."""
         names = self._names(f"{first_byte:02x}")
         listed = self._index.listed(first_byte)
-        objects = {bytes.fromhex(name) for name in names if VERSION_ID_NAME.fullmatch(name)}
+        objects = _version_ids(names)
         beside = (name.removesuffix(SUFFIX) for name in names if name.endswith(SUFFIX))
-        manifests = {bytes.fromhex(name) for name in beside if VERSION_ID_NAME.fullmatch(name)}
+        manifests = _version_ids(beside)
         if names or listed:
             yield
         halves = (objects ^ manifests) | (listed - objects - manifests)
@@ -106,7 +107,7 @@ class IndexRebuild:
 
     # --- pairs without a row ------------------------------------------------------------------
 
-    def _enter(self, version_ids: Sequence[bytes]) -> None:
+    def _enter(self, version_ids: Sequence[VersionId]) -> None:
         """Add rows for objects that the index lacks, and remove those with a bad manifest."""
         found = {version_id: self._inspect(version_id) for version_id in version_ids}
         with self._store.lock:
@@ -119,7 +120,7 @@ class IndexRebuild:
             self._index.insert_found(same)
         self.found_count += len(same)
 
-    def _inspect(self, version_id: bytes) -> Found | None:
+    def _inspect(self, version_id: VersionId) -> Found | None:
         """Make the row for an object from its status and the header of its manifest.
 
         None if object and manifest do not match, or one of them has gone meanwhile.
@@ -170,7 +171,7 @@ class IndexRebuild:
 
     # --- what can never be served -------------------------------------------------------------
 
-    def _remove_halves(self, version_ids: Sequence[bytes]) -> None:
+    def _remove_halves(self, version_ids: Sequence[VersionId]) -> None:
         """Remove what is left of replicas that lack their object, their manifest or both."""
         with self._store.lock:
             for version_id in version_ids:
@@ -184,13 +185,13 @@ class IndexRebuild:
                 self.removed_count += replica is not None or object_there or manifest_there
                 self._remove(version_id)
 
-    def _remove_pair(self, version_id: bytes) -> None:
+    def _remove_pair(self, version_id: VersionId) -> None:
         """Remove a mismatched pair, unless it got a row meanwhile. Needs the lock."""
         if self._index.find(version_id) is None and self._objects.status(version_id) is not None:
             self._remove(version_id)
             self.removed_count += 1
 
-    def _remove(self, version_id: bytes) -> None:
+    def _remove(self, version_id: VersionId) -> None:
         """Remove an object, or note it as an *orphan* if users' links to it must go first."""
         status = self._objects.status(version_id)
         if status is not None and status.st_nlink > 1:
@@ -209,7 +210,11 @@ class IndexRebuild:
                     self._objects.remove(version_id)
 
 
-def _batches(version_ids: Collection[bytes]) -> Iterator[Sequence[bytes]]:
+def _version_ids(names: Iterable[str]) -> set[VersionId]:
+    return {VersionId(bytes.fromhex(name)) for name in names if VERSION_ID_NAME.fullmatch(name)}
+
+
+def _batches(version_ids: Collection[VersionId]) -> Iterator[Sequence[VersionId]]:
     ordered = sorted(version_ids)
     for start in range(0, len(ordered), SLICE_FILES):
         yield ordered[start : start + SLICE_FILES]

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
+
 Result = TypeVar("Result")
 
 GIVE_WAY_MAX_S = 5.0  # for one piece and the scrubber's pause after it, unless the disk hangs
@@ -26,10 +28,10 @@ class OwnReads:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._reading: Counter[bytes] = Counter()
-        self._suspended: Counter[bytes] = Counter()
+        self._reading: Counter[VersionId] = Counter()
+        self._suspended: Counter[VersionId] = Counter()
 
-    def run(self, version_id: bytes, read: Callable[[Callable[[], None]], Result]) -> Result:
+    def run(self, version_id: VersionId, read: Callable[[Callable[[], None]], Result]) -> Result:
         """Call ``read(give_way)``, and call it again if ``suspended`` has interrupted it.
 
         ``read`` must call ``give_way`` after each piece, and close the replica when that raises.
@@ -53,7 +55,7 @@ class OwnReads:
                     self._changed.notify_all()
 
     @contextmanager
-    def suspended(self, version_ids: Sequence[bytes]) -> Iterator[None]:
+    def suspended(self, version_ids: Sequence[VersionId]) -> Iterator[None]:
         """Interrupt the reads of these replicas, and keep them closed during the block.
 
         A read that is stuck is awaited only for ``GIVE_WAY_MAX_S``.

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import TypeVar
 
+from swarmcache.base.ids import VersionId
 from swarmcache.errors import LocalError
 from swarmcache.fs.disk_calls import Stamp, disk_errors
 from swarmcache.records.object_files import object_name
@@ -48,7 +49,7 @@ class ReplicaChecks:
 
     # --- durability -------------------------------------------------------------------------------
 
-    def make_durable(self, version_id: bytes) -> None:
+    def make_durable(self, version_id: VersionId) -> None:
         """Sync a replica to disk, so that it survives a power cut. Slow.
 
         If fsync fails, the copy is dropped and LocalError is raised: its state on disk is unknown,
@@ -75,7 +76,7 @@ class ReplicaChecks:
             self._index.mark_durable({version_id: inode})
         self._index.database.sync()
 
-    def make_all_durable(self, version_ids: Sequence[bytes]) -> None:
+    def make_all_durable(self, version_ids: Sequence[VersionId]) -> None:
         """Like ``make_durable``, with one syncfs for all of them.
 
         Each fsync flushes the drive's cache, which takes longer than fetching or hashing a small
@@ -85,7 +86,7 @@ class ReplicaChecks:
         self._make_all_durable(version_ids, self._store.lose)
 
     def _make_all_durable(
-        self, version_ids: Sequence[bytes], failed: Callable[[bytes], None]
+        self, version_ids: Sequence[VersionId], failed: Callable[[VersionId], None]
     ) -> None:
         """Sync the file system and mark the replicas durable; on error call ``failed`` for each."""
         inodes = {version_id: self._objects.inode(version_id) for version_id in version_ids}
@@ -110,7 +111,7 @@ class ReplicaChecks:
     # --- verification -----------------------------------------------------------------------------
 
     def verify(
-        self, version_id: bytes, after_piece: Callable[[int], None] = no_pause
+        self, version_id: VersionId, after_piece: Callable[[int], None] = no_pause
     ) -> list[int] | None:
         """Re-hash a replica and return its corrupt chunks; None if there is no such replica.
 
@@ -122,8 +123,8 @@ class ReplicaChecks:
 
     def _giving_way(
         self,
-        check: Callable[[bytes, Callable[[int], None]], Result],
-        version_id: bytes,
+        check: Callable[[VersionId, Callable[[int], None]], Result],
+        version_id: VersionId,
         after_piece: Callable[[int], None],
     ) -> Result:
         """Run a check so that it does not count as a use of the replica."""
@@ -137,7 +138,9 @@ class ReplicaChecks:
 
         return self._store.own_reads.run(version_id, read)
 
-    def _verify(self, version_id: bytes, after_piece: Callable[[int], None]) -> list[int] | None:
+    def _verify(
+        self, version_id: VersionId, after_piece: Callable[[int], None]
+    ) -> list[int] | None:
         replica = self._index.find(version_id)
         if replica is None or not replica.trusted:
             return None
@@ -163,14 +166,14 @@ class ReplicaChecks:
 
     def recover_undurable(
         self, after_piece: Callable[[int], None] = no_pause
-    ) -> Iterator[list[bytes]]:
+    ) -> Iterator[list[VersionId]]:
         """Re-hash the replicas that a power cut or crash left unverified. Very slow.
 
         Yields the version ids of the good ones in groups, and quarantines the others. Until its
         turn a replica is invisible to ``lookup``, but ``begin`` resumes it. ``after_piece``: as for
         ``verify``. Raises LocalError if the disk fails.
         """
-        good: list[bytes] = []
+        good: list[VersionId] = []
         began_s = time.monotonic()
         for version_id in self._index.untrusted_ids():
             if self._giving_way(self._recover, version_id, after_piece):
@@ -183,7 +186,7 @@ class ReplicaChecks:
         self._make_all_durable(good, self._index.doubt)
         yield good
 
-    def _recover(self, version_id: bytes, after_piece: Callable[[int], None]) -> bool:
+    def _recover(self, version_id: VersionId, after_piece: Callable[[int], None]) -> bool:
         """Re-hash an unverified replica; returns whether it is now trusted."""
         with ExitStack() as stack, disk_errors(f"check {object_name(version_id)}"):
             fd, stamp = self._objects.open_in(stack, version_id)

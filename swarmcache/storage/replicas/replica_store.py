@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.fs.disk_calls import LastUsesLock, Stamp, disk_errors
@@ -75,11 +76,11 @@ class ReplicaStore:
         self.own_reads = OwnReads()
         # Guards objects, links and their rows. Usually held for well under 1 ms.
         self.lock = LastUsesLock()
-        self._half_dropped: dict[bytes, Replica] = {}
-        self._damaged: dict[bytes, Damaged | None] = {}
+        self._half_dropped: dict[VersionId, Replica] = {}
+        self._damaged: dict[VersionId, Damaged | None] = {}
         self._damaged_lock = threading.Lock()
 
-    def checked(self, version_id: bytes) -> Replica | None:
+    def checked(self, version_id: VersionId) -> Replica | None:
         """The replica if it may be served; quarantines a modified one. Needs the lock."""
         replica = self.index.find(version_id)
         if replica is None or not replica.trusted:
@@ -107,7 +108,7 @@ class ReplicaStore:
         self.quarantine(replica)
         return None
 
-    def _leave_to_job(self, version_id: bytes) -> None:
+    def _leave_to_job(self, version_id: VersionId) -> None:
         """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
         self.sources.withhold(version_id)
         self.lock.close_later(self.objects.keep(version_id))
@@ -117,7 +118,7 @@ class ReplicaStore:
         with self._damaged_lock:
             self._damaged[version_id] = None
 
-    def other_versions(self, version: FileVersion) -> list[bytes]:
+    def other_versions(self, version: FileVersion) -> list[VersionId]:
         """The other cached versions of this source. A file at the same path on another file system,
         such as a user's own mount, is not one of them."""
         others = self.index.versions_of(version.path).keys() - {version.version_id}
@@ -136,7 +137,7 @@ class ReplicaStore:
         self.index.delete(replica.version_id)
         del self._half_dropped[replica.version_id]
 
-    def drop_if_there(self, version_id: bytes) -> None:
+    def drop_if_there(self, version_id: VersionId) -> None:
         """Remove a replica and all links to it. Raises LocalError."""
         with self.lock:
             replica = self.index.find(version_id)
@@ -196,7 +197,7 @@ class ReplicaStore:
         with self._damaged_lock:
             self._damaged[version_id] = taken_back
 
-    def take_back(self, version_id: bytes) -> Damaged | None:
+    def take_back(self, version_id: VersionId) -> Damaged | None:
         """Turn an object into a resumable partial file; None if that is not possible.
 
         A crash leaves either a DOUBTFUL row with its object, or a partial file. Raises LocalError.
@@ -226,30 +227,30 @@ class ReplicaStore:
             self.sources.uncache(version_id)
             return Damaged(version, manifest.layout.chunk_size_bytes)
 
-    def lose(self, version_id: bytes) -> None:
+    def lose(self, version_id: VersionId) -> None:
         """Drop an already announced copy, and report it in ``take_damaged``. Raises LocalError."""
         with self._damaged_lock:
             self._damaged[version_id] = None
         self.drop_if_there(version_id)
 
-    def take_damaged(self) -> dict[bytes, Damaged | None]:
+    def take_damaged(self) -> dict[VersionId, Damaged | None]:
         """The copies quarantined or lost since the last call and not yet repaired, by version id.
         The value is None if nothing could be salvaged."""
         with self._damaged_lock:
             damaged, self._damaged = self._damaged, {}
         return damaged
 
-    def is_damaged(self, version_id: bytes) -> bool:
+    def is_damaged(self, version_id: VersionId) -> bool:
         """Whether ``take_damaged`` will report it."""
         return version_id in self._damaged
 
-    def users_of_damaged(self, version_id: bytes) -> Sequence[User]:
+    def users_of_damaged(self, version_id: VersionId) -> Sequence[User]:
         """The users who had links to a quarantined copy."""
         with self._damaged_lock:
             damaged = self._damaged.get(version_id)
         return () if damaged is None else damaged.users
 
-    def repaired(self, version_id: bytes) -> None:
+    def repaired(self, version_id: VersionId) -> None:
         """Forget the damage to a copy that has been published again."""
         with self._damaged_lock:
             self._damaged.pop(version_id, None)
@@ -262,14 +263,14 @@ class ReplicaStore:
             return self.hooks.job_start_s
         return time.time() - self.partials.account.limits.min_age_s
 
-    def last_used_s(self, version_id: bytes) -> float:
+    def last_used_s(self, version_id: VersionId) -> float:
         """The last use according to the daemon's memory and the atime; 0 if neither has one."""
         # A wrong clock may have left an atime in the future.
         read_s = min(self.objects.read_s(version_id), time.time())
         return max(self.uses.used_s(version_id), read_s)
 
     @contextmanager
-    def unused(self, version_ids: Sequence[bytes]) -> Iterator[set[bytes]]:
+    def unused(self, version_ids: Sequence[VersionId]) -> Iterator[set[VersionId]]:
         """Yield those of at most ``FILES_MAX`` replicas that are not open; see ``UseCheck``."""
         names = {object_name(version_id): version_id for version_id in version_ids}
         for version_id in version_ids:
@@ -281,7 +282,7 @@ class ReplicaStore:
         ):
             yield {names[name] for name in unused}
 
-    def remove_files(self, version_id: bytes) -> Replica | None:
+    def remove_files(self, version_id: VersionId) -> Replica | None:
         """Remove a replica's links and files, and return its row; None if it has none."""
         with self.lock:
             replica = self.index.find(version_id)

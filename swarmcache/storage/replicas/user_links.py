@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica, Trust
@@ -69,7 +70,7 @@ class UserLinks:
                 self._settle(checked)
 
     @contextmanager
-    def restamping(self, version_id: bytes) -> Iterator[None]:
+    def restamping(self, version_id: VersionId) -> Iterator[None]:
         """Let the block add or remove a link that the index does not list."""
         replica = self._store.checked(version_id)
         if replica is None:

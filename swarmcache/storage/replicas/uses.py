@@ -12,6 +12,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
+from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.errors import SourceChanged
 
 # Paths whose newest version is remembered: more than are requested between one request's stat of
@@ -24,11 +25,11 @@ class Uses:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._used_s: dict[bytes, float] = {}
-        self._held: Counter[bytes] = Counter()
-        self._leaving: set[bytes] = set()
+        self._used_s: dict[VersionId, float] = {}
+        self._held: Counter[CopyId] = Counter()
+        self._leaving: set[VersionId] = set()
 
-    def note_used(self, version_id: bytes, now_s: float) -> bool:
+    def note_used(self, version_id: VersionId, now_s: float) -> bool:
         """Record that the replica is served now. False if it is being evicted."""
         with self._lock:
             if version_id in self._leaving:
@@ -36,44 +37,44 @@ class Uses:
             self._used_s[version_id] = now_s
             return True
 
-    def used_s(self, version_id: bytes) -> float:
+    def used_s(self, version_id: VersionId) -> float:
         """The last use that is not yet in the index; 0 if there is none."""
         with self._lock:
             return self._used_s.get(version_id, 0.0)
 
-    def forget(self, version_id: bytes) -> None:
+    def forget(self, version_id: VersionId) -> None:
         """Discard the unflushed last-use time."""
         with self._lock:
             self._used_s.pop(version_id, None)
 
-    def hold(self, version_id: bytes) -> None:
+    def hold(self, copy_id: CopyId) -> None:
         """Protect a file version, cached or not, from eviction until ``release``."""
         with self._lock:
-            self._held[version_id] += 1
+            self._held[copy_id] += 1
 
-    def release(self, version_id: bytes) -> None:
+    def release(self, copy_id: CopyId) -> None:
         """Ends one ``hold``."""
         with self._lock:
-            assert self._held[version_id] > 0, "released more often than held"
-            self._held[version_id] -= 1
-            if not self._held[version_id]:
-                del self._held[version_id]
+            assert self._held[copy_id] > 0, "released more often than held"
+            self._held[copy_id] -= 1
+            if not self._held[copy_id]:
+                del self._held[copy_id]
 
-    def held(self, version_id: bytes) -> bool:
+    def held(self, copy_id: CopyId) -> bool:
         with self._lock:
-            return version_id in self._held
+            return copy_id in self._held
 
-    def holds(self, version_id: bytes) -> int:
+    def holds(self, copy_id: CopyId) -> int:
         """The number of holds on a file version."""
         with self._lock:
-            return self._held[version_id]
+            return self._held[copy_id]
 
-    def all_held(self) -> list[bytes]:
+    def all_held(self) -> list[CopyId]:
         """The file versions that are held, cached or not."""
         with self._lock:
             return list(self._held)
 
-    def leave(self, version_id: bytes, newest_s: float) -> bool:
+    def leave(self, version_id: VersionId, newest_s: float) -> bool:
         """Stop serving a replica until ``left``. False if it is held or used after ``newest_s``."""
         with self._lock:
             if version_id in self._held or self._used_s.get(version_id, 0.0) > newest_s:
@@ -81,17 +82,17 @@ class Uses:
             self._leaving.add(version_id)
             return True
 
-    def leaving(self, version_id: bytes) -> bool:
+    def leaving(self, version_id: VersionId) -> bool:
         """Whether the replica is being evicted."""
         with self._lock:
             return version_id in self._leaving
 
-    def left(self, version_id: bytes) -> None:
+    def left(self, version_id: VersionId) -> None:
         """End ``leave``, whether the replica was removed or spared."""
         with self._lock:
             self._leaving.discard(version_id)
 
-    def flush(self, write: Callable[[Mapping[bytes, float]], None]) -> None:
+    def flush(self, write: Callable[[Mapping[VersionId, float]], None]) -> None:
         """Pass the times to ``write``, which stores them in the index. If it raises, they are kept.
 
         At every moment each time is here or in the index.
@@ -116,10 +117,10 @@ class PathUses:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._latest: OrderedDict[bytes, tuple[float, bytes]] = OrderedDict()
+        self._latest: OrderedDict[bytes, tuple[float, VersionId]] = OrderedDict()
         self._changing: set[bytes] = set()
 
-    def note(self, path: bytes, version_id: bytes, seen_s: float) -> bool:
+    def note(self, path: bytes, version_id: VersionId, seen_s: float) -> bool:
         """Record that the path is returned for the version seen at ``seen_s``.
 
         False if a different version was seen later, or the path is being relinked.
@@ -128,7 +129,7 @@ class PathUses:
             return self._record_if_latest(path, version_id, seen_s) and path not in self._changing
 
     @contextmanager
-    def changing(self, path: bytes, version_id: bytes, seen_s: float) -> Iterator[None]:
+    def changing(self, path: bytes, version_id: VersionId, seen_s: float) -> Iterator[None]:
         """Relink the path to this version inside the block. Callers serialise these blocks.
 
         Raises SourceChanged if another request has seen a different version later.
@@ -143,7 +144,7 @@ class PathUses:
             with self._lock:
                 self._changing.remove(path)
 
-    def _record_if_latest(self, path: bytes, version_id: bytes, seen_s: float) -> bool:
+    def _record_if_latest(self, path: bytes, version_id: VersionId, seen_s: float) -> bool:
         """Record the version unless a request saw the source later. Return whether it is newest."""
         if path in self._latest:
             latest_seen_s, latest_version_id = self._latest[path]

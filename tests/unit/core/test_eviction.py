@@ -29,7 +29,7 @@ candidates = st.lists(
         st.none() | st.integers(0, 2),
     ),
     max_size=12,
-    unique_by=lambda candidate: candidate.version_id,
+    unique_by=lambda candidate: candidate.copy_id,
 )
 
 
@@ -65,7 +65,7 @@ def test_a_spared_candidate_is_worth_more_or_not_needed(
     candidates: list[Candidate], wanted_bytes: int, policy: Policy
 ) -> None:
     victims = choose_victims(candidates, wanted_bytes, 100.0, policy)
-    worth = {each: (policy(each, 100.0), each.version_id) for each in candidates}
+    worth = {each: (policy(each, 100.0), each.copy_id) for each in candidates}
 
     assert [worth[victim] for victim in victims] == sorted(worth[victim] for victim in victims)
     if victims:  # the last victim was needed even with all lower-ranked ones

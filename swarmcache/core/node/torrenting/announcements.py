@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from random import Random
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout, chunks_in
 from swarmcache.core.node.events import SendToPeer
 from swarmcache.core.node.torrenting.announcer import Announcer
@@ -25,9 +26,9 @@ class Announcements:
 
     def __init__(
         self,
-        version_id: bytes,
+        version_id: VersionId,
         layout: ChunkLayout,
-        digests: list[bytes],
+        digests: list[Digest],
         peers: dict[str, PeerView],
         rack: str,
         rng: Random,

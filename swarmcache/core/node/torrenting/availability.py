@@ -12,13 +12,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
+from swarmcache.base.ids import NO_DIGEST, Digest
 from swarmcache.chunks import DIGEST_BYTES, chunks_in
 from swarmcache.core.node.torrenting.chunk_picker import ChunkPicker
 from swarmcache.core.node.torrenting.chunk_states import ChunkStates
 from swarmcache.core.node.torrenting.peer_view import PeerView
-
-# The digest of a chunk that no partner has announced.
-UNKNOWN = b""
 
 
 class Availability:
@@ -28,7 +26,7 @@ class Availability:
     def __init__(
         self, chunk_count: int, chunks: ChunkStates, peers: dict[str, PeerView], rng: Random
     ) -> None:
-        self.digests = [UNKNOWN] * chunk_count
+        self.digests = [NO_DIGEST] * chunk_count  # until a partner announces it
         self.picker = ChunkPicker(chunk_count, rng)
         self.conflicts = 0
         self._chunk_count = chunk_count
@@ -74,8 +72,8 @@ class Availability:
                 self.conflicts += 1
             elif known[chunk] == digest:
                 mask |= 1 << chunk
-            elif known[chunk] == UNKNOWN and peer.source:
-                known[chunk] = digest
+            elif known[chunk] == NO_DIGEST and peer.source:
+                known[chunk] = Digest(digest)
                 mask |= 1 << chunk
             else:
                 self.conflicts += 1
@@ -121,14 +119,14 @@ class Availability:
         self.picker.forget(chunk)
         return is_offered
 
-    def restore_digests(self, digests: dict[int, bytes]) -> None:
+    def restore_digests(self, digests: dict[int, Digest]) -> None:
         """Take the digests of the chunks that an earlier attempt left on disk."""
         for chunk, digest in digests.items():
             self.digests[chunk] = digest
 
-    def set_digest(self, chunk: int, digest: bytes) -> None:
+    def set_digest(self, chunk: int, digest: Digest) -> None:
         """Override what peers have announced with the digest of the source."""
-        if self.digests[chunk] not in (UNKNOWN, digest):
+        if self.digests[chunk] not in (NO_DIGEST, digest):
             self.conflicts += 1
             for peer in self._peers.values():
                 self.remove(peer, 1 << chunk)
@@ -137,14 +135,14 @@ class Availability:
     def forget_digests(self, chunks: int) -> None:
         """Forget the digests of those chunks that are missing and have lost all announcers."""
         for chunk in chunks_in(chunks & ~self.picker.available & self._chunks.missing):
-            self.digests[chunk] = UNKNOWN
+            self.digests[chunk] = NO_DIGEST
 
     def check(self) -> None:
         """Assert the invariant."""
         self.picker.check()
         held = self._chunks.held
         for chunk in chunks_in(held):
-            assert self.digests[chunk] != UNKNOWN, "a held chunk without a digest"
+            assert self.digests[chunk] != NO_DIGEST, "a held chunk without a digest"
 
         available = 0
         for peer in self._peers.values():

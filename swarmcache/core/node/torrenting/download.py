@@ -28,6 +28,7 @@ import math
 from collections.abc import Sequence
 from random import Random
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import ChunkLayout, FileVersion, range_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.torrenting.announcements import Announcements
@@ -101,7 +102,7 @@ class Download:
         return self._chunks.held == self._chunks.full
 
     @property
-    def digests(self) -> tuple[bytes, ...]:
+    def digests(self) -> tuple[Digest, ...]:
         """The digests of all chunks of a complete download."""
         assert self.complete, "digests of a file that is not complete"
         return tuple(self.availability.digests)
@@ -172,7 +173,7 @@ class Download:
 
     # --- chunks from the disk and the file server -------------------------------------------------
 
-    def recovered(self, digests: dict[int, bytes]) -> None:
+    def recovered(self, digests: dict[int, Digest]) -> None:
         """Take over the chunks that an earlier attempt left on disk."""
         self.availability.restore_digests(digests)
         for chunk in digests:
@@ -188,7 +189,7 @@ class Download:
         unread = self._chunks.read_ends(range_mask(first, count))
         self.availability.forget_digests(unread)
 
-    def chunk_read(self, chunk: int, digest: bytes) -> None:
+    def chunk_read(self, chunk: int, digest: Digest) -> None:
         """A leased chunk is on disk. Its digest overrides what peers have announced."""
         self.availability.set_digest(chunk, digest)
         self.from_file_server_bytes += self.layout.length_bytes(chunk)

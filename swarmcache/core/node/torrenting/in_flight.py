@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 from swarmcache.core.node.events import (
     ChunkAbsent,
@@ -26,7 +27,7 @@ STREAMS_MAX = 16
 # By default the chunk size never limits the number of streams.
 BUFFERS_MAX_BYTES = STREAMS_MAX * CHUNK_SIZE_MAX_BYTES
 
-StreamId = tuple[bytes, int]  # the version id, and the stream's number in that download
+StreamId = tuple[VersionId, int]  # the version id, and the stream's number in that download
 FetchEnded = ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
 
 
@@ -36,11 +37,11 @@ class InFlight:
     def __init__(self, buffers_bytes_max: int) -> None:
         self.buffers_bytes_max = buffers_bytes_max
         # By version id, first chunk and peer.
-        self._flights: dict[tuple[bytes, int, str], FetchChunk] = {}
+        self._flights: dict[tuple[VersionId, int, str], FetchChunk] = {}
         self._requests: dict[StreamId, int] = {}  # how many each stream has outstanding
         self._buffers_bytes: dict[StreamId, int] = {}
         self._total_bytes = 0
-        self._starved: dict[bytes, None] = {}
+        self._starved: dict[VersionId, None] = {}
         self.rate = RateMeter()
 
     def capacity(self, buffer_bytes: int) -> int:
@@ -48,7 +49,7 @@ class InFlight:
         left_bytes = self.buffers_bytes_max - self._total_bytes
         return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
 
-    def others_than(self, version_id: bytes) -> tuple[int, int]:
+    def others_than(self, version_id: VersionId) -> tuple[int, int]:
         """The streams of all other downloads, and how many downloads have any."""
         owners = [owner for owner, _ in self._requests if owner != version_id]
         return len(owners), len(set(owners))
@@ -80,15 +81,15 @@ class InFlight:
             self._total_bytes -= self._buffers_bytes.pop(stream)
         return request
 
-    def starve(self, version_id: bytes) -> None:
+    def starve(self, version_id: VersionId) -> None:
         """Queue a download that has exhausted the budget."""
         self._starved[version_id] = None
 
-    def forget(self, version_id: bytes) -> None:
+    def forget(self, version_id: VersionId) -> None:
         """Remove an ended download from the queue."""
         self._starved.pop(version_id, None)
 
-    def take_starved(self) -> Iterator[bytes]:
+    def take_starved(self) -> Iterator[VersionId]:
         """Dequeue downloads for as long as buffers are free."""
         for version_id in list(self._starved):
             if self.capacity(1) <= 0:

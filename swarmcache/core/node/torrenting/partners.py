@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.node.events import DialPeer, HangUp, NodeEffect
 from swarmcache.core.timers import Timers, backoff_s
 from swarmcache.protocol.control import NodeAddress
@@ -38,8 +39,8 @@ class Partner:
     """
 
     address: NodeAddress
-    versions: dict[bytes, int] = field(default_factory=dict)
-    ignored: dict[bytes, None] = field(default_factory=dict)
+    versions: dict[VersionId, int] = field(default_factory=dict)
+    ignored: dict[VersionId, None] = field(default_factory=dict)
     up: bool = False
     dialling: bool = False
     dead: bool = False
@@ -48,7 +49,7 @@ class Partner:
     error: str = ""
     was_up: bool = False
 
-    def ignored_have(self, version_id: bytes) -> None:
+    def ignored_have(self, version_id: VersionId) -> None:
         """Remember an announcement for a file version that is not being fetched yet."""
         self.ignored[version_id] = None
         if len(self.ignored) > IGNORED_MAX:
@@ -73,7 +74,7 @@ class Partners:
         """All current and recent partners."""
         return self._partners.values()
 
-    def of(self, version_id: bytes) -> list[Partner]:
+    def of(self, version_id: VersionId) -> list[Partner]:
         """The partners in the torrent of this file version."""
         return [each for each in self._partners.values() if version_id in each.versions]
 
@@ -82,7 +83,7 @@ class Partners:
     def meet(
         self,
         address: NodeAddress,
-        version_id: bytes,
+        version_id: VersionId,
         chunk_size_bytes: int,
         now_s: float,
         effects: list[NodeEffect],
@@ -101,7 +102,7 @@ class Partners:
             self._timers.set_by(address.node, now_s + AWAITED_S)
         return partner
 
-    def part(self, node: str, version_id: bytes, now_s: float) -> None:
+    def part(self, node: str, version_id: VersionId, now_s: float) -> None:
         """Remove a partner from one torrent."""
         partner = self._partners.get(node)
         if partner is not None:
@@ -126,7 +127,9 @@ class Partners:
         self._timers.set(address.node, None if partner.versions else now_s + LINGER_S)
         return partner
 
-    def lost(self, node: str, reason: str, wanted: Container[bytes], now_s: float) -> list[bytes]:
+    def lost(
+        self, node: str, reason: str, wanted: Container[VersionId], now_s: float
+    ) -> list[VersionId]:
         """The connection is lost. Returns the torrents that were shared.
 
         Only the torrents of ``wanted`` file versions stay shared. If this node has the whole file,

@@ -16,6 +16,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import full_mask
 from swarmcache.core.node.events import CheckCopy, LoadManifest, NodeEffect, SendToPeer
 from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Gone, Have
@@ -31,7 +32,7 @@ class Seed:
     """A replica that is being offered. ``digests``: None until loaded. ``nodes``: the interested
     partners and their torrent's chunk size (0: unknown)."""
 
-    digests: Sequence[bytes] | None = None
+    digests: Sequence[Digest] | None = None
     chunk_size_bytes: int = 0
     nodes: dict[str, int] = field(default_factory=dict)
 
@@ -44,19 +45,19 @@ class Seeds:
     """All seeds of one node. Only connected partners appear here."""
 
     def __init__(self) -> None:
-        self._seeds: dict[bytes, Seed] = {}
-        self._checked_s: dict[bytes, float] = {}  # the last verification after a report
+        self._seeds: dict[VersionId, Seed] = {}
+        self._checked_s: dict[VersionId, float] = {}  # the last verification after a report
 
-    def version_ids(self) -> list[bytes]:
+    def version_ids(self) -> list[VersionId]:
         """The file versions of all seeds."""
         return list(self._seeds)
 
-    def nodes(self, version_id: bytes) -> list[str]:
+    def nodes(self, version_id: VersionId) -> list[str]:
         """The partners of a seed; empty if there is no such seed."""
         seed = self._seeds.get(version_id)
         return sorted(seed.nodes) if seed is not None else []
 
-    def held(self, version_id: bytes) -> int:
+    def held(self, version_id: VersionId) -> int:
         """Mask of the chunks on offer: all, once the digests are loaded."""
         seed = self._seeds.get(version_id)
         return full_mask(len(seed.digests)) if seed is not None and seed.digests else 0
@@ -65,9 +66,9 @@ class Seeds:
 
     def serve(
         self,
-        version_id: bytes,
+        version_id: VersionId,
         node: str,
-        digests: Sequence[bytes],
+        digests: Sequence[Digest],
         chunk_size_bytes: int,
         effects: list[NodeEffect],
     ) -> None:
@@ -78,7 +79,7 @@ class Seeds:
         effects.append(SendToPeer(node, Have(version_id, [], b"", complete=True)))
 
     def greet(
-        self, version_id: bytes, node: str, wanted_bytes: int, effects: list[NodeEffect]
+        self, version_id: VersionId, node: str, wanted_bytes: int, effects: list[NodeEffect]
     ) -> bool:
         """Offer a replica to a partner. False if the chunk sizes differ and the seed must end."""
         seed = self._seeds.get(version_id)
@@ -91,8 +92,8 @@ class Seeds:
 
     def loaded(
         self,
-        version_id: bytes,
-        digests: Sequence[bytes],
+        version_id: VersionId,
+        digests: Sequence[Digest],
         chunk_size_bytes: int,
         effects: list[NodeEffect],
     ) -> bool:
@@ -107,7 +108,7 @@ class Seeds:
         seed.chunk_size_bytes = chunk_size_bytes
         return all(self._offer(node, version_id, seed, effects) for node in sorted(seed.nodes))
 
-    def verify(self, version_id: bytes, now_s: float, effects: list[NodeEffect]) -> None:
+    def verify(self, version_id: VersionId, now_s: float, effects: list[NodeEffect]) -> None:
         """Verify a replica that peers report as corrupt. Rate-limited, because peers that distrust
         this node repeat the report in every torrent."""
         if now_s < self._checked_s.get(version_id, -math.inf) + CHECK_AGAIN_S:
@@ -119,7 +120,7 @@ class Seeds:
 
     # --- ending seeds -----------------------------------------------------------------------------
 
-    def part(self, version_id: bytes, node: str) -> None:
+    def part(self, version_id: VersionId, node: str) -> None:
         """Remove a partner. The seed ends with its last one."""
         seed = self._seeds.get(version_id)
         if seed is not None:
@@ -127,7 +128,7 @@ class Seeds:
             if not seed.nodes:
                 del self._seeds[version_id]
 
-    def send_gone(self, version_id: bytes, effects: list[NodeEffect]) -> None:
+    def send_gone(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """Send ``Gone`` to the seed's partners. Otherwise they would still consider this node
         complete and announce nothing to it."""
         effects.extend(SendToPeer(node, Gone(version_id)) for node in self.nodes(version_id))
@@ -142,7 +143,9 @@ class Seeds:
 
     # --- internals --------------------------------------------------------------------------------
 
-    def _offer(self, node: str, version_id: bytes, seed: Seed, effects: list[NodeEffect]) -> bool:
+    def _offer(
+        self, node: str, version_id: VersionId, seed: Seed, effects: list[NodeEffect]
+    ) -> bool:
         """Announce all chunks to a partner. False if its torrent uses another chunk size."""
         if not seed.has_chunk_size(seed.nodes[node]):
             self.send_gone(version_id, effects)

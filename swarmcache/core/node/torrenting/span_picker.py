@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmcache.base.ids import Digest
 from swarmcache.chunks import ChunkLayout, range_mask
 from swarmcache.core.node.torrenting.availability import Availability
 from swarmcache.core.node.torrenting.open_members import OpenMembers
@@ -24,7 +25,7 @@ class SpanPicker:
         pace: Pace,
         open_members: OpenMembers | None,
     ) -> None:
-        self.older: tuple[tuple[bytes, ...], ...] = ()
+        self.older: tuple[tuple[Digest, ...], ...] = ()
         self._layout = layout
         self._availability = availability
         self._pace = pace

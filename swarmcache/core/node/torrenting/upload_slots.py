@@ -22,6 +22,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from swarmcache.base.ids import VersionId
+
 WAITING_MAX = 1
 # A receiver lags if it is more than this many chunks behind another. In simulated flash crowds of
 # 100 nodes, the last node's efficiency is 0.923, 0.928, 0.927, 0.920 and 0.911 with 0, 2, 4, 8 and
@@ -45,7 +47,7 @@ def idle_after_s(upload_s: float) -> float:
 class Upload:
     """A receiver that is served or waits. ``held_chunks``: as of its last request."""
 
-    version_id: bytes
+    version_id: VersionId
     held_chunks: int
 
 
@@ -56,7 +58,7 @@ class UploadSlots:
         assert uploads_max > 0, "a node needs an upload slot"
         self._uploads_max = uploads_max
         self._uploads: dict[Upload, None] = {}
-        self._choked: dict[tuple[bytes, bytes], None] = {}
+        self._choked: dict[tuple[bytes, VersionId], None] = {}
 
     @property
     def full(self) -> bool:
@@ -87,12 +89,12 @@ class UploadSlots:
         """Remove an upload that has ended, has stopped waiting or has already lost its slot."""
         self._uploads.pop(upload, None)
 
-    def choke(self, receiver: bytes, version_id: bytes) -> None:
+    def choke(self, receiver: bytes, version_id: VersionId) -> None:
         """Remember that a receiver's request for this file version was refused."""
         if len(self._choked) < CHOKED_MAX:
             self._choked[receiver, version_id] = None
 
-    def take_choked(self) -> list[tuple[bytes, bytes]]:
+    def take_choked(self) -> list[tuple[bytes, VersionId]]:
         """The receivers to unchoke, each with its file version; none unless a slot is free.
 
         Most of them have found another source meanwhile, so all are told at once.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+from swarmcache.base.ids import NO_VERSION
 from swarmcache.chunks import FileVersion
 from swarmcache.records.record import Record, copies_for
 from swarmcache.storage.directories.disk import Disk
@@ -39,7 +40,7 @@ class Allowance:
         demand = demand_for(record, size_bytes, inodes)
         self._partials = directory.partials
         self._reservation = directory.downloads.reserve(
-            demand, {b"": size_bytes}, may_evict=may_evict
+            demand, {NO_VERSION: size_bytes}, may_evict=may_evict
         )
         self._lock = threading.Lock()
         self.size_bytes, self.inodes = size_bytes, inodes

@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from swarmcache.base.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
@@ -74,7 +75,7 @@ class FinishedCopy:
     files: int
     size_bytes: int
     originals: list[tuple[bytes, str]]
-    directory_id: bytes = b""
+    directory_id: DirectoryId = NO_DIRECTORY
 
     @classmethod
     def of(cls, disk: Registry, record: Record) -> FinishedCopy:
@@ -87,7 +88,7 @@ class PackAt(NamedTuple):
 
     segment: int
     offset: int
-    digest: bytes
+    digest: Digest
     serve: bool = True
 
 
@@ -356,18 +357,23 @@ class Build:
         return self._plan.is_replica(entry)
 
     def unpack(
-        self, index: int, pack: bytes | memoryview, digest: bytes = b"", *, serve: bool = True
-    ) -> list[bytes]:
+        self,
+        index: int,
+        pack: bytes | memoryview,
+        digest: Digest = NO_DIGEST,
+        *,
+        serve: bool = True,
+    ) -> list[VersionId]:
         """Write the small files of a segment. ``digest``: that of the pack, to save a hash.
 
         Returns the ids under which the pack can now be served from the copy. Several threads may
         call this.
         """
         assert len(pack) == self._snapshot.segments[index].pack_bytes, "the pack of another segment"
-        packs = [PackAt(index, 0, digest or blake3(pack).digest(), serve)]
+        packs = [PackAt(index, 0, digest or Digest(blake3(pack).digest()), serve)]
         return self.unpack_all(memoryview(pack), packs)
 
-    def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[bytes]:
+    def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[VersionId]:
         """``unpack`` for several packs in one buffer, in the order of their offsets."""
         files_of = {pack: self._files_to_write(pack) for pack in packs}
         files = list(chain.from_iterable(files_of.values()))
@@ -398,7 +404,9 @@ class Build:
             return [file for file in files if not self._plan.is_replica(file[1])]
         return files
 
-    def _note_written(self, checksums: dict[PackAt, bytes], adopted: list[Entry]) -> list[bytes]:
+    def _note_written(
+        self, checksums: dict[PackAt, Digest], adopted: list[Entry]
+    ) -> list[VersionId]:
         """Enter written segments into the record, and return the ids of those that are served."""
         record, plan, written_ns = self._record, self._plan, time.time_ns()
         used_bytes = used_inodes = 0
@@ -407,7 +415,7 @@ class Build:
                 record.checksums[index], record.written_ns[index] = checksum, written_ns
                 record.pack_digests.pop(index, None)
                 if checksum != digest or not serve:
-                    record.pack_digests[index] = digest if serve else b""
+                    record.pack_digests[index] = digest if serve else NO_DIGEST
                 used_bytes += plan.missing_bytes.pop(index, 0)
                 used_inodes += plan.missing_inodes.pop(index, 0)
 
@@ -514,7 +522,7 @@ class Build:
             used_roots = [copy.record.root for copy in copies if is_in_use(disk, copy)]
             disk.editor.erase_rescued(files, root, used_roots)
 
-    def _is_in_place(self, files: UserFiles, version_id: bytes) -> bool:
+    def _is_in_place(self, files: UserFiles, version_id: VersionId) -> bool:
         """Whether a replica that is not a large file of the copy is linked in it."""
         replica = self._disk.replicas.index.find(version_id)
         if replica is None or not sees(self._cached, replica.path):
@@ -608,12 +616,12 @@ class Build:
         self._disk.release(self._cached)
 
 
-def _checksum(pack: memoryview, files: list[PackedFile]) -> bytes:
+def _checksum(pack: memoryview, files: list[PackedFile]) -> Digest:
     """The digest of these files of a pack, one after another."""
     hasher = blake3()
     for offset, entry in files:
         hasher.update(pack[offset : offset + entry.size_bytes])
-    return hasher.digest()
+    return Digest(hasher.digest())
 
 
 def _copy(fd: int, source_fd: int) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from blake3 import blake3
 from msgspec import structs
 
+from swarmcache.base.ids import NO_DIGEST, VersionId
 from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.snapshot import (
@@ -75,7 +76,7 @@ class Plan:
         # By real path: the bytes that a download needs, and the bytes of its former version.
         self.downloads: dict[bytes, tuple[int, int]] = {}
         # The version ids of existing replicas that the client will get.
-        self.present: list[bytes] = []
+        self.present: list[VersionId] = []
         # By segment: what is not on the disk yet, not even in a site copy.
         self.missing_bytes: Counter[int] = Counter()
         self.missing_inodes: Counter[int] = Counter()
@@ -144,7 +145,7 @@ class Plan:
             if not all(self._check.is_intact(index, *file) for file in unpacked):
                 del record.checksums[index]
         elif not (unpacked or usual):
-            record.checksums[index] = b""
+            record.checksums[index] = NO_DIGEST
 
         if index in record.checksums:
             return

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
+from swarmcache.base.ids import NO_VERSION, Digest, VersionId
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.site import SITE_UID, is_shareable, may_share
@@ -60,9 +61,9 @@ class SiteFiles:
         """
         self.disk = disk
         self.offered: dict[int, Segment] = {}
-        self.permit_id = b""
+        self.permit_id = NO_VERSION
         self._root = source.root
-        self._permitted: set[bytes] = set()  # pack digests
+        self._permitted: set[Digest] = set()  # pack digests
         with disk.lock:
             self._copies = [
                 OtherCopy(disk, cached.record, cached.listing)
@@ -89,7 +90,7 @@ class SiteFiles:
                 stack.callback(uses.release, copy.record.directory_id)
             yield
 
-    def permit(self, indexes: Iterable[int], permit_id: bytes) -> None:
+    def permit(self, indexes: Iterable[int], permit_id: VersionId) -> None:
         """Record that the user may read the files of these offered segments. Does not block."""
         self.permit_id = permit_id
         self._permitted = {self.offered[index].pack_digest for index in indexes}

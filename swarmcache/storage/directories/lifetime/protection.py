@@ -24,6 +24,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
+from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import DiskFailed
@@ -54,7 +55,7 @@ class Protection:
         self,
         replicas: ReplicaStore,
         lock: threading.Condition,
-        copies: Mapping[bytes, CachedDirectory],
+        copies: Mapping[DirectoryId, CachedDirectory],
     ) -> None:
         """``copies`` is the registry's table, which ``lock`` guards."""
         self._replicas = replicas
@@ -68,10 +69,10 @@ class Protection:
 
         # Of the whole node: its disks, and by how many copies each large file is held.
         self.disks: Sequence[Protection] = [self]
-        self.holders: Mapping[bytes, int] = {}
+        self.holders: Mapping[VersionId, int] = {}
 
     def seize(
-        self, directory_id: bytes, newest_s: float, *, even_pinned: bool
+        self, directory_id: DirectoryId, newest_s: float, *, even_pinned: bool
     ) -> CachedDirectory | None:
         """Make a copy busy for its eviction; None if pinned, held or used after ``newest_s``."""
         if directory_id in self.held():
@@ -93,9 +94,9 @@ class Protection:
 
     # --- pins -----------------------------------------------------------------------------------
 
-    def pins(self) -> dict[bytes, set[int]]:
+    def pins(self) -> dict[DirectoryId, set[int]]:
         """The uids whose pins cover each pinned copy."""
-        pins: dict[bytes, set[int]] = {}
+        pins: dict[DirectoryId, set[int]] = {}
         for disk, cached in self._copies_on_all_disks():
             if not cached.record.pinned_by:
                 continue
@@ -105,7 +106,7 @@ class Protection:
 
     # --- holds ----------------------------------------------------------------------------------
 
-    def held(self) -> set[bytes]:
+    def held(self) -> set[DirectoryId]:
         """The copies that are held, also through links."""
         held = {key for key, cached in list(self._copies.items()) if self.is_held(cached)}
         for disk, cached in self._copies_on_all_disks():
@@ -131,8 +132,12 @@ class Protection:
     # --- use ------------------------------------------------------------------------------------
 
     def in_use(
-        self, directory_ids: Iterable[bytes], *, to_evict: bool = True, look: Look | None = None
-    ) -> set[bytes]:
+        self,
+        directory_ids: Iterable[DirectoryId],
+        *,
+        to_evict: bool = True,
+        look: Look | None = None,
+    ) -> set[DirectoryId]:
         """The copies among these that a process uses.
 
         ``to_evict``: also count a mention in a command line or environment, the use of an enclosing
@@ -157,9 +162,9 @@ class Protection:
             if key in used or self._is_within(cached, used) or self._has_open_large_file(cached)
         }
 
-    def _used_copies(self, users: set[User], look: Look, *, named: bool) -> set[bytes]:
+    def _used_copies(self, users: set[User], look: Look, *, named: bool) -> set[DirectoryId]:
         """These users' copies in which a process uses a path, and those that they link to."""
-        used: set[bytes] = set()
+        used: set[DirectoryId] = set()
         for disk, cached in self._copies_on_all_disks():
             record = cached.record
             if record.user not in users:
@@ -173,7 +178,7 @@ class Protection:
                 used.update(linked.record.directory_id for linked in disk.linked(cached))
         return used
 
-    def _is_within(self, cached: CachedDirectory, directory_ids: set[bytes]) -> bool:
+    def _is_within(self, cached: CachedDirectory, directory_ids: set[DirectoryId]) -> bool:
         """Whether one of these copies is on this disk and contains ``cached``."""
         record = cached.record
         ids_above = {directory_id(record.user, path) for path in with_ancestors(record.root)}
