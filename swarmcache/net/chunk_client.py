@@ -79,7 +79,7 @@ class FileCorrupt(ChunkCorrupt):
     """The tiny file ``version_id`` does not match the digest that its holder sent."""
 
     def __init__(self, version_id: VersionId) -> None:
-        super().__init__(f"tiny file {version_id.hex()} is corrupt")
+        super().__init__(f"small file {version_id.hex()} is corrupt")
         self.version_id = version_id
 
 

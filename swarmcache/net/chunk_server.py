@@ -212,7 +212,7 @@ class _Inbound:
         self._announced = None
         request = FilesRequest(ids if records is None else records.open(ids))
         if request.batch_id != batch_id:
-            raise RemoteError("the ids of tiny files do not match their digest")
+            raise RemoteError("the ids of small files do not match their digest")
         return request
 
     def send_header(self, status: int, length: int, flags: int) -> None:
@@ -565,7 +565,7 @@ class ChunkServer:
         try:
             files = self._read_files(version_ids)
         except (OSError, SwarmcacheError) as error:
-            _log.warning("cannot serve tiny files: %s", error)
+            _log.warning("cannot serve small files: %s", error)
             connection.send_header(ERROR, 0, 0)
             return
         included: dict[VersionId, SmallFile] = {}

@@ -250,12 +250,12 @@ class ChunkIO:
             case errors.PeerBusy():
                 self._submit(events.HolderBusy(*batch))
             case errors.RemoteError():
-                log.info("tiny files from %s: %s", node, error)
+                log.info("small files from %s: %s", node, error)
                 self._submit(events.HolderFailed(*batch, str(error)))
             case LocalError():
                 if not isinstance(error, errors.NoSpace):  # which the following ``get`` reports
-                    log.info("cannot store tiny files: %s", error)
+                    log.info("cannot store small files: %s", error)
                 self._submit(events.FilesNotKept(*batch, str(error)))
             case _:  # the files are then fetched one by one
-                log.error("cannot fetch tiny files", exc_info=error)
+                log.error("cannot fetch small files", exc_info=error)
                 self._submit(events.FilesNotKept(*batch, f"internal error: {error}"))
