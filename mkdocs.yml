@@ -57,7 +57,7 @@ nav:
           - Job scripts with get: guides/scripts.md
           - Troubleshooting: guides/troubleshooting.md
       - Administration:
-          - Set up a cluster: administration/setup.md
+          - Set up permanent daemons: administration/setup.md
           - Datasets and software for all users: administration/site-copies.md
           - Disk space: administration/disk-space.md
           - Secret and encryption: administration/encryption.md
@@ -69,7 +69,7 @@ nav:
           - How it works: concepts/how-it-works.md
           - When an original changes: concepts/freshness.md
           - Slow file servers: concepts/slow-servers.md
-          - Threat model: concepts/threat-model.md
+          - Security: concepts/threat-model.md
           - Performance: concepts/performance.md
       - Reference:
           - Commands: reference/commands.md
