@@ -400,7 +400,7 @@ class Downloads:
         # The torrent uses another chunk size (the settings differ): restart with that one.
         fetching.chunk_size_bytes = message.chunk_size_bytes
         fetching.download = None
-        self._leases.cancel(message.version_id, "the swarm uses a different chunk size")
+        self._leases.cancel(message.version_id, "the torrent uses a different chunk size")
         self.pending_io.drop(message.version_id, effects, keep=False)
         self._reserve(fetching, effects)
         self._arm(message.version_id, now_s)

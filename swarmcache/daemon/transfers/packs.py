@@ -219,7 +219,9 @@ class PackTransfers:
         version_id = effect.version.version_id
         self._downloads[version_id] = _Download()
         if effect.chunk_size_bytes < effect.version.size_bytes:
-            self._submit(events.SpaceRefused(version_id, "the swarm has split a pack into chunks"))
+            self._submit(
+                events.SpaceRefused(version_id, "the torrent has split a pack into chunks")
+            )
             return
         self._submit(events.SpaceReserved(version_id, effect.chunk_size_bytes))
         self._submit(events.ChunksRecovered(version_id, {}))
