@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 from collections.abc import Generator, Iterator
@@ -44,6 +45,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)  # Before pytest chooses the directory for tmp_path.
+def pytest_sessionstart() -> None:
+    """A script's background job ignores SIGINT, and so would each program that a test sends it."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Keep a long user name out of ``tmp_path``: the path of a socket has at most 107 bytes."""
     if config.option.basetemp is None and os.geteuid() != 0:
