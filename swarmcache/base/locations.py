@@ -46,6 +46,8 @@ LINK_MTIME_NS = 10**9
 ASIDE_PREFIX = ".swarmcache-aside-"
 # In a user's cache directory: prefix of the private directories of jobs (see ``views.py``).
 VIEW_PREFIX = b".swarmcache-view-"
+# In a user's cache directory: the unpacked archives, under names that differ from node to node.
+EXTRACTIONS_ROOT = b"/.swarmcache-private"
 # Beside the destination of a ``cp``: prefix of incomplete files.
 COPY_PREFIX = ".swarmcache-cp-"
 

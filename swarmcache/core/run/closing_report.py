@@ -53,15 +53,16 @@ def closing_report(plan: Plan, outcome: Outcome, waited_s: float, *, succeeded: 
 
 def united(uses: Sequence[InputUse], nodes: int) -> Usage:
     """The union of the uses of one input, in a job with this many nodes."""
-    # The bitmaps of nodes with different files cannot be united.
-    fullest = max(uses, key=lambda use: use.files)
-    alike = [use for use in uses if use.digest == fullest.digest]
-    union = 0
-    for use in alike:
-        union |= int.from_bytes(use.bitmap, "little")
+    # The bitmaps of nodes with different files cannot be united, so the largest union counts.
+    unions: dict[int, int] = defaultdict(int)
+    for use in uses:
+        unions[use.digest] |= int.from_bytes(use.bitmap, "little")
+    opened_files = max(
+        round(unions[use.digest].bit_count() * use.files / use.listed_files) for use in uses
+    )
 
-    opened_files = round(union.bit_count() * fullest.files / fullest.listed_files)
-    has_gaps = len(alike) < nodes or any(use.has_gaps for use in uses)
+    fullest = max(uses, key=lambda use: use.files)
+    has_gaps = len(unions) > 1 or len(uses) < nodes or any(use.has_gaps for use in uses)
     return Usage(
         opened_files, fullest.files, fullest.listed_files == fullest.files and not has_gaps
     )

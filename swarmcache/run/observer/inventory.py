@@ -10,6 +10,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import compress
 
+from swarmcache.base.locations import EXTRACTIONS_ROOT
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view
 from swarmcache.core.run.observations import InputUse, bitmap_of
@@ -40,8 +41,7 @@ class Inventory:
     def add_files(self, directory: bytes, names: Sequence[bytes], disk: bytes) -> None:
         """Watch a directory, and list those of the named files that fall into the sample."""
         watch = self._watch(directory)
-        original_directory = behind_view(directory).removeprefix(disk)
-        sample = _sample_of(original_directory, names, self._stride)
+        sample = _sample_of(_name_on_all_nodes(directory, disk), names, self._stride)
 
         self._files += len(names)
         self._keys.extend(sample.values())
@@ -125,6 +125,16 @@ class Inventory:
         opened_keys = set(compress(self._keys, (event not in unopened for event in self.events)))
         files = self._files if self._stride > 1 else len(keys)
         return InputUse(index, files, len(keys), *bitmap_of(keys, opened_keys), self.has_gaps)
+
+
+def _name_on_all_nodes(directory: bytes, disk: bytes) -> bytes:
+    """The path of a cached directory's original, or else its path within its archive."""
+    path = behind_view(directory).removeprefix(disk)
+    if not is_within(path, EXTRACTIONS_ROOT):
+        return path
+
+    _, _, within_archive = path.removeprefix(EXTRACTIONS_ROOT + b"/").partition(b"/")
+    return within_archive
 
 
 def _sample_of(directory: bytes, names: Iterable[bytes], stride: int) -> dict[bytes, int]:

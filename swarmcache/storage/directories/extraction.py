@@ -24,6 +24,7 @@ from contextlib import ExitStack, suppress
 from copy import copy
 from weakref import WeakKeyDictionary
 
+from swarmcache.base.locations import EXTRACTIONS_ROOT
 from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.fs.user_tree import User
@@ -36,7 +37,6 @@ from swarmcache.storage.directories.store import DirectoryStore
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.disk_order import eviction_order
 
-EXTRACTIONS_ROOT = b"/.swarmcache-private"
 NAME_MAX_BYTES = 255
 _VERSION = re.compile(rb"-[0-9a-f]{32}\Z")  # ends the names that clients choose
 

@@ -202,3 +202,10 @@ def test_events_take_no_more_than_their_share_of_a_core():
 def test_observers_that_start_together_leave_half_of_the_inotify_limits():
     assert 40 * watch_allowance(40, 128, 1000, 8192) + 1000 <= 4096
     assert watch_allowance(65, 128, 0, 8192) == watch_allowance(1, 128, 5000, 8192) == 0
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_an_input_is_not_unopened_if_a_node_with_other_files_has_opened_some(step):
+    nodes = [Observation([each], reads()) for each in (use([], files=5), use([0, 1], files=4))]
+
+    assert report(*nodes[::step])[1] == "in0: opened about 2 of 5 files"

@@ -8,6 +8,7 @@ import pytest
 from swarmcache.core.run.closing_report import united
 from swarmcache.protocol.run import Fetch, Input, Kind, Mount, Options
 from swarmcache.run.observer import copies, inotify
+from swarmcache.run.observer.inventory import Inventory
 from swarmcache.run.watch.journal import Journal
 
 
@@ -68,3 +69,22 @@ def test_a_user_without_watches_to_spare_gets_none_and_a_gap(tmp_path, monkeypat
     usage = usage_after(tmp_path, "a", "a")
 
     assert (usage.opened_files, usage.is_exact) == (0, False)
+
+
+def test_the_opens_of_an_archive_are_united_although_each_node_names_it_differently(tmp_path):
+    uses = []
+    for node, opened in {"n1": "", "n2": "ab", "n3": "bc"}.items():
+        root = tmp_path / node / f".swarmcache-private/images.tar-{node}"
+        (root / "images").mkdir(parents=True)
+        for name in "abcd":
+            (root / "images" / name).touch()
+        watcher = inotify.Inotify()
+        inventory = Inventory(watcher)
+        inventory.add_tree(bytes(root), bytes(tmp_path / node), listed_max=100)
+
+        for name in opened:
+            (root / "images" / name).read_bytes()
+        uses.append(inventory.use(0, set(inventory.events) - set(watcher.take_events())))
+        watcher.close()
+
+    assert united(uses, nodes=3) == (3, 4, True)
