@@ -46,8 +46,8 @@ def cp(
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
     and renamed into place, with the mode and modification time of SRC. The destination file is also
-    cached on this node, without a second transfer. If the daemon or tracker is unavailable, the
-    file is still copied, with a notice.
+    cached on this node if there is room, without a second transfer. If the daemon or tracker is
+    unavailable, the file is still copied, with a notice.
 
     With -r, nothing appears at DST until all data is on the server. Each new directory then appears
     at once with all its content. Files that go into existing directories follow, oldest first, so
