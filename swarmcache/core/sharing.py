@@ -42,6 +42,7 @@ from swarmcache.core.failover import (
     UseActingTracker,
 )
 from swarmcache.core.node.events import TimePassed
+from swarmcache.core.timers import backoff_s
 from swarmcache.core.tracker.handover import LEASE_S
 from swarmcache.protocol.control import StandsIn
 
@@ -426,7 +427,7 @@ class Sharing:
         return self._failures > 0 and now_s >= self._trying_since_s + PATIENCE_S
 
     def _retry(self, node: str | None, now_s: float) -> None:
-        pause_s = min(RETRY_S * 2 ** min(self._failures, 16), RETRY_MAX_S)
+        pause_s = backoff_s(self._failures + 1, RETRY_S, RETRY_MAX_S)
         self._failures += 1
         self._next_at_s, self._ask_next = now_s + pause_s, node
 
