@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -28,70 +28,48 @@ _INPUTS = "Inputs"
 _CACHE = "The cache"
 _NODES = "The nodes"
 
+
+def _input_option(metavar: str, text: str) -> Any:
+    """A repeatable option in the section of the inputs."""
+    return typer.Option(metavar=metavar, show_default=False, rich_help_panel=_INPUTS, help=text)
+
+
 CommandArgument = Annotated[list[str], typer.Argument(metavar="-- COMMAND...", show_default=False)]
 MountOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="PATH",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="Mount a read-only copy of this file, directory or Python environment at its usual"
-        " path.",
+    _input_option(
+        "PATH",
+        "Mount a read-only copy of this file, directory or Python environment at its usual path.",
     ),
 ]
 ExcludeOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="GLOB",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="Do not mount what matches. The job reads and writes the originals.",
-    ),
+    _input_option("GLOB", "Do not mount what matches. The job reads and writes the originals."),
 ]
 EnvOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="DIR",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="Activate a copy of this venv or conda environment, which may be packed.",
-    ),
+    _input_option("DIR", "Activate a copy of this venv or conda environment, which may be packed."),
 ]
 DataOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME=PATH",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="Put the path of a copy into the variable NAME, and in place of {NAME} in COMMAND.",
+    _input_option(
+        "NAME=PATH",
+        "Put the path of a copy into the variable NAME, and in place of {NAME} in COMMAND.",
     ),
 ]
 ExtractOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME=ARCHIVE",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="As --data, but unpack this tar or zip file.",
-    ),
+    _input_option("NAME=ARCHIVE", "As --data, but unpack this tar or zip file."),
 ]
 PrefetchOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="PATH",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help='Copy PATH to all nodes, for a later "swarmcache get PATH".',
-    ),
+    _input_option("PATH", 'Copy PATH to all nodes, for a later "swarmcache get PATH".'),
 ]
 WritableOption = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="GLOB",
-        show_default=False,
-        rich_help_panel=_INPUTS,
-        help="Let the job write what matches: the originals with --mount, and otherwise the"
-        " copies.",
+    _input_option(
+        "GLOB",
+        "Let the job write what matches: the originals with --mount, and otherwise the copies.",
     ),
 ]
 ShareOption = Annotated[
