@@ -25,7 +25,7 @@ SPARE_MAX_BYTES = 32 << 20
 SPARE_PER_WORKER_BYTES = 12 << 20  # with more in flight, the demand also swings more
 EXCESS_MAX = 1.25  # a buffer keeps at most this many times the pages that it needs
 CAPACITY_MIN_BYTES = 64 << 10
-CAPACITY_MAX_BYTES = 32 << 20  # no run of packs is longer
+CAPACITY_MAX_BYTES = 32 << 20  # no span of packs is longer
 # A shared mapping has two descriptors, so this leaves seven eighths of them for other uses.
 DESCRIPTORS_PER_MAPPING = 16
 

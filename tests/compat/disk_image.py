@@ -145,7 +145,7 @@ def _use(cluster, fill):
     own = {"CACHE__DIR": CACHE, "CACHE__MAX_USAGE": "90%"}
     if has_site_list := SITE.exists():
         own["SITE__PATHS"] = ":".join(map(str, SITE_PATHS))
-    if has_site_list and not fill:  # an outage, so that the daemon cannot pin them anew
+    if has_site_list and not fill:  # an outage, so that the daemon cannot pin the paths again
         SITE.rename(SOURCES / "unreachable")
     daemon = cluster.daemon("a", **own, **settings)
     assert daemon.address
