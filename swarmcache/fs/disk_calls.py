@@ -66,6 +66,7 @@ _RENAME_EXCHANGE = 2
 _STATFS_BYTES = 256  # struct statfs has 120 on 64-bit Linux; its first member is the type, a long
 CLOSED_LATER_MAX = 64  # deferred closes per hold of a ``LastUsesLock``
 _TMPFS_MAGIC = 0x01021994  # linux/magic.h
+_ZFS_MAGIC = 0x2FC12FC1  # sys/fs/zfs.h of OpenZFS
 
 
 def is_full(error: OSError) -> bool:
@@ -110,7 +111,7 @@ def reserve(fd: int, size_bytes: int, *, keep_size: bool = False) -> bool:
     ``size_bytes`` afterwards in either case, unless ``keep_size``. A tmpfs is not asked, because it
     would clear every page first (measured: 75 ms for 256 MiB).
     """
-    if size_bytes > 0 and not _is_tmpfs(fd):
+    if size_bytes > 0 and _magic_of(fd) != _TMPFS_MAGIC:
         _try_fallocate(fd, _KEEP_SIZE if keep_size else 0, 0, size_bytes)
     if not keep_size:
         os.ftruncate(fd, size_bytes)
@@ -161,11 +162,17 @@ def clone(fd: int, from_fd: int) -> bool:
     return True
 
 
-def _is_tmpfs(fd: int) -> bool:
+def links_nameless_files_slowly(fd: int) -> bool:
+    """Whether linking a file made with ``O_TMPFILE`` waits for a sync there. Raises OSError."""
+    return _magic_of(fd) == _ZFS_MAGIC
+
+
+def _magic_of(fd: int) -> int:
+    """The number that identifies the type of a file system."""
     status = ctypes.create_string_buffer(_STATFS_BYTES)
     if _fstatfs(fd, status) != 0:
         raise last_error()
-    return int.from_bytes(status.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder) == _TMPFS_MAGIC
+    return int.from_bytes(status.raw[: ctypes.sizeof(ctypes.c_long)], sys.byteorder)
 
 
 def sync_file_system(fd: int) -> None:

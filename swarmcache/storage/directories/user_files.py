@@ -30,6 +30,7 @@ from swarmcache.core.provenance import has_mtime
 from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
+    links_nameless_files_slowly,
     unlink_if_there,
 )
 from swarmcache.fs.user_tree import User, UserTree
@@ -243,8 +244,11 @@ class UserFiles:
         """Write files of a pack without a name, and then link them. It needs no lock or rename.
 
         Returns the names of those that were created: not if a name exists, or if the file system
-        cannot do this. Most of the time of a new copy is spent here.
+        cannot do this quickly. Most of the time of a new copy is spent here.
         """
+        if links_nameless_files_slowly(self._root.fd):
+            return set()
+
         by_parent: dict[bytes, list[PackedFile]] = defaultdict(list)
         for file in files:
             by_parent[file[1].name.rpartition(b"/")[0]].append(file)

@@ -136,7 +136,7 @@ def test_a_wrong_estimate_evicts_only_for_a_file_that_may_fit(root, data_mib, es
 def test_space_that_fallocate_only_claims_to_reserve_is_not_counted_twice(
     own_disk, monkeypatch, data_bytes
 ):
-    monkeypatch.setattr(disk_calls, "_is_tmpfs", lambda _: False)
+    monkeypatch.setattr(disk_calls, "_magic_of", lambda _: disk_calls._ZFS_MAGIC)
     monkeypatch.setattr(disk_calls, "_fallocate", lambda *_: 0)  # as ZFS does
     cache = open_cache(own_disk, min_free=lambda _: 20 * MIB)
     first, second = (FileVersion(p, 21 * MIB, 1, data_bytes=data_bytes) for p in (b"/a", b"/b"))

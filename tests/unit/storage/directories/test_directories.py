@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from blake3 import blake3
@@ -23,6 +24,8 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.disk import Cache, User
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
+from swarmcache.fs import disk_calls
+from swarmcache.runtime.file_workers import operations
 from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
@@ -507,3 +510,14 @@ def test_what_a_crash_leaves_of_a_file_is_not_kept_as_the_edit_of_a_job(
 
     assert (copy / "a").read_bytes() == b"data"
     assert kept == ([] if rebooted else [b"/nfs/set/a"])
+
+
+@pytest.mark.parametrize(("magic", "nameless"), [(0xEF53, 2), (0x2FC12FC1, 0)], ids=["ext4", "zfs"])
+def test_new_files_begin_without_a_name_except_on_zfs(open_cache, monkeypatch, magic, nameless):
+    cache, files = open_cache(), {"a": b"1", "sub/b": b"2"}
+    link = Mock(wraps=operations.link_descriptor)
+    monkeypatch.setattr(operations, "link_descriptor", link)
+    monkeypatch.setattr(disk_calls, "_magic_of", lambda _: magic)
+
+    assert content(Tree("/data", files).get(cache)) == files
+    assert link.call_count == nameless
