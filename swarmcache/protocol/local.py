@@ -20,6 +20,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.base.ids import Digest
 from swarmcache.errors import BadMessage, ReasonCode
 from swarmcache.protocol.control import PLACED_AT_ONCE_MAX, REASON_CODES_MAX
@@ -642,15 +643,17 @@ class Room(Struct, tag_field="answer", tag="room"):
     room_bytes: int
 
 
-class Space(Struct, tag_field="answer", tag="space"):
+class Space(Struct, tag_field="answer", tag="space", omit_defaults=True):
     """Not final: the cache space for the paths of a ``SpaceAt``.
 
     ``free_bytes``: the most that eviction could make available. ``held_bytes``: the space that
-    copies of these paths occupy in addition to that.
+    copies of these paths occupy in addition to that. ``block_bytes``: the block size of the cache,
+    which daemons up to 0.7.0 do not send.
     """
 
     free_bytes: int
     held_bytes: int
+    block_bytes: int = USUAL_BLOCK_BYTES
 
 
 class Slot(Struct, tag_field="answer", tag="slot"):

@@ -33,6 +33,7 @@ MKFS = {
     "ext3": ("mkfs.ext3", "-q", "-F", "-m", "0"),
     "ext4": ("mkfs.ext4", "-q", "-F", "-m", "0"),
     "xfs": ("mkfs.xfs", "-q", "-f"),
+    "xfs-64k": ("mkfs.xfs", "-q", "-f", "-b", "size=65536"),
 }
 
 

@@ -29,7 +29,9 @@ _PROGRAMS = (b"\x7fELF", b"MZ", b"#!")  # what begins a self-extracting zip file
 _SPLIT_ZIP = b"PK\7\x08"
 
 
-def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Iterator[Member]:
+def read_members(
+    file: ArchiveFile, block_bytes: int, on_total: Callable[[int, int], None]
+) -> Iterator[Member]:
     """Return the members in order. ``on_total`` gets their space and number, if an index has them.
 
     Raises ArchiveRefused, OSError and MemoryError, also while iterating.
@@ -49,7 +51,7 @@ def read_members(file: ArchiveFile, on_total: Callable[[int, int], None]) -> Ite
         if index.shift_bytes and not head.startswith(_PROGRAMS):
             raise ArchiveRefused("it ends with a zip file, but begins with data of another kind")
         reader = ZipReader(file, index)
-        on_total(*reader.measure())
+        on_total(*reader.measure(block_bytes))
         return reader.members()
 
     if head.startswith(LOCAL_MAGIC):

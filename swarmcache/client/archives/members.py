@@ -7,9 +7,9 @@ import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES, in_blocks
 from swarmcache.errors import ArchiveRefused
 
-BLOCK_BYTES = 4096
 SHOWN_MAX_BYTES = 200
 SECOND_NS = 10**9
 
@@ -42,9 +42,9 @@ class Member:
     extents: Sequence[int] | None = None
 
 
-def disk_bytes(size_bytes: int) -> int:
-    """The space that an entry takes: whole blocks, and at least one."""
-    return max(1, -(-size_bytes // BLOCK_BYTES)) * BLOCK_BYTES
+def disk_bytes(size_bytes: int, block_bytes: int) -> int:
+    """The space for an entry: the blocks of its data. One without data counts as a usual block."""
+    return max(USUAL_BLOCK_BYTES, in_blocks(size_bytes, block_bytes))
 
 
 def shown(name: bytes) -> str:

@@ -17,8 +17,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import IO
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.client.archives.formats import read_members
-from swarmcache.client.archives.members import BLOCK_BYTES, Kind, Member, disk_bytes, shown
+from swarmcache.client.archives.members import Kind, Member, disk_bytes, shown
 from swarmcache.client.archives.streams import ArchiveFile
 from swarmcache.errors import ArchiveRefused
 
@@ -30,13 +31,17 @@ PENDING_IN_MEMORY_BYTES = 1 << 20
 class Unpacker:
     """Unpacks one archive into ``root``, and counts its files, bytes and inodes.
 
-    ``reserve(size_bytes, inodes)`` is called with the new totals before anything is created.
+    ``reserve(space_bytes, inodes)`` is called with the new totals before anything is created. That
+    space is in the disk's blocks. ``size_bytes`` is in blocks of the usual size, so that the limit
+    refuses the same archives on every disk.
     """
 
     def __init__(self, file: ArchiveFile, root: str, reserve: Callable[[int, int], None]) -> None:
         self.files = 0
         self.size_bytes = 0
         self.inodes = 0
+        self._space_bytes = 0
+        self._block_bytes = _block_bytes_in(root)
         self._file = file
         self._limits = file.limits
         self._root = os.fsencode(root) + b"/"
@@ -49,7 +54,7 @@ class Unpacker:
         directory = os.fsdecode(self._root)
         with tempfile.SpooledTemporaryFile(PENDING_IN_MEMORY_BYTES, dir=directory) as pending:
             try:
-                for member in read_members(self._file, self._admit):
+                for member in read_members(self._file, self._block_bytes, self._reserve):
                     self._add(member, pending)
             except MemoryError as error:
                 raise ArchiveRefused(
@@ -73,7 +78,7 @@ class Unpacker:
             )
         if kind is Kind.DIRECTORY:
             if not self._make_directories(name) and name:
-                self._count(BLOCK_BYTES, inodes=0)  # so that the limit ends repetitions
+                self._count(inodes=0)  # so that the limit ends repetitions
             record = marshal.dumps((name, member.mtime_ns))
             pending.write(len(record).to_bytes(2) + record)
         elif not name or (member.name.endswith(b"/") and kind is Kind.FILE):
@@ -84,7 +89,7 @@ class Unpacker:
             if kind is Kind.FILE:
                 self._write(name, member)
                 return
-            self._count(BLOCK_BYTES)
+            self._count()
             if kind is Kind.SYMLINK:
                 self._symlink(name, member.target)
                 self._set_time(name, member.mtime_ns)
@@ -96,15 +101,14 @@ class Unpacker:
         with suppress(PermissionError, OverflowError):  # the daemon may own the top
             os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
-    def _admit(self, size_bytes: int, inodes: int) -> None:
-        """Check these totals against the limit, and reserve the space for them."""
-        self._limits.check_size(size_bytes)
-        self._reserve(size_bytes, inodes)
-
-    def _count(self, size_bytes: int, inodes: int = 1) -> None:
-        self.size_bytes += size_bytes
+    def _count(self, file: Member | None = None, *, inodes: int = 1) -> None:
+        """Count a regular file, or else an entry without data. Check the limit, and reserve."""
+        self.size_bytes += _space_of(file, USUAL_BLOCK_BYTES) if file else USUAL_BLOCK_BYTES
+        self._space_bytes += _space_of(file, self._block_bytes) if file else USUAL_BLOCK_BYTES
         self.inodes += inodes
-        self._admit(self.size_bytes, self.inodes)
+
+        self._limits.check_size(self.size_bytes)
+        self._reserve(self._space_bytes, self.inodes)
 
     def _mode(self, name: bytes) -> int:
         """The ``st_mode`` of an entry, or zero if it does not exist."""
@@ -121,7 +125,7 @@ class Unpacker:
             name = name.rpartition(b"/")[0]
         for directory in reversed(unknown):
             if made or not (mode := self._mode(directory)):
-                self._count(BLOCK_BYTES)
+                self._count()
                 os.mkdir(self._root + directory, 0o755)
                 made = True
             elif not stat.S_ISDIR(mode):
@@ -159,7 +163,7 @@ class Unpacker:
     def _write(self, name: bytes, member: Member) -> None:
         """Write a regular file. Like cached files, it is read-only and never setuid or setgid."""
         extents = member.extents
-        self._count(disk_bytes(member.size_bytes if extents is None else _data_bytes(extents)))
+        self._count(member)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         mode = 0o555 if member.mode & 0o111 else 0o444
         try:
@@ -210,11 +214,30 @@ def _pairs(extents: Sequence[int]) -> Iterator[tuple[int, int]]:
     return zip(numbers, numbers, strict=True)
 
 
-def _data_bytes(extents: Sequence[int]) -> int:
-    """The size of the blocks that the extents of a sparse file touch."""
+def _space_of(member: Member, block_bytes: int) -> int:
+    """The space for a regular file. A sparse one takes the blocks that its extents touch."""
+    if member.extents is None:
+        return disk_bytes(member.size_bytes, block_bytes)
+
     blocks = end = 0
-    for offset, length in _pairs(extents):
+    for offset, length in _pairs(member.extents):
         if length:
-            first, end = max(end, offset // BLOCK_BYTES), -(-(offset + length) // BLOCK_BYTES)
+            first, end = max(end, offset // block_bytes), -(-(offset + length) // block_bytes)
             blocks += end - first
-    return blocks * BLOCK_BYTES
+    return disk_bytes(blocks * block_bytes, block_bytes)
+
+
+def _block_bytes_in(directory: str) -> int:
+    """The block size for new files in a directory; at least the usual one. Raises OSError.
+
+    ZFS reports its largest block, and a network file system its unit of transfer. So a large size
+    is checked with a file of one byte.
+    """
+    reported_bytes = os.statvfs(directory).f_frsize
+    if reported_bytes <= USUAL_BLOCK_BYTES:
+        return USUAL_BLOCK_BYTES
+
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
+        probe.write(b"1")
+        taken_bytes = 512 * os.fstat(probe.fileno()).st_blocks
+    return reported_bytes if taken_bytes >= reported_bytes else USUAL_BLOCK_BYTES

@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.client.archives import compression
 from swarmcache.client.archives.members import SECOND_NS, Kind, Member, corrupt, disk_bytes, shown
 from swarmcache.client.archives.streams import ArchiveFile, Stream
@@ -139,9 +140,9 @@ class ZipReader:
         self._index = index
         self._decoders = _DECODERS | {_DEFLATE64: compression.Deflate64()}
 
-    def measure(self) -> tuple[int, int]:
-        """Check the index, and return the space and the number of the members."""
-        size_bytes = count = stored_bytes = 0
+    def measure(self, block_bytes: int) -> tuple[int, int]:
+        """Check the index and the size limit. Return the space and the number of the members."""
+        size_bytes = space_bytes = count = stored_bytes = 0
         for entry in self._entries(with_fields=False):
             if entry.flags & _ENCRYPTED:
                 raise ArchiveRefused(f"its member {shown(_name(entry))} is encrypted")
@@ -151,7 +152,9 @@ class ZipReader:
                 raise ArchiveRefused(f"its member {shown(_name(entry))} {problem}")
 
             count += 1
-            size_bytes += disk_bytes(entry.size_bytes)
+            size_bytes += disk_bytes(entry.size_bytes, USUAL_BLOCK_BYTES)
+            data_bytes = 0 if stat.S_ISLNK(_mode(entry)) else entry.size_bytes
+            space_bytes += disk_bytes(data_bytes, block_bytes)
             stored_bytes += _LOCAL.size + entry.compressed_bytes
             self._file.limits.check_size(size_bytes)
 
@@ -160,7 +163,7 @@ class ZipReader:
             raise corrupt(f"its zip index has {count} of {self._index.entries} entries")
         if stored_bytes > self._index.start:
             raise corrupt("its members overlap")
-        return size_bytes, count
+        return space_bytes, count
 
     def members(self) -> Iterator[Member]:
         return map(self._member, self._entries(with_fields=True))
@@ -194,7 +197,7 @@ class ZipReader:
     def _member(self, entry: _Entry) -> Member:
         start = self._read_local_header(entry)
         name = _name(entry)
-        mode = entry.attributes >> 16 if entry.system in _UNIX_SYSTEMS else 0
+        mode = _mode(entry)
         member = Member(name, Kind.FILE, mode, _mtime_ns(entry))
         content = self._content(entry, start, name)
 
@@ -274,6 +277,11 @@ def _fields(extra: bytes) -> dict[int, bytes]:
         if start <= len(extra):
             fields[tag] = extra[start - size_bytes : start]
     return fields
+
+
+def _mode(entry: _Entry) -> int:
+    """The ``st_mode`` of a member; zero if its system has none."""
+    return entry.attributes >> 16 if entry.system in _UNIX_SYSTEMS else 0
 
 
 def _name(entry: _Entry) -> bytes:

@@ -84,7 +84,8 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
         for answer in reply_stream.ask(connections, request, decode_place_answer, LINE_MAX_BYTES):
             if not isinstance(answer, Space):
                 raise BadMessage("the daemon's reply does not state the free space")
-            total = Space(answer.free_bytes, total.held_bytes + answer.held_bytes)
+            held_bytes = total.held_bytes + answer.held_bytes
+            total = Space(answer.free_bytes, held_bytes, answer.block_bytes)
     return total
 
 

@@ -18,15 +18,15 @@ from collections.abc import Set as AbstractSet
 
 from msgspec import Struct
 
+from swarmcache.base.blocks import in_blocks
 from swarmcache.base.paths import parent_of
 from swarmcache.core.directories.layout import layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Segment, Snapshot
 from swarmcache.protocol.directories import Quota
 
 # An estimate of what ``storage/space.py`` charges. If it is too low, the request tries less.
-_BLOCK_BYTES = 4096
 _INODE_BYTES = 1400
-_REPLICA_BYTES = 3 * _BLOCK_BYTES
+_REPLICA_BYTES = 8192  # besides the blocks of its manifest
 _MANIFEST_SHARE = 8192
 _INLINE_LINK_MAX_BYTES = 59
 
@@ -64,19 +64,19 @@ def in_order(pieces: list[Piece]) -> list[Piece]:
     return sorted(pieces, key=rank)
 
 
-def whole_bytes(snapshot: Snapshot) -> int:
+def whole_bytes(snapshot: Snapshot, block_bytes: int) -> int:
     """A generous estimate of the room for a whole copy, which decodes no entry."""
-    return snapshot.size_bytes + snapshot.entry_count * (_BLOCK_BYTES + _INODE_BYTES)
+    return snapshot.size_bytes + snapshot.entry_count * (block_bytes + _INODE_BYTES)
 
 
 def left_out(
-    snapshot: Snapshot, root: bytes, quota: Quota, cached: AbstractSet[bytes]
+    snapshot: Snapshot, root: bytes, quota: Quota, cached: AbstractSet[bytes], block_bytes: int
 ) -> dict[bytes, int] | None:
     """The outermost entries that are not in the portion, each with the latest mtime in it.
 
     ``cached``: the names that have copies. Returns None if the root cannot be split. Slow.
     """
-    tree = _Tree(snapshot, root, cached)
+    tree = _Tree(snapshot, root, cached, block_bytes)
     if not tree.can_split(b""):
         return None
 
@@ -125,12 +125,15 @@ def _take(tree: _Tree, quota: Quota) -> tuple[set[bytes], set[bytes]]:
 class _Tree:
     """The totals of a snapshot's directories. Files are decoded again when they are needed."""
 
-    def __init__(self, snapshot: Snapshot, root: bytes, cached: AbstractSet[bytes]) -> None:
+    def __init__(
+        self, snapshot: Snapshot, root: bytes, cached: AbstractSet[bytes], block_bytes: int
+    ) -> None:
         self.top = Piece(b"", is_directory=True)
         self.latest_ns: dict[bytes, int] = defaultdict(int)  # the latest mtime in each directory
         self._snapshot = snapshot
         self._root = root
         self._cached = cached
+        self._block_bytes = block_bytes
         self._directories = {b"": self.top}
         self._entry_counts: dict[bytes, int] = defaultdict(int)
 
@@ -164,7 +167,7 @@ class _Tree:
         if piece.cached_bytes:
             return 0
         has_block = len(self._path_of(piece.name)) > _INLINE_LINK_MAX_BYTES
-        return _INODE_BYTES + _BLOCK_BYTES * has_block
+        return _INODE_BYTES + self._block_bytes * has_block
 
     def _add_up(self) -> None:
         """Compute the total size and the latest mtime of each directory."""
@@ -192,10 +195,10 @@ class _Tree:
         """The piece for an entry. That of a directory does not count its contents yet."""
         is_directory = entry.kind is Kind.DIRECTORY
         if is_directory:
-            size_bytes = _BLOCK_BYTES + _INODE_BYTES
+            size_bytes = self._block_bytes + _INODE_BYTES
         else:
             data_bytes = self._snapshot.sparse.get(entry.name, entry.size_bytes)
-            size_bytes = stored_bytes(data_bytes, is_large=entry.large)
+            size_bytes = stored_bytes(data_bytes, self._block_bytes, is_large=entry.large)
         return Piece(
             entry.name, is_directory, size_bytes, size_bytes * (entry.name in self._cached)
         )
@@ -207,11 +210,11 @@ class _Tree:
         return self._root + b"/" + name if name else self._root
 
 
-def stored_bytes(data_bytes: int, *, is_large: bool) -> int:
+def stored_bytes(data_bytes: int, block_bytes: int, *, is_large: bool) -> int:
     """An estimate of the room for the copy of a file."""
-    size_bytes = -(-data_bytes // _BLOCK_BYTES) * _BLOCK_BYTES + _INODE_BYTES
+    size_bytes = in_blocks(data_bytes, block_bytes) + _INODE_BYTES
     if is_large:
-        size_bytes += _REPLICA_BYTES + data_bytes // _MANIFEST_SHARE
+        size_bytes += _REPLICA_BYTES + block_bytes + data_bytes // _MANIFEST_SHARE
     return size_bytes
 
 

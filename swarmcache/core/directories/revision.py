@@ -39,10 +39,14 @@ class Revised(Struct, frozen=True):
 
 
 class Ration(Struct, frozen=True):
-    """A quota for the directory ``root``, in which the ``cached`` names have copies already."""
+    """A quota for the directory ``root``, in which the ``cached`` names have copies already.
+
+    ``block_bytes``: the block size of the cache.
+    """
 
     quota: Quota
     root: bytes
+    block_bytes: int
     cached: AbstractSet[bytes] = frozenset()
 
 
@@ -88,14 +92,15 @@ class Revision(Struct, frozen=True):
 def _portion_of(snapshot: Snapshot, ration: Ration) -> Snapshot | None:
     """The part of a snapshot that a quota allows; None for all of it. Raises OverQuota."""
     quota = ration.quota
-    if quota.whole_max_bytes is None or portion.whole_bytes(snapshot) <= quota.whole_max_bytes:
+    whole_bytes = portion.whole_bytes(snapshot, ration.block_bytes)
+    if quota.whole_max_bytes is None or whole_bytes <= quota.whole_max_bytes:
         return None
     if not snapshot.size_bytes:
         return None
     if not quota.portion_bytes:
         raise OverQuota(snapshot.size_bytes)
 
-    mtimes_ns = portion.left_out(snapshot, ration.root, quota, ration.cached)
+    mtimes_ns = portion.left_out(snapshot, ration.root, quota, ration.cached, ration.block_bytes)
     if mtimes_ns is None:
         raise OverQuota(snapshot.size_bytes)
     if not mtimes_ns:

@@ -3,7 +3,8 @@
 The files of a permanent daemon are read-only and readable by all, and ``cp`` passes that mode on.
 Its result would be public although the original is private, and could not be edited. Pure logic.
 
-Invariant: the duplicates of one round of mounts take at most ``DUPLICATES_MAX_BYTES``.
+Invariant: the duplicates of one round of mounts take at most ``DUPLICATES_MAX_BYTES``. They are
+counted in blocks of the usual size, so that the modes that a job sees do not depend on the disk.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES, in_blocks
 from swarmcache.base.paths import parent_of
 
 # Enough for templates, settings and scripts. They are not in the cache, and 128 jobs may share a
@@ -18,7 +20,6 @@ from swarmcache.base.paths import parent_of
 DUPLICATES_MAX_BYTES = 4 << 20
 READABLE_BY_ALL = 0o444
 
-_BLOCK_BYTES = 4096
 _READ_BY_OTHERS = 0o044
 _WRITE_BY_OWNER = 0o200
 
@@ -48,7 +49,7 @@ def duplicable(sizes_bytes: Mapping[bytes, int]) -> set[bytes]:
     chosen = set()
     left_bytes = DUPLICATES_MAX_BYTES
     for path in sorted(sizes_bytes, key=rank):
-        stored_bytes = -(-sizes_bytes[path] // _BLOCK_BYTES) * _BLOCK_BYTES
+        stored_bytes = in_blocks(sizes_bytes[path], USUAL_BLOCK_BYTES)
         if stored_bytes <= min(left_bytes, DUPLICATES_MAX_BYTES // 4):
             chosen.add(path)
             left_bytes -= stored_bytes

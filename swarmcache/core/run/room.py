@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.core.directories.portion import Piece, in_order, stored_bytes
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.protocol.directories import Quota
@@ -28,10 +29,12 @@ class Room(Struct, frozen=True):
 
     ``available_bytes``: what it could take, with what it has in the cache already.
     ``taken_bytes``: what the job's other inputs have got.
+    ``block_bytes``: the block size of the cache.
     """
 
     available_bytes: int
     taken_bytes: int
+    block_bytes: int = USUAL_BLOCK_BYTES
 
     @property
     def reserve_bytes(self) -> int:
@@ -68,10 +71,12 @@ def files_that_fit(room: Room, sizes_bytes: Mapping[bytes, int]) -> list[bytes]:
     if len(sizes_bytes) == 1 or sum(sizes_bytes.values()) <= room.available_bytes:
         return list(sizes_bytes)  # the daemon decides, by its exact figures
 
-    pieces = [
-        Piece(path, size_bytes=stored_bytes(size, is_large=size > PACKED_FILE_MAX_BYTES))
-        for path, size in sizes_bytes.items()
-    ]
+    pieces = []
+    for path, size_bytes in sizes_bytes.items():
+        is_large = size_bytes > PACKED_FILE_MAX_BYTES
+        needed_bytes = stored_bytes(size_bytes, room.block_bytes, is_large=is_large)
+        pieces.append(Piece(path, size_bytes=needed_bytes))
+
     left_bytes = room.portion_bytes
     paths = []
     for piece in in_order(pieces):

@@ -91,12 +91,14 @@ class Unneeded:
         """
         if opened.quota is None or opened.selection:
             return None
+
+        block_bytes = self._context.cache.trees.block_bytes()
         if not _may_be_portion(opened):
-            return Ration(opened.quota, root)
+            return Ration(opened.quota, root, block_bytes)
 
         cached_names = self._context.cache.trees.cached_names
         cached = await self._context.on_directory(user.uid, root, cached_names, root, user)
-        return Ration(opened.quota, root, cached)
+        return Ration(opened.quota, root, block_bytes, cached)
 
 
 def _may_be_portion(opened: Open) -> bool:

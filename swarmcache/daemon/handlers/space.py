@@ -29,7 +29,7 @@ async def answer_space(
     # A replica may be another user's, of a file about which this one must learn nothing.
     denied = await ReadAccess(context, connection).denied(list(held))
     held_bytes = sum(size_bytes for path, size_bytes in held.items() if path not in denied)
-    return [Space(free_bytes, held_bytes), End()]
+    return [Space(free_bytes, held_bytes, context.cache.trees.block_bytes()), End()]
 
 
 def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Counter[bytes]]:

@@ -181,7 +181,9 @@ class Copying:
         space = requests.space_at([os.path.realpath(path) for path in bulky.files or [bulky.name]])
         if space is None:  # the request tries the whole, and reports what is wrong with the daemon
             return room.Room(bulky.size_bytes, taken_bytes=0)
-        return room.Room(space.free_bytes + space.held_bytes, requests.cached_bytes())
+
+        available_bytes = space.free_bytes + space.held_bytes
+        return room.Room(available_bytes, requests.cached_bytes(), space.block_bytes)
 
     def _fetch_files(self, file_sets: list[_Input], paths: list[bytes]) -> None:
         """Cache these paths of some sets of files, in one request."""

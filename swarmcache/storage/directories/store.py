@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
 
+from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.base.ids import Digest, DirectoryId, VersionId
 from swarmcache.base.paths import is_below
 from swarmcache.base.units import rounded_size
@@ -55,6 +56,10 @@ class DirectoryStore:
 
     def disks(self) -> list[Registry]:
         return [directory.registry for directory in self._directories()]
+
+    def block_bytes(self) -> int:
+        """The largest block size of the disks, since any may get a new copy. Does not block."""
+        return max((disk.charges.block_bytes for disk in self.disks()), default=USUAL_BLOCK_BYTES)
 
     def find(self, directory_id: DirectoryId) -> tuple[Registry, CachedDirectory] | None:
         found = ((disk, disk.get(directory_id)) for disk in self.disks())

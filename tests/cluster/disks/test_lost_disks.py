@@ -28,8 +28,8 @@ pytestmark = [pytest.mark.box, pytest.mark.slow]
 MIB = 1 << 20
 PATIENCE_S = 60.0
 LOSS = "lost the cache directory"
-SIZES_MIB = {"ext4": 320, "xfs": 384}  # similar free space, since XFS has a large log
-MOUNT_OPTIONS = {"ext4": ["errors=remount-ro"], "xfs": []}
+SIZES_MIB = {"ext4": 320, "xfs": 384, "xfs-64k": 384}  # XFS has a large log
+MOUNT_OPTIONS = {"ext4": ["errors=remount-ro"], "xfs": [], "xfs-64k": []}
 
 
 @pytest.fixture(scope="module", autouse=True)

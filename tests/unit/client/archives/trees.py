@@ -9,11 +9,11 @@ from swarmcache.client.archives.streams import ArchiveFile, Limits
 from swarmcache.client.archives.unpack import Unpacker
 
 
-def unpack(archive, top, limit_bytes=1 << 30, on_step=lambda: None):
+def unpack(archive, top, limit_bytes=1 << 30, on_step=lambda: None, reserve=lambda *_: None):
     os.mkdir(top)
     with open(archive, "rb") as file:
         archive_file = ArchiveFile(file.fileno(), Limits(limit_bytes, on_step))
-        unpacker = Unpacker(archive_file, os.fspath(top), lambda size_bytes, inodes: None)
+        unpacker = Unpacker(archive_file, os.fspath(top), reserve)
         unpacker.unpack()
     return unpacker
 

@@ -7,7 +7,7 @@ import pytest
 from swarmcache.core.directories import portion
 from swarmcache.core.directories.revision import OverQuota, Ration, Revision
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run.room import Room
+from swarmcache.core.run.room import Room, files_that_fit
 from swarmcache.protocol.directories import Quota
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -24,8 +24,8 @@ def snapshot_of(sizes, mtimes_ns=None):
     return Snapshot(encode_snapshot(entries[name] for name in sorted(entries)))
 
 
-def cut(snapshot, portion_bytes, pieces_max=20_000, cached=frozenset()):
-    ration = Ration(Quota(0, portion_bytes, pieces_max), b"/nfs/data", cached)
+def cut(snapshot, portion_bytes, pieces_max=20_000, cached=frozenset(), block_bytes=4 * KIB):
+    ration = Ration(Quota(0, portion_bytes, pieces_max), b"/nfs/data", block_bytes, cached)
     try:
         revised = Revision({}, False, None, 0, False, ration).apply(snapshot.data, snapshot.digest)
     except OverQuota:
@@ -85,6 +85,18 @@ def test_half_of_a_dataset_of_one_and_a_half_disks_is_cached(sizes):
     part = cut(whole, Room(disk_bytes, 0).portion_bytes)
 
     assert whole.size_bytes / 2 <= part.size_bytes <= 0.9 * disk_bytes
+
+
+@pytest.mark.parametrize("block_bytes", [4 * KIB, 64 * KIB])
+def test_tiny_files_take_a_whole_block_of_the_room(block_bytes):
+    sizes = {f"{kind}/{number}": 100 for kind in range(20) for number in range(20)}
+    room = Room(200 * block_bytes, 0, block_bytes)
+
+    part = cut(snapshot_of(sizes), room.portion_bytes, block_bytes=block_bytes)
+    named = files_that_fit(room, {b"huge": GIB} | {name.encode(): 100 for name in sizes})
+
+    assert 100 < part.files <= 180
+    assert 100 < len(named) <= 180
 
 
 def test_an_environment_comes_before_data_and_its_packages_are_not_split():

@@ -117,7 +117,7 @@ def test_without_room_the_directories_behind_links_are_given_up_first():
 
 def test_without_room_ever_smaller_portions_are_tried():
     shards = [Entry(b"shard%02d" % number, Kind.FILE, 1 << 30) for number in range(40)]
-    request = Request(ration=Ration(Quota(None, 20 << 30, 100), b"/nfs/data"))
+    request = Request(ration=Ration(Quota(None, 20 << 30, 100), b"/nfs/data", 4096))
     request.scan(scanned(*shards))
 
     for size_gib in (40, 19, 9, 4, 2):
