@@ -58,3 +58,6 @@ class CopyModes:
     def _follows(self, source_mode: int) -> bool:
         """Whether a copy takes its mode from its source."""
         return self.like_source and source_mode != UNKNOWN
+
+
+OWN_MODES = CopyModes(like_source=True, editable=True)  # of a copy that one user has and may edit

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
+_SHARED_MODES = (0o444, 0o555)  # of a permanent daemon's copies, whatever their originals have
 
 
 class Modes:
@@ -57,7 +58,8 @@ class Modes:
                 return stat.S_IMODE(original_status.st_mode), ""
 
         # The original is missing. If the entry is a copy of it, it may have been private.
-        if is_sticky or not (is_directory or self._is_of_job(top, real_path, status)):
+        may_be_copy = is_sticky if is_directory else self._may_be_copy(top, real_path, status)
+        if may_be_copy:
             return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
         return mode, ""
 
@@ -69,16 +71,19 @@ class Modes:
             return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
         return None
 
-    def _is_of_job(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
-        """Whether a job has written a file in this user's directory of a cache."""
+    def _may_be_copy(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
+        """Whether a file in a cache may be a copy, even a renamed one, which no record lists."""
+        if stat.S_IMODE(status.st_mode) in _SHARED_MODES or status.st_uid != os.geteuid():
+            return True
+
         with IMPORTING:
             from swarmcache.records.reader import RecordReader
 
         with suppress(OSError):
             if top not in self._readers:
                 self._readers[top] = RecordReader(top)
-            return self._readers[top].is_of_job(path, status)
-        return False
+            return not self._readers[top].is_of_job(path, status)
+        return True
 
     def close(self) -> None:
         """Close the records of caches. ``of`` opens them again if it needs them."""

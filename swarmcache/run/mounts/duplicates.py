@@ -14,13 +14,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmcache.core.copy_modes import CopyModes, source_mode
+from swarmcache.core.copy_modes import OWN_MODES, source_mode
 from swarmcache.core.run.mount_modes import duplicable
 from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 
 _DIRECTORY = b".swarmcache-duplicates"
-_MODES = CopyModes(like_source=True, editable=True)  # those of a job's own daemon
 
 
 class Duplicates:
@@ -54,7 +53,7 @@ def _duplicate(copy: bytes, duplicate: bytes, original: os.stat_result) -> None:
     """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
     os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
     status = os.stat(copy)
-    mode = _MODES.of(bool(status.st_mode & stat.S_IXUSR), source_mode(original.st_mode))
+    mode = OWN_MODES.of(bool(status.st_mode & stat.S_IXUSR), source_mode(original.st_mode))
 
     with open(duplicate, "xb") as target:  # an existing one may be mounted
         try:

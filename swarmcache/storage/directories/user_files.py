@@ -24,7 +24,7 @@ from typing import Self
 from swarmcache.base import procfs
 from swarmcache.base.confined import UNREACHABLE, link_descriptor, open_within, status_within
 from swarmcache.base.paths import with_ancestors
-from swarmcache.core.copy_modes import CopyModes
+from swarmcache.core.copy_modes import OWN_MODES, CopyModes
 from swarmcache.core.directories.snapshot import Entry, PackedFile
 from swarmcache.core.provenance import has_mtime
 from swarmcache.fs.disk_calls import (
@@ -306,8 +306,10 @@ class UserFiles:
         """Set a new file's times and mode, and give a writable one to the user if possible."""
         mode = self.modes.of(entry.executable, entry.mode)
         can_give = self._daemon_uid in (0, self.user.uid)
-        if writable:
-            mode |= 0o200 if can_give else 0o222  # the directory's ACL keeps other users out
+        if writable and can_give:
+            mode = OWN_MODES.of(entry.executable, entry.mode)
+        elif writable:
+            mode |= 0o222  # the directory's ACL keeps other users out
         os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
         os.fchmod(fd, mode)
         if writable and can_give:

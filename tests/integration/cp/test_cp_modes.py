@@ -67,6 +67,39 @@ def test_without_its_original_the_result_is_private(client, original):
     assert [each.notes for each in outcomes if each.notes] == [[PRIVATE]] * 2
 
 
+@pytest.mark.parametrize(("name", "mode"), [("open/secret", 0o600), ("team/tool", 0o700)])
+@pytest.mark.parametrize("give_name", [os.rename, os.link, shutil.copy])
+def test_a_copy_under_another_name_gives_a_private_result(client, original, give_name, name, mode):
+    copy, result = client.get(original / name, strict=True), original.with_name("result")
+    give_name(copy, f"{copy}.old")
+
+    [outcome] = cp(f"{copy}.old", result, register=False)
+
+    assert (stat.S_IMODE(result.stat().st_mode), outcome.notes) == (mode, [PRIVATE])
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_a_renamed_writable_copy_gives_the_mode_of_its_original(client, original, name):
+    copy = Path(client.get(original, writable=[name], strict=True))
+    renamed = (copy / name).rename(copy / "renamed")
+
+    cp(renamed, result := original.with_name("result"), register=False)
+
+    assert stat.S_IMODE(result.stat().st_mode) == FILES[name]
+
+
+@pytest.mark.as_root
+def test_a_writable_copy_of_a_daemon_under_another_account_gives_a_private_result(client, original):
+    copy = Path(client.get(original, writable=["secret"], strict=True), "open/secret")
+    renamed = copy.rename(copy.with_name("renamed"))
+    os.chown(renamed, 60001, -1)
+    renamed.chmod(0o666)
+
+    cp(renamed, result := original.with_name("result"), register=False)
+
+    assert stat.S_IMODE(result.stat().st_mode) == 0o600
+
+
 def test_the_result_of_an_unpacked_archive_is_open(client, original):
     with tarfile.open(archive := original.with_suffix(".tar"), "w") as tar:
         tar.add(original / "open/a", "sub/a")
