@@ -55,7 +55,7 @@ class _Pending:
     """A task that awaits its reply.
 
     ``segment``: the encoded segment if the task is a ``ReadPack``, whose end ``Grants`` decides.
-    ``place``: that of its pack in the inbox. Without a reply it stays taken, as this object does.
+    ``place``: that of its pack in the inbox. Without a reply it stays taken until ``close``.
     """
 
     payload_max_bytes: int
@@ -143,9 +143,11 @@ class Channel:
         await self._outbox.join()
 
     def close(self) -> None:
-        """Close the socket. Call it when ``serve`` has ended."""
+        """Close the socket and release the inbox. Call it when ``serve`` has ended."""
         self._end()
         self._inbox = None
+        for pending in self._pending.values():
+            pending.place = None
         with self._socket:
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -167,13 +169,13 @@ class Channel:
     async def read_pack(self, segment: Segment, lease_id: int) -> ReadData:
         """Have the client read a pack. Raises SourceChanged, SourceFailed, LeaseExpired."""
         task, ended = self.next_task(), self._loop.create_future()
-        place = None if self._inbox is None else self._inbox.take()
-        pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data, place)
+        pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data)
+        pending.place = None if self._inbox is None else self._inbox.take()
         self._submit(grants.ReadWanted(task, lease_id))
 
         reply, payload = await _result(pending)
-        if reply.in_inbox and place is not None:
-            return partial(place.copy_out, segment.pack_bytes)
+        if reply.in_inbox and pending.place is not None:
+            return partial(pending.place.copy_out, segment.pack_bytes)
         if len(payload) != segment.pack_bytes:
             raise SourceFailed("the client sent a pack of the wrong size")
         return lambda: payload

@@ -195,6 +195,9 @@ class RequestDriver:
         """Perform an operation; submit its result or failure unless the request is releasing."""
         try:
             event = await self._perform(operation)
+        except asyncio.CancelledError as cancellation:
+            drop_tracebacks(cancellation)
+            raise
         except Exception as error:
             if isinstance(error, SourceChanged):
                 log.info("%r has changed: %s", os.fsdecode(self._source.root), error)

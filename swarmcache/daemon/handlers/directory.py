@@ -26,6 +26,7 @@ from swarmcache.fs.disk_calls import SharedFile
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
 from swarmcache.records.record import CachedDirectory
+from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.storage.directories.registry import Registry
 
 log = logging.getLogger(__name__)
@@ -73,6 +74,7 @@ class DirectoryHandler:
                 while isinstance(cause, BaseExceptionGroup):
                     cause = cause.exceptions[0]
                 log.info("a directory request of %s ended: %r", connection.user.name, cause)
+                drop_tracebacks(cause)
         finally:
             directory.release()
             channel.close()

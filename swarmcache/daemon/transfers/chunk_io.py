@@ -49,6 +49,7 @@ def read_failure(effect: events.ReadRange, error: BaseException) -> events.Range
     if not isinstance(error, SwarmcacheError):
         log.error("cannot read a range", exc_info=error)
         return events.RangeReadFailed(*lease, f"internal error: {error}")
+    drop_tracebacks(error)
     changed = isinstance(error, errors.SourceChanged)
     unreadable = isinstance(error, EntryUnreadable)
     return events.RangeReadFailed(*lease, str(error), changed, unreadable)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.local.user_names import user_name
+from swarmcache.base.path_expansion import user_name
 from testbed import fork_server
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
