@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import VersionId
+from swarmcache.base.path_expansion import user_name
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.config import Config
@@ -50,7 +51,6 @@ from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.job_options import JobOptions
 from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.local.socket_activation import check_passed
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.mounts import misplaced_cache

@@ -7,10 +7,17 @@ from dataclasses import dataclass
 
 from swarmcache.chunks import choose_chunk_size
 from swarmcache.config import TransferSettings
-from swarmcache.core.eviction import Policy, least_recently_used, replicas_elsewhere_first
+from swarmcache.core.eviction import Candidate, Policy, Worth, replicas_elsewhere_first
 
 FILE_SERVER = "nfs01:/export"
 USER = "user"
+
+
+def least_recently_used(candidate: Candidate, now_s: float) -> Worth:
+    """Plain LRU."""
+    return (candidate.last_used_s - now_s,)
+
+
 # Eviction policies: the daemons' own, which considers replicas on other nodes, and plain LRU.
 POLICIES: dict[str, Policy] = {"cluster": replicas_elsewhere_first, "lru": least_recently_used}
 

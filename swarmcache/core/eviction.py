@@ -5,7 +5,7 @@ the victims. A policy is one small function, so that alternatives can be compare
 
 Daemons use ``replicas_elsewhere_first``: LRU, modified to prefer replicas that another node also
 has. Those can be fetched again from a peer, while the last replica costs a read from the file
-server. Without information about other nodes it equals ``least_recently_used``.
+server. Without information about other nodes it is plain LRU.
 
 Invariant: the victims free enough, and none of them is redundant. If all candidates together are
 not enough, none is chosen.
@@ -45,11 +45,6 @@ class Candidate:
 Worth = tuple[float, ...]
 # A replica's sort key at ``now_s``; the lowest is evicted first.
 Policy = Callable[[Candidate, float], Worth]
-
-
-def least_recently_used(candidate: Candidate, now_s: float) -> Worth:
-    """Plain LRU."""
-    return (candidate.last_used_s - now_s,)
 
 
 def replicas_elsewhere_first(candidate: Candidate, now_s: float) -> Worth:

@@ -337,11 +337,6 @@ class ChunkServer:
         """The number of peers being served."""
         return len(self._busy)
 
-    @property
-    def connection_count(self) -> int:
-        """The number of connections, including unauthenticated ones."""
-        return len(self._unauthenticated) + len(self._idle) + len(self._busy)
-
     def _accept(self) -> None:
         for _ in range(ACCEPT_BATCH):
             if self._listener is None:

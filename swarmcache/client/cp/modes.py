@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Container
 from contextlib import suppress
 
 from swarmcache.base.copies import is_user_directory
 from swarmcache.base.job_mounts import own_points
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
+from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -67,7 +67,7 @@ class Modes:
         """The result of ``of`` if ``run --mount`` hides the original at a path."""
         if path in self._mounted:
             return self._mounted[path], ""
-        if self._mounted and _is_below_any(path, self._mounted):
+        if self._mounted and any(above in self._mounted for above in with_ancestors(path)):
             return mode & stat.S_IRWXU | stat.S_IWUSR, _HIDDEN
         return None
 
@@ -102,9 +102,3 @@ class Modes:
         for path in reversed(unknown):
             top = self._tops[path] = top or (path if is_user_directory(path, root_uid) else b"")
         return top
-
-
-def _is_below_any(path: bytes, directories: Container[bytes]) -> bool:
-    while (path := path.rpartition(b"/")[0]) and path not in directories:
-        pass
-    return bool(path)

@@ -10,12 +10,12 @@ import time
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import VersionId
+from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.events import Scanned
 from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.directories.snapshot import SNAPSHOT_MAX_BYTES, DirectorySource, Snapshot
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.disk import User
 from swarmcache.errors import BadMessage, NotCached
 from swarmcache.protocol.control import PlacedTree

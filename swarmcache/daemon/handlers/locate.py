@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
+from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
@@ -38,7 +39,6 @@ from swarmcache.core.node.queries.holder_survey import (
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.sources.adoption import adopted_version
 from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.disk import User

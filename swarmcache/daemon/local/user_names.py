@@ -7,9 +7,9 @@ its own thread, and only that user's clients wait.
 from __future__ import annotations
 
 import asyncio
-import pwd
 from collections.abc import Callable
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.runtime.executor import BulkheadPool
 
 # The cache's TTL: one lookup for a job's many clients, yet a rename takes effect soon.
@@ -63,11 +63,3 @@ class UserNames:
     def _forget(self, uid: int, name: asyncio.Future[str]) -> None:
         if self._names.get(uid) is name:
             del self._names[uid]
-
-
-def user_name(uid: int) -> str:
-    """The user's name, or the uid as text if there is none. May block."""
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 from msgspec import structs
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.base.units import rounded_size
 from swarmcache.config.loading import load_site
 from swarmcache.config.running import site_values
@@ -18,7 +19,6 @@ from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.keeper import SiteKeeper
 from swarmcache.core.site_list.owners import owner_of
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.site_list.get_process import GetProcess
 from swarmcache.disk import User
 from swarmcache.errors import ConfigError, LocalError, ReasonCode

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Protocol
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.core.site_list.owners import OWNER_MIN, OWNER_NAME
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.protocol.local import CachedFile, Outcome
 
 FETCHED = "it is being fetched, and was left alone"

@@ -7,6 +7,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from simulations.model.settings import least_recently_used
 from swarmcache.core.eviction import (
     AGE_MIN_S,
     WANTED_S,
@@ -14,7 +15,6 @@ from swarmcache.core.eviction import (
     Policy,
     Worth,
     choose_victims,
-    least_recently_used,
     replicas_elsewhere_first,
 )
 

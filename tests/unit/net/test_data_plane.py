@@ -121,7 +121,7 @@ async def serving(
         yield "127.0.0.1", port
     finally:
         await server.stop()
-        assert server.connection_count == 0
+        assert not (server._unauthenticated or server._idle or server._busy)
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.config import load
 from swarmcache.core.node.events import (
     AnswerHolders,
@@ -26,7 +27,6 @@ from swarmcache.daemon.handlers.cache import REQUESTS_PER_USER_MAX, CacheHandler
 from swarmcache.daemon.local import dispatch
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalServer
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.stored import selection
 from swarmcache.daemon.transfers.files import FileTransfers

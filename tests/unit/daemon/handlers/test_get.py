@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal
@@ -23,7 +24,6 @@ from swarmcache.daemon.handlers import status
 from swarmcache.daemon.handlers.get import Holds
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalConnection, LocalServer
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.disk import Cache
 from swarmcache.protocol.local import AnyRequest, Cached, StatusOf
 from swarmcache.storage.cache_dir import CacheDir

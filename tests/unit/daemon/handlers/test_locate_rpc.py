@@ -12,10 +12,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from swarmcache.base.path_expansion import user_name
 from swarmcache.base.units import HostPort
 from swarmcache.core.node.queries.holder_survey import HolderSurvey
 from swarmcache.daemon.handlers.locate import LocateHandler, run_survey
-from swarmcache.daemon.local.user_names import user_name
 from swarmcache.disk import Cache
 from swarmcache.errors import AuthenticationFailed, BadMessage, PeerUnavailable
 from swarmcache.net.http import serving_http
