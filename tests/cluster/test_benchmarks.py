@@ -56,7 +56,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
         ("width --cases small_files", 4),
         pytest.param("site_users", 3, marks=pytest.mark.box),
-        pytest.param("soak", 8, marks=pytest.mark.as_root),
+        pytest.param("soak", 9, marks=pytest.mark.as_root),
     ],
 )
 def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> None:

@@ -2,8 +2,8 @@
 
 Five users on three nodes get changing sources through caches that evict all the time. Clients, the
 tracker and two of the daemons are killed and suspended, and their workers are killed. The third
-daemon is sampled between the rounds. The tracker is killed only in the first half, so that its
-growth shows in the second.
+daemon is sampled between the rounds, and its descriptors are counted when it is idle at the end.
+The tracker is killed only in the first half, so that its growth shows in the second.
 
 The logs and ``samples.jsonl`` are written as the run goes, into a directory that stays.
 """
@@ -19,9 +19,9 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.cases.soak import users
+from benchmarks.cases.soak import descriptors, users
 from benchmarks.cases.soak.datasets import MIB
-from benchmarks.cases.soak.rounds import ACTIVITIES, FAULT, Rounds
+from benchmarks.cases.soak.rounds import ACTIVITIES, FAULT, UNDISTURBED_NODE, Rounds
 from benchmarks.cases.soak.samples import Sample, growth_figures, medians_table, take_sample
 from benchmarks.cases.soak.site import Site
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
@@ -29,6 +29,7 @@ from benchmarks.tools.report import Figure, Options, Skipped, Spread
 MINUTES = 5.0
 CACHE_BYTES = 350 * MIB  # about two minutes of downloads, and room for the largest round
 PAUSE_S = 6.0  # after each round, so that all processes together take about 0.3 cores
+IDLE_MAX_S = 70.0  # by then an idle daemon has closed all that it keeps only for a while
 ROUNDS_MIN = len(ACTIVITIES) // 2  # each activity once
 
 
@@ -38,6 +39,7 @@ def measure(options: Options) -> list[Figure]:
         raise Skipped("it needs root, to act as several users")
     duration_s = 60 * (options.minutes or (0 if options.quick else MINUTES))
     pause_s = 0.0 if options.quick else PAUSE_S
+    idle_max_s = 0.0 if options.quick else IDLE_MAX_S
     logs = Path(tempfile.mkdtemp(prefix="soak-logs-"))
     print(f"logs and samples: {logs}", file=sys.stderr, flush=True)
 
@@ -47,12 +49,16 @@ def measure(options: Options) -> list[Figure]:
         directory.chmod(0o755)
         site = Site(directory.resolve(), logs, options.command, CACHE_BYTES)
         site.start(stack)
+        daemon = site.daemons[UNDISTURBED_NODE].process.pid
+        at_start = descriptors.count_by_kind(daemon, site.data_ports)
 
         events = stack.enter_context((logs / "events.log").open("w", buffering=1))
         rounds = Rounds(site, options.seed, events, quick=options.quick)
         samples = _play(site, rounds, duration_s, pause_s, logs / "samples.jsonl")
+        idle = descriptors.count_when_idle(daemon, site.data_ports, at_start, idle_max_s)
 
     print(medians_table(samples), file=sys.stderr)
+    print(descriptors.kinds_table(idle, at_start), file=sys.stderr)
     harm = f"{rounds.disturbances} disturbances, {rounds.killed_workers} killed workers"
     print(f"{harm}; {dict(rounds.outcomes)}", file=sys.stderr)
     tracebacks = sum(server.log.read_bytes().count(b"Traceback") for server in site.servers)
@@ -64,7 +70,7 @@ def measure(options: Options) -> list[Figure]:
     cached = Spread.of([rounds.outcomes[users.CACHED]])
     actions = Spread.of([rounds.outcomes.total()])
     served = Figure("soak: actions served from the cache", cached, "", "all actions", actions)
-    return [*growth_figures(samples), served]
+    return [*growth_figures(samples), descriptors.idle_figure(idle, at_start), served]
 
 
 def _play(

@@ -30,12 +30,14 @@ WORKER_PAUSE_MAX_S = 0.5
 QUICK_SCALE = 0.01
 FAULT = "fault"
 
+Action = Callable[[User, Dataset], str]
+
 
 @dataclass(frozen=True, slots=True)
 class Activity:
     """An action, and the datasets that it is applied to."""
 
-    action: Callable[[User, Dataset], str]
+    action: Action
     shape: Shape
 
 
@@ -52,6 +54,15 @@ ACTIVITIES = (
     Activity(users.run_mounted, Shape(100, 2, 8 * MIB)),
     Activity(users.copy_and_get, Shape(10, 2, 8 * MIB)),
 )
+
+
+def outcome_of_failure(action: Action, user: User, code: int, victim: Server | User | None) -> str:
+    """The outcome of a command's exit code. ``victim``: who was killed or suspended meanwhile."""
+    if victim is user and code == -signal.SIGKILL:
+        return users.KILLED
+    if victim is user.site.daemons[user.node] and action is users.extract:
+        return users.NOT_EXTRACTED  # there is no original directory to fall back to
+    return FAULT
 
 
 class Rounds:
@@ -73,11 +84,13 @@ class Rounds:
         self._datasets: dict[tuple[Activity, int], Dataset] = {}
         self._numbers = itertools.count()
         self._due: list[Activity] = []
+        self._victim: Server | User | None = None  # of this round
 
     def play(self, *, may_kill_tracker: bool) -> None:
         """Play one round. All servers run again afterwards."""
         disturbed = self._rng.random() < DISTURBED_SHARE or not self.disturbances
         kills_worker = self._rng.random() < WORKER_KILL_SHARE
+        self._victim = None
         jobs = []
         for activity in self._next_activities():
             dataset = self._prepare(activity)
@@ -124,12 +137,7 @@ class Rounds:
         try:
             outcome = activity.action(user, dataset)
         except users.CommandFailed as error:
-            if user.disturbed and error.code == -signal.SIGKILL:
-                outcome = users.KILLED
-            elif activity.action is users.extract:
-                outcome = users.NOT_EXTRACTED  # its fallback: there is no original directory
-            else:
-                outcome = FAULT
+            outcome = outcome_of_failure(activity.action, user, error.code, self._victim)
             problem = str(error)
         except (users.Fault, OSError) as error:
             outcome, problem = FAULT, str(error)
@@ -154,6 +162,7 @@ class Rounds:
         process = victim.process
         if process is None:
             return
+        self._victim = victim
         name = victim.log.stem if isinstance(victim, Server) else "a client"
         self._note(f"{'killing' if kill else 'suspending'} {name} for {outage_s:.1f} s")
         if not kill:

@@ -14,7 +14,7 @@ from benchmarks.tools.report import Figure, Spread
 
 PERIODS = 12  # ten minutes each in two hours
 RATIO_MAX = 1.05
-# With their units. The first three have the target.
+# With their units. The first two have the target; ``descriptors`` has that for the third.
 QUANTITIES = {
     "daemon memory": "MiB",
     "daemon threads": "",
@@ -73,7 +73,7 @@ def growth_figures(samples: Sequence[Sample]) -> list[Figure]:
         last = Spread.of([sample[name] for sample in periods[-1]])
         middle = Spread.of([sample[name] for sample in periods[PERIODS // 2]])
         figures.append(Figure(f"soak: {name} at the end", last, unit, "after the half", middle))
-    return [figure.with_ratio_max(RATIO_MAX) for figure in figures[:3]] + figures[3:]
+    return [figure.with_ratio_max(RATIO_MAX) for figure in figures[:2]] + figures[2:]
 
 
 def _status(pid: int, field: str) -> int:

@@ -86,6 +86,7 @@ class Site:
         self.scratch.mkdir()
         self.scratch.chmod(0o1777)
         tracker_port, *daemon_ports = _free_port_pairs(1 + NODES)
+        self.data_ports = [port + 1 for port in daemon_ports]
         self._write_settings(tracker_port)
 
         state = ["--state-dir", str(self.directory / "tracker")]

@@ -1,0 +1,76 @@
+"""The checks of the soak pass for a sound daemon, and fail for a faulty one."""
+
+import os
+import signal
+import socket
+import subprocess
+from collections import Counter
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from benchmarks.cases.soak import descriptors, users
+from benchmarks.cases.soak.rounds import FAULT, outcome_of_failure
+from swarmcache.runtime.buffers import new_shared_memory
+
+OPENERS = {
+    "files": lambda: os.open(__file__, os.O_RDONLY),
+    "shared memory": lambda: new_shared_memory(1),
+    "other sockets": lambda: socket.socket().detach(),
+}
+SITE = SimpleNamespace(tracker=object(), daemons=[object(), object()])
+USER = users.User(SITE, node=1, uid=1, disturbed=True)
+
+
+def counts_of_process_with(fds, data_ports=()):
+    pipe = subprocess.PIPE
+    with subprocess.Popen(["cat"], stdin=pipe, stdout=pipe, pass_fds=fds, bufsize=0) as process:
+        process.stdin.write(b"started\n")
+        process.stdout.readline()
+        return descriptors.count_by_kind(process.pid, data_ports)
+
+
+@pytest.mark.parametrize("kind", OPENERS)
+def test_one_leaked_descriptor_misses_the_target(kind):
+    at_start = counts_of_process_with([])
+    leaked = OPENERS[kind]()
+    idle = counts_of_process_with([leaked])
+    os.close(leaked)
+
+    assert descriptors.excess(idle, at_start) == {kind: 1}
+    assert not descriptors.idle_figure(idle, at_start).met
+
+
+@pytest.mark.parametrize(("beyond_the_pools", "met"), [(0, True), (1, False)])
+def test_connections_to_peers_may_stay_up_to_the_size_of_the_pools(beyond_the_pools, met):
+    with ExitStack() as stack:
+        host, port = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()
+        connection = stack.enter_context(socket.create_connection((host, port)))
+        count = descriptors.POOLED_MAX + beyond_the_pools
+        fds = [stack.enter_context(connection.dup()).fileno() for _ in range(count)]
+        idle = counts_of_process_with(fds, [port])
+
+    assert descriptors.idle_figure(idle, counts_of_process_with([])).met is met
+
+
+def test_fewer_of_one_kind_do_not_hide_more_of_another():
+    at_start = Counter({"files": 3, "other sockets": 3})
+
+    assert not descriptors.idle_figure(Counter({"files": 4}), at_start).met
+
+
+@pytest.mark.parametrize(
+    ("action", "code", "victim", "outcome"),
+    [
+        (users.extract, 1, SITE.daemons[1], users.NOT_EXTRACTED),
+        (users.extract, 1, SITE.daemons[0], FAULT),
+        (users.extract, 1, SITE.tracker, FAULT),
+        (users.extract, 1, None, FAULT),
+        (users.get_files, 1, SITE.daemons[1], FAULT),
+        (users.get_files, -signal.SIGKILL, USER, users.KILLED),
+        (users.get_files, -signal.SIGKILL, SITE.tracker, FAULT),
+    ],
+)
+def test_a_failure_is_excused_only_by_its_own_disturbance(action, code, victim, outcome):
+    assert outcome_of_failure(action, USER, code, victim) == outcome
