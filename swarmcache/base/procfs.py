@@ -20,6 +20,7 @@ class MountInfo(NamedTuple):
     """One line of a ``mountinfo`` file. Paths and the source keep their octal escapes."""
 
     mount_id: int
+    parent_id: int
     device: bytes  # MAJOR:MINOR
     root: bytes
     point: bytes
@@ -31,8 +32,8 @@ class MountInfo(NamedTuple):
 def parse_mountinfo(text: bytes) -> Iterator[MountInfo]:
     for line in text.split(b"\n")[:-1]:
         before, _, after = line.partition(b" - ")
-        mount_id, _, device, root, point = before.split(b" ")[:5]
-        yield MountInfo(int(mount_id), device, root, point, *after.split(b" ")[:3])
+        mount_id, parent_id, device, root, point = before.split(b" ")[:5]
+        yield MountInfo(int(mount_id), int(parent_id), device, root, point, *after.split(b" ")[:3])
 
 
 def read_mountinfo(process: str = "/proc/self") -> list[MountInfo]:

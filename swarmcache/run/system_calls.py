@@ -13,7 +13,7 @@ from swarmcache.base.libc import last_error, libc
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
-_MNT_DETACH = 2
+_MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
 
 
@@ -67,7 +67,8 @@ def make_read_only(point: bytes) -> None:
 
 
 def unmount(point: bytes) -> None:
-    _check(libc.umount2(point, _MNT_DETACH))
+    """Detach a mount, which may be on a symbolic link. Open files keep working."""
+    _check(libc.umount2(point, _MNT_DETACH | _UMOUNT_NOFOLLOW))
 
 
 def open_inotify() -> int:

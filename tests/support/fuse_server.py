@@ -64,6 +64,7 @@ class FuseServer:
     """Mounted at ``point``, with the mount source ``source``, for the duration of a ``with`` block.
 
     ``attr_cache_s``: how long the kernel trusts names and attributes, like NFS's ``actimeo``.
+    ``name_cache_s``: a longer time for names.
     ``direct_io``: read() bypasses the page cache, as on BeeGFS. ``latency_s``: the delay of each
     read. ``root_squash``: root may not look names up. ``private_to``: the mount belongs to this uid
     and lacks ``allow_other``. ``on_read`` is called with each ``Read`` before its data is taken; an
@@ -78,6 +79,7 @@ class FuseServer:
         source: str = "server:/export",
         *,
         attr_cache_s: int = 0,
+        name_cache_s: int = 0,
         direct_io: bool = False,
         latency_s: float = 0.0,
         root_squash: bool = False,
@@ -86,6 +88,7 @@ class FuseServer:
         self.point = point
         self.source = source
         self.attr_cache_s = attr_cache_s
+        self.name_cache_s = name_cache_s
         self.direct_io = direct_io
         self.latency_s = latency_s
         self.root_squash = root_squash
@@ -94,7 +97,8 @@ class FuseServer:
         self.files: dict[str, Inode] = {}
         self.reads: list[Read] = []
         self.concurrent_reads_max = self.getattrs = self.lookups = 0
-        self._inodes = {ROOT_NODE: Inode(ROOT_NODE, b"", 0, 0, stat.S_IFDIR | 0o755)}
+        self.directory = Inode(ROOT_NODE, b"", 0, 0, stat.S_IFDIR | 0o755)
+        self._inodes = {ROOT_NODE: self.directory}
         self._concurrent_reads = 0
         self._lock = threading.Lock()
         self._threads = [threading.Thread(target=self._serve, daemon=True) for _ in range(THREADS)]
@@ -175,7 +179,8 @@ class FuseServer:
         if name not in self.files:
             raise OSError(errno.ENOENT, "no such file")
         inode, valid_s = self.files[name], self.attr_cache_s
-        return struct.pack("<4Q8x", inode.number, 0, valid_s, valid_s) + _attributes(inode)
+        name_valid_s = max(valid_s, self.name_cache_s)
+        return struct.pack("<4Q8x", inode.number, 0, name_valid_s, valid_s) + _attributes(inode)
 
     def _list(self, first: int, size_bytes: int) -> bytes:
         listing = b""

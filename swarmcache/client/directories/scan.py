@@ -4,6 +4,8 @@ A file costs one ``lstat``, for which NFS needs no call if the listing has refre
 (``listings.py``). Afterwards the directories are checked again, and the scan is repeated if one has
 changed, so that a subdirectory that was swapped does not give a mixture. Symbolic links are
 resolved here; the daemon never looks at the source.
+
+Other nodes use the snapshot too, so an entry with a stale name becomes a link to the original.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ from swarmcache.core.directories.snapshot import (
     encode_snapshot,
 )
 from swarmcache.errors import SourceChanged
+from swarmcache.fs.stale_names import StaleNames
 from swarmcache.protocol.directories import Scan
 from swarmcache.runtime.file_workers.operations import FILE, StatusFields, examine, fields_of
 from swarmcache.runtime.file_workers.pool import Gate, file_workers
@@ -55,6 +58,7 @@ KERNEL_PREFIXES = (b"/dev/", b"/proc/", b"/sys/")
 _DANGLING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _READABLE_BY_ALL = stat.S_IRGRP | stat.S_IROTH
+_STALE = "it was replaced, but the node that scanned it still saw the old file"
 
 Marks = tuple[int, int, int]  # inode, mtime and ctime of a directory
 
@@ -138,6 +142,8 @@ class _Scanner:
         self._names_per_task = TASK_ITEMS_MAX if is_local else NAMES_PER_TASK
         self._listings = Listings(gate)
         self._names = Names()  # not those of the request: they are older than the scan
+        self._stale_names = StaleNames(self._types.of, gate)
+        self._listed_inodes: dict[bytes, int] = {}  # of names that may be stale, until examined
         self._uid = os.geteuid()
         self.records = ScanRecords()
         self._directories: list[tuple[bytes, Marks]] = []
@@ -252,7 +258,7 @@ class _Scanner:
         They wait, because old NFS clients start a listing again if an entry is refreshed meanwhile.
         """
         if not self._listings.may_refresh(device):
-            return self._read_names(prefix, fd), []
+            return self._read_names(prefix, fd, device), []
         stale: list[bytes] = []
         current: list[bytes] = []
         for batch in self._listings.read(fd, device, ENTRIES_MAX + 1):
@@ -293,14 +299,18 @@ class _Scanner:
         for name, fields in self._add_ordinary_files(region, examined):
             yield name, Status._make(fields)
 
-    def _read_names(self, prefix: bytes, fd: int) -> list[bytes]:
+    def _read_names(self, prefix: bytes, fd: int, device: int) -> list[bytes]:
         names: list[bytes] = []
         with os.scandir(fd) as listing:
-            while batch := [entry.name for entry in islice(listing, NAMES_PER_READ)]:
+            while batch := list(islice(listing, NAMES_PER_READ)):
                 self._gate()
                 self._require_room(len(names))
-                encoded = os.fsencode("/".join(batch)).split(b"/")
+                encoded = os.fsencode("/".join([entry.name for entry in batch])).split(b"/")
                 names += [prefix + name for name in encoded if not is_transient(name)]
+
+                if self._stale_names.are_possible_on(device):
+                    for name, entry in zip(encoded, batch, strict=True):
+                        self._listed_inodes[prefix + name] = entry.inode()
         return names
 
     def _require_room(self, entries: int) -> None:
@@ -334,6 +344,9 @@ class _Scanner:
             elif result != errno.ENOENT:  # removed since the listing, which ``recheck`` notices
                 self._add_original(name, OSError(result, os.strerror(result)))
 
+        if self._listed_inodes:
+            examined = self._without_stale(examined, device)
+
         for name, fields in self._add_ordinary_files(region, examined):
             status = Status._make(fields)
             try:
@@ -344,6 +357,22 @@ class _Scanner:
                 continue
             except OSError as error:
                 self._add_original(name, error)
+
+    def _without_stale(self, examined: list[Examined], device: int) -> list[Examined]:
+        """Record the stale names as links to the original, and return the others."""
+        current = []
+        for name, fields in examined:
+            status = Status._make(fields)
+            listed_inode = self._listed_inodes.pop(name, status.st_ino)
+            if status.st_dev == device and status.st_ino != listed_inode:
+                self._add_original(name, _STALE)
+            else:
+                current.append((name, fields))
+        return current
+
+    def _is_stale(self, path: bytes, target: Status) -> bool:
+        """Whether a path has reached its target through a stale name. Raises OSError."""
+        return self._stale_names.are_possible_on(target.st_dev) and self._stale_names.are_on(path)
 
     def _without_unneeded(self, names: list[bytes]) -> list[bytes]:
         """Record the unneeded names as links to the original, and return the others."""
@@ -380,10 +409,12 @@ class _Scanner:
     def _select(self, names: Sequence[bytes]) -> None:
         for name in names:
             try:
-                self._names.enter(os.path.dirname(os.path.join(self._root.path, name)))
+                path = os.path.join(self._root.path, name)
+                self._names.enter(os.path.dirname(path))
                 status = self._status(name)
                 small = stat.S_ISREG(status.st_mode) and status.st_size <= PACKED_FILE_MAX_BYTES
-                if small and status.st_dev == self._root.status.st_dev:
+                can_be_packed = small and status.st_dev == self._root.status.st_dev
+                if can_be_packed and not self._is_stale(path, status):
                     self._add_file(name, b"", status)
             except OSError:
                 continue  # the request for the single file reports the error
@@ -464,6 +495,8 @@ class _Scanner:
         elif self._is_system(target, status):
             direct = text.startswith((*SYSTEM_PREFIXES, *KERNEL_PREFIXES))
             self.records.add(replace(link, target=text if direct else target))
+        elif self._is_stale(path, status):
+            self._add_original(name, _STALE)
         elif stat.S_ISREG(status.st_mode):
             self._add_file(name, target, status)
         elif stat.S_ISDIR(status.st_mode):

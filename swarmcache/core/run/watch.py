@@ -5,7 +5,7 @@ server. And a cache disk that fails hides healthy originals. An inspection finds
 request to the file server. ``run/watch/watcher.py`` is the driver.
 
 Invariant: only a mount that has vanished costs the file server anything, and no copy on a failed
-disk is mounted again.
+disk, or at or below a dropped point, is mounted again.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from random import Random
 
 from msgspec import Struct
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.core.run.retries import pauses_s
 from swarmcache.protocol.run import Link, Mount
 
@@ -31,6 +32,12 @@ class DiskFailed(Struct):
     """A cache disk returns errors."""
 
     disk: bytes
+
+
+class Dropped(Struct):
+    """These points were unmounted, because their names had become stale."""
+
+    points: Collection[bytes]
 
 
 class MountsListed(Struct):
@@ -68,7 +75,7 @@ class Abandon(Struct):
     links: list[Link]
 
 
-Event = Added | DiskFailed | MountsListed | Remounted | TimePassed
+Event = Added | DiskFailed | Dropped | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Abandon
 
 
@@ -79,6 +86,7 @@ class Watch:
         self.mounts: dict[bytes, Mount] = {}  # by mount point
         self.links: dict[int, Link] = {}  # by the index of their input
         self.disks: set[bytes] = set()
+        self.dropped: set[bytes] = set()
         self._rng = rng
         self._vanished: set[bytes] = set()
         self._pauses_s = pauses_s()
@@ -89,6 +97,9 @@ class Watch:
         match event:
             case Added():
                 self._add(event.switches)
+            case Dropped():
+                self.dropped.update(event.points)
+                self._vanished -= set(filter(self._is_dropped, self._vanished))
             case DiskFailed():
                 return [self._abandon(event.disk)]
             case MountsListed():
@@ -109,6 +120,7 @@ class Watch:
 
     def check(self) -> None:
         assert self._vanished <= self.mounts.keys()
+        assert not any(map(self._is_dropped, self._vanished))
         assert all(mount.disk in self.disks for mount in self.mounts.values())
 
     def _add(self, switches: Sequence[Mount | Link]) -> None:
@@ -135,11 +147,15 @@ class Watch:
 
     def _note_vanished(self, points: Collection[bytes], now_s: float) -> None:
         """Note the mounts that are missing from ``points``. A new loss restarts the backoff."""
-        vanished = {point for point in self.mounts if point not in points}
+        missing = (point for point in self.mounts if point not in points)
+        vanished = {point for point in missing if not self._is_dropped(point)}
         if not vanished <= self._vanished:
             self._pauses_s = pauses_s()
             self._pause(now_s)
         self._vanished = vanished
+
+    def _is_dropped(self, point: bytes) -> bool:
+        return not self.dropped.isdisjoint(with_ancestors(point))
 
     def _pause(self, now_s: float) -> None:
         """Back off with jitter, since all nodes lose their mounts in the same outage."""

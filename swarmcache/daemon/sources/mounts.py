@@ -102,7 +102,7 @@ class MountTable:
         text = self._file.read()
 
         mounts = {}
-        for mount_id, _, root, point, fs_type, source, options in parse_mountinfo(text):
+        for mount_id, _, _, root, point, fs_type, source, options in parse_mountinfo(text):
             uid = _FUSE_USER.search(options) if fs_type.startswith(b"fuse") else None
             mounts[unescaped(point)] = Mount(
                 unescaped(point),

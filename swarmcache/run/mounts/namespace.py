@@ -18,7 +18,9 @@ from functools import partial
 from typing import NamedTuple, NoReturn
 
 from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
-from swarmcache.base.procfs import process_ids
+from swarmcache.base.procfs import MountInfo, process_ids, read_mountinfo, unescaped
+from swarmcache.core.run.name_watch import Cover
+from swarmcache.fs.stale_names import STALE_NAME_TYPES
 from swarmcache.run import system_calls
 from swarmcache.run.mounts import nvidia, ssh
 from swarmcache.run.processes import become_idle, die_with
@@ -61,6 +63,25 @@ class Namespace(NamedTuple):
                     system_calls.unmount(point)
 
         self.call_inside(unmount_all, timeout_s)
+
+    def table(self) -> list[MountInfo]:
+        """The mount table. Raises OSError."""
+        return read_mountinfo(f"/proc/{self.holder}")
+
+
+def covers_in(table: list[MountInfo]) -> list[Cover]:
+    """The job's own mounts and anchors whose names can become stale. Raises OSError."""
+    affected = {each.mount_id for each in table if os.fsdecode(each.fs_type) in STALE_NAME_TYPES}
+    if not affected:
+        return []
+
+    inherited = {mount.point for mount in read_mountinfo()}
+    covers = []
+    for mount in table:
+        if mount.parent_id in affected and mount.point not in inherited:
+            parent, _, name = unescaped(mount.point).rpartition(b"/")
+            covers.append(Cover(mount.mount_id, parent, name))
+    return covers
 
 
 def create(directory: str, stack: ExitStack) -> str:
@@ -189,4 +210,6 @@ def _unmount_if_used(namespace: Namespace) -> None:
 
     points = [point for point in read_points(namespace.directory) if not point.endswith(b"/")]
     with suppress(OSError):
-        namespace.unmount(reversed(points), _UNMOUNT_MAX_S)
+        # No watcher is left to drop an anchor whose name becomes stale.
+        anchors = {cover.point for cover in covers_in(namespace.table())}.difference(points)
+        namespace.unmount([*reversed(points), *anchors], _UNMOUNT_MAX_S)

@@ -1,7 +1,7 @@
-"""The driver of ``core/run/watch.py``: inspects the node, and repairs mounts and links.
+"""The driver of ``core/run/watch.py`` and ``name_watch.py``: repairs mounts and links.
 
 Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails,
-the job gets the originals back.
+the job gets the originals back. So it does where a mount keeps a stale name alive.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from contextlib import suppress
 from typing import NoReturn
 
 from swarmcache.base.paths import with_ancestors
-from swarmcache.base.procfs import read_mountinfo, unescaped
-from swarmcache.core.run import watch
+from swarmcache.base.procfs import unescaped
+from swarmcache.core.run import name_watch, watch
 from swarmcache.protocol.run import Fetch, Link, Mount
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal
+from swarmcache.run.watch.names import CoveredInodes, examine
 from swarmcache.run.watch.originals import State, compare
 from swarmcache.run.workspace import links
 from swarmcache.run.writes import paths_open_for_writing
@@ -37,6 +38,8 @@ class Watcher:
     def __init__(self, order: Fetch) -> None:
         self._order = order
         self._watch = watch.Watch(random.Random())
+        self._name_watch = name_watch.NameWatch()
+        self._covered = CoveredInodes()
         self._journal = Journal(order.directories)
         self._namespace = namespace.find(order.directories)
         self._writable_disks: set[bytes] = set()
@@ -50,7 +53,10 @@ class Watcher:
     def run(self) -> NoReturn:
         while True:
             self._handle(watch.TimePassed())
-            time.sleep(max(0.0, self._watch.wake_at_s() - time.monotonic()))
+            self._handle_names(name_watch.TimePassed())
+
+            wake_at_s = min(self._watch.wake_at_s(), self._name_watch.wake_at_s())
+            time.sleep(max(0.0, wake_at_s - time.monotonic()))
 
     def _handle(self, event: watch.Event) -> None:
         for effect in self._watch.handle(event, time.monotonic()):
@@ -61,6 +67,16 @@ class Watcher:
                     self._handle(self._remount(effect.mounts))
                 case watch.Abandon():
                     self._abandon(effect)
+
+    def _handle_names(self, event: name_watch.Event) -> None:
+        for effect in self._name_watch.handle(event, time.monotonic()):
+            match effect:
+                case name_watch.Examine():
+                    self._handle_names(examine(effect.parents))
+                case name_watch.Compare():
+                    self._handle_names(self._covered.compare(effect.covers))
+                case name_watch.Drop():
+                    self._drop(effect.points)
 
     def _inspect(self) -> None:
         """Tell the state machine of new mounts and links, failed disks, and the mount table."""
@@ -73,8 +89,12 @@ class Watcher:
         if self._namespace is not None and is_listing_due:
             self._list_at_s = time.monotonic() + _LISTING_PERIOD_S
             with suppress(OSError):  # the holder was killed
-                table = read_mountinfo(f"/proc/{self._namespace.holder}")
+                table = self._namespace.table()
                 self._handle(watch.MountsListed({unescaped(mount.point) for mount in table}))
+
+                covers = namespace.covers_in(table)
+                self._covered.keep_only(covers)
+                self._handle_names(name_watch.CoversListed(covers))
 
     def _has_failed(self, disk: bytes) -> bool:
         """Probe a disk with a file that has no name. A read could come from the page cache."""
@@ -118,6 +138,28 @@ class Watcher:
         except OSError:
             return set()
         return {mount.point for mount in outcome.mounted}
+
+    def _drop(self, points: list[bytes]) -> None:
+        """Unmount stale names, so that all processes of the node look them up again."""
+        assert self._namespace is not None, "a mount without a namespace"
+        try:
+            self._namespace.unmount(points)
+        except OSError as error:
+            send_problem(
+                f"--mount: cannot unmount {listed(points)}: {error.strerror}; all processes of"
+                " this node miss that another node has moved or replaced it",
+                kind="stale name",
+            )
+            return
+
+        unreported = sorted(set(points) - self._watch.dropped)
+        self._handle(watch.Dropped(points))
+        if unreported:
+            send_problem(
+                f"--mount: using the original of {listed(unreported)} from now on: another node"
+                " has changed its directory, and on Lustre a mount hides that from the whole node",
+                kind="dropped",
+            )
 
     def _abandon(self, effect: watch.Abandon) -> None:
         """Give the job the originals in place of its copies on a failed disk."""

@@ -53,3 +53,11 @@ def test_a_changed_original_is_given_up(machine):
 def test_only_the_copies_on_a_failed_disk_go_and_they_never_return(machine):
     assert machine.handle(watch.DiskFailed(b"/1"), 0) == [watch.Abandon(b"/1", [A], [LINK])]
     assert [points for _, points in remounts_in_an_hour(machine, set())] == [{b"/b"}]
+
+
+def test_nothing_at_or_below_a_dropped_point_is_mounted_again(machine):
+    machine.handle(watch.MountsListed(set()), 0)
+    machine.handle(watch.Dropped([b"/a", b"/anchor"]), 0)
+    machine.handle(watch.Added([Mount(b"/anchor/f", b"/anchor/f", b"/1/f", b"/1")]), 0)
+
+    assert [points for _, points in remounts_in_an_hour(machine, set())] == [{b"/b"}]
