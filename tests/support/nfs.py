@@ -83,7 +83,7 @@ class Nfs:
         return {name: int(count) for name, count in map(str.split, lines)}
 
 
-def _guest(*, systemd: bool) -> Guest:
+def new_guest(*, systemd: bool) -> Guest:
     if reasons := "; ".join(nfs_guest.missing()):
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"no guest: {reasons}")
     return Guest(systemd=systemd)
@@ -97,7 +97,7 @@ def nfs_settings() -> str:
 
 @pytest.fixture(scope="module")
 def nfs_cluster(nfs_settings: str) -> Iterator[Guest]:
-    with _guest(systemd=False) as guest:
+    with new_guest(systemd=False) as guest:
         guest.run(f"server; tracker {shlex.quote(nfs_settings)}; node n1; node n2; daemon n1 n2")
         yield guest
 
@@ -115,6 +115,6 @@ def nfs(request: pytest.FixtureRequest, nfs_cluster: Guest) -> Iterator[Nfs]:
 @pytest.fixture(scope="module")
 def systemd_guest() -> Iterator[Guest]:
     """A guest whose process 1 is systemd. It has the export at /nfs, and nothing of swarmcache."""
-    with _guest(systemd=True) as guest:
+    with new_guest(systemd=True) as guest:
         guest.run("server; mount -t nfs -o vers=4.2,nolock nfs01:/export /nfs")
         yield guest
