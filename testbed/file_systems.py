@@ -15,7 +15,8 @@ from testbed.box import Box, Host
 MOUNT_POINT = "/run/shared"
 START_MAX_S = 240.0
 
-# One monitor, one OSD in memory and one MDS, without replicas or authentication.
+# One monitor, one OSD in memory and one MDS, without replicas or authentication. An OSD that
+# registers itself may do so before it has the monitor's map, and then exits with "wrong fsid".
 _CEPH_CONF = """
 [global]
 fsid = {fsid}
@@ -29,6 +30,8 @@ paxos propose interval = 0.1
 osd objectstore = memstore
 osd pool default size = 1
 osd crush chooseleaf type = 0
+osd class update on start = false
+osd crush update on start = false
 mds beacon grace = 600
 """
 _CEPH_SERVERS = """
@@ -38,6 +41,7 @@ _CEPH_SERVERS = """
     ceph-mon --id fs
 
     ceph osd new {osd}
+    ceph osd crush add osd.0 1 root=default
     ceph-osd --id 0 --mkfs --osd-uuid {osd}
     ceph-osd --id 0
 

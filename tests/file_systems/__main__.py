@@ -61,7 +61,7 @@ def _print_table(pair: Pair) -> list[str]:
             result, remark = "skipped", str(reason)
         except Failure as failure:
             result, remark = "FAILED", textwrap.shorten(str(failure).splitlines()[0], REMARK_MAX)
-            failures.append(f"{check.__doc__}: {failure}")
+            failures.append(f"{check.__doc__}: {failure}\n{pair.logs()}")
         print(f"| {check.__doc__} | {result} | {remark} |", flush=True)
     return failures
 

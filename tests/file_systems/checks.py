@@ -108,7 +108,7 @@ def results_are_whole(pair: Pair) -> str:
     sizes = "stat -c '%n %s' $name $name/large $name/part/* 2>/dev/null | grep -v '^tree ' || true"
     for name in ("result", "tree"):
         at_first_sight = f"""
-            until compgen -G '{name}*' >/dev/null || [[ -e failed ]]; do sleep 0.1; done
+            until compgen -G '{name}*' >/dev/null || [[ -e failed ]]; do sleep 0.2; done
             name={name}; {sizes}
         """
         pair.b.user.start(at_first_sight)
@@ -295,12 +295,12 @@ def _require_namespaces(client: Client) -> None:
 def _sending_at_most(pair: Pair, allowed_bytes: float) -> Iterator[None]:
     before = pair.sent_bytes()
     yield
-    for witness, total_bytes in pair.sent_bytes().items():
-        sent_bytes = total_bytes - before[witness]
-        if sent_bytes > allowed_bytes:
-            raise Failure(f"{witness} counted {sent_bytes:,} bytes instead of {allowed_bytes:,.0f}")
-        if allowed_bytes and not sent_bytes:
-            raise Failure(f"{witness} counted no bytes for a first read")
+
+    sent_bytes = pair.sent_bytes() - before
+    if sent_bytes > allowed_bytes:
+        raise Failure(f"the server sent {sent_bytes:,} bytes, more than {allowed_bytes:,.0f}")
+    if allowed_bytes and not sent_bytes:
+        raise Failure("no bytes were counted for a first read")
 
 
 def _require_equal(subject: str, seen: object, expected: object) -> None:

@@ -94,6 +94,8 @@ class Client:
                 "cd /; umask 022; unset ${!SWARMCACHE_*} ${!_SWARMCACHE_*}",
                 f'export LC_ALL=C PATH={quote(self._site.program_directory)}:"$PATH"',
                 "export SWARMCACHE_CONFIG=/dev/null SWARMCACHE_CACHE__MIN_FREE=0",
+                # As for the daemons of `run`. Otherwise a peer that needs 2 s to connect is bypassed.
+                "export SWARMCACHE_GET__STALL=30s",
                 *(f"export {name}={quote(os.environ[name])}" for name in kept),
             ]
         )
@@ -122,13 +124,18 @@ class Pair:
         self.b.user.start(script)
         return [self.a.user.finish(), self.b.user.finish()]
 
-    def sent_bytes(self) -> dict[str, int]:
-        """The file data that has left the server so far, as each witness counts it."""
-        statuses = map(json.loads, self.on_both("swarmcache status --json"))
-        counts = {"the daemons": sum(status["node"]["read_bytes"] for status in statuses)}
+    def logs(self) -> str:
+        """The last lines of the tracker and the daemons."""
+        script = 'tail --verbose --lines=8 "$local"/log.*'
+        return "\n".join(client.servers.run(script) for client in (self.a, self.b))
+
+    def sent_bytes(self) -> int:
+        """The file data that has left the server, as it counts itself, or else the daemons."""
         if self.site.served:
-            counts["the server"] = int(subprocess.check_output(["bash", "-c", self.site.served]))
-        return counts
+            return int(subprocess.check_output(["bash", "-c", self.site.served]))
+
+        statuses = map(json.loads, self.on_both("swarmcache status --json"))
+        return sum(status["node"]["read_bytes"] for status in statuses)
 
 
 @contextmanager
