@@ -1,7 +1,8 @@
 """Parses a submission command line and finds the job script in it.
 
 Both schedulers have too many options to list those that take a value. The script is therefore
-identified by content: it is the first argument that names a file starting with ``#!``.
+identified by content: it is the first argument that names a file starting with ``#!`` or, for
+qsub, one that names its shell with ``#$ -S``.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 
 from swarmcache.errors import LocalError
@@ -52,15 +53,19 @@ class Submission:
 
     def option(self, *names: str) -> str | None:
         """Return the value of an option, given its short (``-a``) and long (``--array``) names."""
-        found = None
+        return next(reversed(self.values(*names)), None)
+
+    def values(self, *names: str) -> list[str]:
+        """Return the value of each occurrence of an option, in order."""
+        found = []
         for index, word in enumerate(self.options):
             for name in names:
                 if word == name:
-                    found = self.options[index + 1] if index + 1 < len(self.options) else ""
+                    found.append(self.options[index + 1] if index + 1 < len(self.options) else "")
                 elif name.startswith("--") and word.startswith(name + "="):
-                    found = word[len(name) + 1 :]
+                    found.append(word[len(name) + 1 :])
                 elif self.joined and len(name) == 2 and word.startswith(name):
-                    found = word[2:]
+                    found.append(word[2:])
         return found
 
     def has(self, *names: str) -> bool:
@@ -81,8 +86,8 @@ def read_submission(
     ]
 
     for index, word in enumerate(words[1:], 1):
-        text = _script_text(word)
-        if text is not None:
+        text = _with_interpreter(_file_text(word), slurm)
+        if text.startswith(b"#!"):
             script = JobScript(text, word, words[index + 1 :])
             options = _directives(text, directive, slurm) + from_environment + words[1:index]
             return Submission(words, script, options, slurm)
@@ -97,7 +102,7 @@ def read_submission(
         raise NoPreference("the command line names no file that begins with #!")
     text = sys.stdin.buffer.read()
     options = _directives(text, directive, slurm) + from_environment + words[1:]
-    return Submission(words, JobScript(text, "sh"), options, slurm, text)
+    return Submission(words, JobScript(_with_interpreter(text, slurm), "sh"), options, slurm, text)
 
 
 def _is_script_on_stdin(words: Sequence[str]) -> bool:
@@ -115,16 +120,26 @@ def _is_script_on_stdin(words: Sequence[str]) -> bool:
     return True
 
 
-def _script_text(word: str) -> bytes | None:
-    """Return the contents of the named file if it is a script."""
+def _file_text(word: str) -> bytes:
+    """Return the contents of the file that a word names, or nothing."""
     try:
         if not Path(word).is_file():
-            return None
+            return b""
         with open(word, "rb") as file:
-            text = file.read(SCRIPT_MAX_BYTES)
+            return file.read(SCRIPT_MAX_BYTES)
     except (OSError, ValueError):
-        return None
-    return text if text.startswith(b"#!") else None
+        return b""
+
+
+def _with_interpreter(text: bytes, slurm: bool) -> bytes:
+    """Add a ``#!`` line to a script for qsub that names its shell only with ``#$ -S``."""
+    if slurm or text.startswith(b"#!"):
+        return text
+
+    for option, value in pairwise(_directives(text, b"#$", slurm)):
+        if option == "-S":
+            return b"#!" + os.fsencode(value) + b"\n" + text
+    return text
 
 
 def _directives(text: bytes, prefix: bytes, slurm: bool) -> list[str]:

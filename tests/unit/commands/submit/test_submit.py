@@ -1,7 +1,6 @@
 """``swarmcache submit`` with fake scheduler programs that record their arguments.
 
-``tests/cluster/slurm/test_slurm.py`` uses a real Slurm. For Grid Engine only the generated command
-line is tested.
+``tests/cluster/slurm/test_slurm.py`` and ``tests/cluster/grid_engine/`` use the real schedulers.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ import pytest
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import FileLocations, Replica
 from swarmcache.commands.submit import scheduler, slurm, slurm_prolog, submit
+from swarmcache.commands.submit.grid_engine_requests import read_requests
 from swarmcache.commands.submit.job_script import (
     NoPreference,
     array_tasks,
@@ -66,7 +66,7 @@ class Programs:
         self.bin.mkdir()
         self._log, self._answers = directory / "calls", directory / "answers"
         text = PROGRAM.format(python=sys.executable, log=str(self._log), answers=str(self._answers))
-        for name in ("sbatch", "squeue", "sinfo", "scontrol", "qsub", "qconf"):
+        for name in ("sbatch", "squeue", "sinfo", "scontrol", "qsub", "qconf", "qselect"):
             (self.bin / name).write_text(text)
             (self.bin / name).chmod(stat.S_IRWXU)
         self.answer()
@@ -81,16 +81,20 @@ class Programs:
             ("squeue", ("", "", 0)),
             ("scontrol", ("", "", 0)),
             ("qconf", ("n1.cluster\nn2.cluster\n", "", 0)),
+            ("qselect -qs", ("", "", 1)),
+            ("qselect", ("all.q@n1.cluster\nall.q@n2.cluster\n", "", 0)),
+            ("qsub -verify", ("job_number: unassigned\n", "", 0)),
             ("qsub", ('Your job 5 ("job.sh") has been submitted\n', "", 0)),
         ]
         answers = [(words.split(), answer) for words, answer in [*more, *usual]]
         self._answers.write_text(json.dumps(answers))
 
     def calls(self, name: str) -> list[list[str]]:
-        """Return a program's calls, except those with --test-only. The last word is its stdin."""
+        """Return a program's calls, except tests of a job. The last word is its stdin."""
         lines = self._log.read_text().splitlines() if self._log.exists() else []
         calls = [json.loads(line) for line in lines]
-        return [call[1:] for call in calls if call[0] == name and "--test-only" not in call]
+        tests = {"-verify", "-w"} if name == "qsub" else {"--test-only"}
+        return [call[1:] for call in calls if call[0] == name and tests.isdisjoint(call)]
 
 
 def test_the_scheduler_inherits_file_descriptors_and_its_exit_code_is_kept(tmp_path: Path) -> None:
@@ -605,21 +609,33 @@ def test_grid_engine_gets_a_soft_request_for_all_holders_best_first(
 
     assert run("qsub", "-tc", "2", job) == 0
 
-    soft = ["-soft", "-q", "*@n2.cluster,*@n1.cluster", "-hard"]
+    soft = ["-soft", "-l", "hostname=n2.cluster|n1.cluster", "-hard"]
     assert programs.calls("qsub") == [[*soft, "-tc", "2", job, ""]]
     assert capfd.readouterr().out == 'Your job 5 ("job.sh") has been submitted\n'
 
 
 def test_with_wait_grid_engine_gets_a_hard_request(programs: Programs, files: Files) -> None:
+    programs.answer(("qsub -verify -hard", ("hard resource_list: hostname=n2.cluster\n", "", 0)))
+
     run("qsub", "-cwd", script("cf a; cf b"), wait=True)
 
     assert programs.calls("qsub") == [["-hard", "-l", "hostname=n2.cluster", "-cwd", "job.sh", ""]]
 
 
+def test_no_line_of_a_script_counts_as_a_request(programs: Programs) -> None:
+    text = "cat <<END\nproject: none\nEND\n"
+    printed = f"script_size: {len(text)}\nscript_ptr:  \n{text}\nar_id: 3\n"
+    programs.answer(("qsub -verify", (printed, "", 0)))
+
+    fields = read_requests(["qsub", "job.sh"], b"").fields
+
+    assert (fields.get("project"), fields["ar_id"]) == (None, "3")
+
+
 def test_tasks_of_grid_engine_ask_for_their_own_files(programs: Programs, files: Files) -> None:
     run("qsub", "-cwd", "-t", "1-2", script("F=(c a c); cf ${F[$SGE_TASK_ID]}"))
 
-    assert "*@n1.cluster" in programs.calls("qsub")[0]
+    assert "hostname=n1.cluster" in programs.calls("qsub")[0]
 
 
 def test_a_job_of_grid_engine_starts_at_home_without_cwd(
