@@ -70,6 +70,14 @@ RULES = {
     ),
     "kept before": (f"disk raid 200; mkdir var/tmp/{KEPT}", "LASTING=1", "/var/tmp"),
     "lasting": ("disk mnt/bb/ann 200; disk raid 100", "LASTING=1", "/raid"),
+    "shared": ("disk ssd 40; mkdir ssd/47.1.q", "SHARE=1 TMPDIR=/ssd/47.1.q", "/ssd"),
+    "shared, PBS": ("mkdir tmp/pbs.47.head", f"SHARE=1 {PBS} TMPDIR=/tmp/pbs.47.head", "/tmp"),
+    "shared, a disk per job": ("disk ssd/47.1.q 40", "SHARE=1 TMPDIR=/ssd/47.1.q", "/ssd/47.1.q"),
+    "shared, a parent per job": (
+        "mkdir -p job/47/47.1.q",
+        "SHARE=1 TMPDIR=/job/47/47.1.q",
+        "/tmp",
+    ),
 }
 
 
@@ -88,6 +96,7 @@ def choose(work, mounts, environ):
         [],
         None,
         1,
+        meeting_root=b"/" if "SHARE" in environ else None,
     )
     best = cache_bases(plan, environ)[0]
     return f"{best.path}{' in memory' * best.in_memory}"

@@ -73,9 +73,24 @@ def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
     """The places for the cache, best first."""
     usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
     usable = places.best_first(usable, keep=plan.options.keep_cache)
-    if plan.shares_cache:  # the first job's copies may have left another disk with more room
-        usable.sort(key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
+    if plan.shares_cache:
+        usable = _for_sharing(usable, plan, environ)
     return [*_chosen(plan, environ), *usable]
+
+
+def _for_sharing(
+    ranked: Sequence[places.Place], plan: Plan, environ: Mapping[str, str]
+) -> list[places.Place]:
+    """Rank the places so that the jobs of a ``--share`` name choose the same one."""
+    found = []
+    for place in ranked:
+        is_private_disk = places.is_tmpdir_of_job(place, plan.job, environ) and not place.in_memory
+        if is_private_disk and (common := places.common_place(place, ranked, plan.job, environ)):
+            found.append(common)
+        found.append(place)
+
+    # The first job's copies may have left another disk with more room.
+    return sorted(found, key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
 
 
 def make_directories(
@@ -135,6 +150,11 @@ def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Dire
         if (cache := NodeCache(path, key, plan.name, kept=kept)).join(stack):
             if plan.options.keep_cache:
                 _warn_unless_kept(base, taken=kept)
+            elif places.is_tmpdir_of_job(base, plan.job, os.environ):
+                send_problem(
+                    "--share: each job on this node makes its own copies in its $TMPDIR:"
+                    " name a common directory with --cache-dir"
+                )
             (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
             (own / SWARM_SOCKET_NAME).symlink_to(path / SWARM_SOCKET_NAME)
             return Directories(own, path / "files", kept, False, cache)

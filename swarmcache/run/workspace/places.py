@@ -133,6 +133,27 @@ def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
     return sorted(candidates, key=drawbacks)
 
 
+def is_tmpdir_of_job(place: Place, job: str, environ: Mapping[str, str]) -> bool:
+    """Whether a place is a TMPDIR such as /scratch/7.1.all.q, as Grid Engine and PBS make them."""
+    if place.path != Path(environ.get("TMPDIR", "")):
+        return False
+    return names_job(place.path.name, job) and not _is_in_job_scratch(place.path, environ)
+
+
+def common_place(
+    tmpdir: Place, others: Iterable[Place], job: str, environ: Mapping[str, str]
+) -> Place | None:
+    """A place for all jobs on the disk of one job's TMPDIR: its parent, or one of ``others``."""
+    parent = examine(str(tmpdir.path.parent), job, environ)
+    for place in (parent, *others):
+        if place.problem or place.per_job or place.full:
+            continue
+        with suppress(OSError):
+            if place.path.stat().st_dev == tmpdir.path.stat().st_dev:
+                return place
+    return None
+
+
 def _expanded(entry: str, environ: Mapping[str, str]) -> str:
     """The absolute path for an entry of ``_SCRATCH``; empty if its variable gives none."""
     path, _, variable = entry.partition("$")
