@@ -51,6 +51,7 @@ nav:
           - uv, pixi and conda: guides/environments.md
           - Arrays and sweeps: guides/arrays.md
           - submitit and Ray: guides/launchers.md
+          - Grid Engine: guides/grid-engine.md
           - Genomics and Snakemake: guides/genomics.md
           - Containers: guides/containers.md
           - Where output goes: guides/output.md

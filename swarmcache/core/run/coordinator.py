@@ -99,11 +99,13 @@ class _Node(Struct):
 class _Launcher(Struct):
     """A launcher and its nodes.
 
+    ``hint``: what to add to its own output if it starts no agent.
     ``replaced``: why it has started no agent, if its fallback takes its place.
     """
 
     nodes: list[_Node]
     has_fallback: bool
+    hint: str
     ended: bool = False
     replaced: str = ""
 
@@ -128,6 +130,7 @@ class Coordinator:
         self.terminated = self.lost_files = False
         self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
         self._launchers: dict[int, _Launcher] = {}
+        self._orders: list[messages.Order] = []  # those to all nodes so far, except heartbeats
         self._problems = Problems()
         self._times = times
         self.observers = Observers()
@@ -341,6 +344,8 @@ class Coordinator:
 
     def _to_all(self, message: messages.Order | None) -> list[Effect]:
         """Send a message through all running launchers. None closes their stdin."""
+        if message is not None and not isinstance(message, messages.Heartbeat):
+            self._orders.append(message)
         return [Send(number, message) for number, it in self._launchers.items() if not it.ended]
 
     # --- the disk and the network -----------------------------------------------------------------
@@ -377,23 +382,31 @@ class Coordinator:
     # --- launchers and nodes ----------------------------------------------------------------------
 
     def _on_launched(self, event: events.Launched, now_s: float) -> list[Effect]:
-        """Register a launcher and send it the plan. A known number means that it is a fallback."""
+        """Register a launcher and send it the plan.
+
+        A known number means that it is a fallback, which also needs the orders that it has missed.
+        """
+        hint = event.hint
         if former := self._launchers.get(event.launcher):
-            text = f"a cancelled job may leave its cache, for lack of a step: {former.replaced}"
-            self._problems.add(event.nodes[0], text)
+            hint = f"before that: {former.replaced}"
+            if event.drawback:
+                self._problems.add(event.nodes[0], f"{event.drawback}: {former.replaced}")
+
         nodes = [_Node(name, now_s, now_s) for name in event.nodes]
-        self._launchers[event.launcher] = _Launcher(nodes, event.has_fallback)
-        return [Send(event.launcher, self._plan)]
+        self._launchers[event.launcher] = _Launcher(nodes, event.has_fallback, hint)
+        missed = [Send(event.launcher, order) for order in self._orders]
+        return [Send(event.launcher, self._plan), *missed]
 
     def _on_ended(self, event: events.LauncherEnded, now_s: float) -> list[Effect]:
         launcher = self._launchers[event.launcher]
         first = launcher.nodes[0]
         if launcher.has_fallback and not first.launched and self.phase <= Phase.RUNNING:
-            launcher.replaced = first.output or event.output or "srun exited without a message"
+            launcher.replaced = first.output or event.output or "the launcher gave no reason"
             return [events.LaunchFallback(event.launcher)]
         launcher.ended = True
         for node in launcher.nodes:
-            self._exited(node, node.output or event.output)
+            reasons = [node.output or event.output, "" if node.launched else launcher.hint]
+            self._exited(node, "; ".join(filter(None, reasons)))
         return self._advance(now_s) if self.phase is Phase.ENDING else []
 
     def _note_times(self, node: _Node, message: messages.Report | str, now_s: float) -> None:

@@ -15,11 +15,16 @@ class TimePassed(Struct):
 
 
 class Launched(Struct):
-    """A launcher runs. ``has_fallback``: another can take its place if it starts no agent."""
+    """A launcher runs. ``has_fallback``: another can take its place if it starts no agent.
+
+    ``drawback``: what the user loses by this fallback. ``hint``: what to add if no agent starts.
+    """
 
     launcher: int
     nodes: list[str]
     has_fallback: bool = False
+    drawback: str = ""
+    hint: str = ""
 
 
 class Heard(Struct):

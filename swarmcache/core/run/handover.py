@@ -83,8 +83,11 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
         for index, reason in node.unusable.items():
             problems.add(name, f"{inputs[index].option}: {reason}")
     if any(each.is_linked for each in inputs) and not common_directories(nodes):
+        # A mount keeps its path, so it works on each node by itself.
+        has_new_paths = any(each.name or each.pinned for each in inputs)
+        result = "all nodes get the original paths" if has_new_paths else "it reads the originals"
         for name in without_links(nodes):
-            problems.add(name, "has no links to its copies, so all nodes get the original paths")
+            problems.add(name, f"has no links to its copies, so {result}")
     return problems.take()
 
 

@@ -8,10 +8,12 @@ import socket
 import subprocess
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from swarmcache.base.console import report
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.run import NCCL_VARIABLE
+from swarmcache.run.coordinator.grid_engine import QRSH, NoSpareTask, reserve_spare_tasks
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.slurm import slurm_launchers
 from swarmcache.run.processes import HELPER_VARIABLE, agent_command
@@ -43,7 +45,8 @@ def find_launchers(
             try:
                 with open(file, errors="replace") as lines:
                     names = [line.split()[0] for line in lines if line.strip()]
-                return _for_hosts(names, file, environ)
+                launchers = _for_hosts(names, file, environ)
+                return _with_qrsh(launchers, environ) if variable == "PE_HOSTFILE" else launchers
             except (OSError, ConfigError) as error:
                 report(f"cannot use ${variable}, so only this node gets a daemon: {error}")
     if daemons and _is_flux_script_with_several_nodes(environ):
@@ -57,8 +60,7 @@ def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) ->
     ``origin`` says in an error where the names come from. Raises ConfigError.
     """
     own = socket.gethostname()
-    passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
-    remote = shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
+    remote = _remote_command(environ)
     launchers = {}
     for name in map(str.strip, names):
         if not re.fullmatch(r"[\w:][\w.:%-]*", name):
@@ -70,6 +72,32 @@ def _for_hosts(names: Iterable[str], origin: str, environ: Mapping[str, str]) ->
     if not launchers:
         raise ConfigError(f"{origin} names no host")
     return list(launchers.values())
+
+
+def _with_qrsh(launchers: list[Launcher], environ: Mapping[str, str]) -> list[Launcher]:
+    """Make Grid Engine's qrsh the fallback of each ssh, or add a hint why it cannot be."""
+    local = local_launcher(environ)
+    if launchers == [local]:
+        return launchers
+
+    try:
+        reserve_spare_tasks(environ, on_first_host=launchers[0] == local)
+    except NoSpareTask as error:
+        hint = f"qrsh -inherit is not used, because {error}"
+        return [each if each == local else replace(each, hint=hint) for each in launchers]
+
+    remote = _remote_command(environ)
+    result = [local]
+    for ssh in launchers[1:]:
+        qrsh = Launcher([*QRSH, *ssh.nodes, remote], ssh.nodes, environ, vital=True)
+        result.append(replace(ssh, fallback=qrsh))
+    return result
+
+
+def _remote_command(environ: Mapping[str, str]) -> str:
+    """The line with which the shell of another host starts an agent."""
+    passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
+    return shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
 
 
 def _is_flux_script_with_several_nodes(environ: Mapping[str, str]) -> bool:

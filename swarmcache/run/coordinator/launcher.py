@@ -15,7 +15,10 @@ class Launcher:
 
     If ``labelled``, each line of an agent's output starts with its index in ``nodes`` and a colon.
     ``fallback`` is tried if no agent starts. If ``exclusive``, the job's own steps start only with
-    ``--overlap`` while it runs.
+    ``--overlap`` while it runs. If ``vital``, the scheduler ends the job if it is killed.
+
+    The user is told the ``drawback`` of a fallback that is used, and the ``hint`` of a launcher
+    that starts no agent.
     """
 
     command: list[str]
@@ -24,6 +27,9 @@ class Launcher:
     labelled: bool = False
     fallback: Launcher | None = None
     exclusive: bool = False
+    vital: bool = False
+    drawback: str = ""
+    hint: str = ""
 
 
 def local_launcher(environ: Mapping[str, str]) -> Launcher:

@@ -84,7 +84,11 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         nodes = [f"node {first + index} of the job" for index in range(count)]
         command += agent_command()
         launchers.append(Launcher(command, nodes, kept, labelled=True, exclusive=exclusive))
-    return [replace(launchers[0], fallback=local)] if only_here else launchers
+    if not only_here:
+        return launchers
+
+    fallback = replace(local, drawback="a cancelled job may leave its cache, for lack of a step")
+    return [replace(launchers[0], fallback=fallback)]
 
 
 def memory_bytes(environ: Mapping[str, str]) -> int | None:

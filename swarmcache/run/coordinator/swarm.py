@@ -41,6 +41,16 @@ class _Channel(Struct):
     received: bytes = b""
     output: str = ""
 
+    def end(self, *, force: bool) -> None:
+        """Signal the launcher, unless it is vital. That one ends with its agent or the job."""
+        if self.launcher.vital:
+            return
+
+        # On SIGTERM srun cancels its step. The others ignore that signal.
+        gentle = self.launcher.labelled and not force
+        with suppress(OSError):  # the leader is not reaped yet, so its id is not reused
+            os.killpg(self.process.pid, signal.SIGTERM if gentle else signal.SIGKILL)
+
 
 class Swarm:
     """The agents of one job. Call ``start``, keep serving it, and call ``stop`` in the end.
@@ -136,13 +146,12 @@ class Swarm:
                 case events.Send() if channel := self._channels.get(effect.launcher):
                     self._send(channel, effect.message)
                 case events.EndLauncher() if channel := self._channels.get(effect.launcher):
-                    # On SIGTERM srun cancels its step. The others ignore that signal.
-                    gentle = channel.launcher.labelled and not effect.force
-                    with suppress(OSError):  # the leader is not reaped yet, so its id is not reused
-                        os.killpg(channel.process.pid, signal.SIGTERM if gentle else signal.SIGKILL)
+                    channel.end(force=effect.force)
 
     def _launch(self, number: int, launcher: Launcher) -> None:
-        launched = events.Launched(number, launcher.nodes, launcher.fallback is not None)
+        launched = events.Launched(
+            number, launcher.nodes, launcher.fallback is not None, launcher.drawback, launcher.hint
+        )
         try:
             process = subprocess.Popen(
                 launcher.command,

@@ -162,3 +162,28 @@ def test_a_launcher_that_starts_no_agent_is_replaced_by_its_fallback():
     assert state.handle(events.LauncherEnded(0, "no step"), 0) == [events.LaunchFallback(0)]
     assert state.handle(events.Launched(0, ["here"]), 0) == [events.Send(0, PLAN)]
     assert state.has_agents
+
+
+def test_a_late_fallback_is_told_of_the_tracker():
+    state = Coordinator(PLAN, TIMEOUT_S)
+    state.handle(events.Launched(0, ["n0"]), 0)
+    state.handle(events.Launched(1, ["n1"], has_fallback=True), 0)
+    state.handle(events.Heard(0, 0, messages.Hello("n0", "n0:1")), 1)
+    state.handle(events.TimePassed(), 1)
+    state.handle(events.LauncherEnded(1, "ssh timed out"), 2)
+
+    effects = state.handle(events.Launched(1, ["n1"]), 2)
+
+    assert effects == [events.Send(1, PLAN), events.Send(1, messages.Join("n0:1"))]
+
+
+def test_if_the_fallback_fails_too_both_reasons_are_told():
+    state = Coordinator(PLAN, TIMEOUT_S)
+    state.handle(events.Launched(0, ["n0"], has_fallback=True), 0)
+    state.handle(events.LauncherEnded(0, "no login"), 0)
+    state.handle(events.Launched(0, ["n0"]), 0)
+    state.handle(events.LauncherEnded(0, "no task"), 0)
+
+    (told,) = state.handle(events.TimePassed(), 0)
+
+    assert told.line.endswith("no task; before that: no login")
