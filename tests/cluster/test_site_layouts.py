@@ -13,7 +13,7 @@ import pytest
 
 from swarmcache.base.locations import job_of
 from swarmcache.core.run.networks import Interface, ranked
-from swarmcache.protocol.run import Options, Plan
+from swarmcache.protocol.run import Input, Kind, Options, Plan
 from swarmcache.run.workspace.directories import cache_bases
 from testbed.box import require
 
@@ -70,6 +70,8 @@ RULES = {
     ),
     "kept before": (f"disk raid 200; mkdir var/tmp/{KEPT}", "LASTING=1", "/var/tmp"),
     "lasting": ("disk mnt/bb/ann 200; disk raid 100", "LASTING=1", "/raid"),
+    "a PBS array": ("mkdir tmp/pbs.47[1]", f"{PBS} TMPDIR=/tmp/pbs.47[1]", "/tmp/pbs.47[1]"),
+    "a PBS array, --env": ("mkdir tmp/pbs.47[1]", f"{PBS} VENV=1 TMPDIR=/tmp/pbs.47[1]", "/tmp"),
     "shared": ("disk ssd 40; mkdir ssd/47.1.q", "SHARE=1 TMPDIR=/ssd/47.1.q", "/ssd"),
     "shared, PBS": ("mkdir tmp/pbs.47.head", f"SHARE=1 {PBS} TMPDIR=/tmp/pbs.47.head", "/tmp"),
     "shared, a disk per job": ("disk ssd/47.1.q 40", "SHARE=1 TMPDIR=/ssd/47.1.q", "/ssd/47.1.q"),
@@ -87,11 +89,12 @@ def choose(work, mounts, environ):
     env = {"PATH": "/usr/sbin:/usr/bin", "WORK": str(work), "FUSE": str(fuse)}
     subprocess.run(["sh", "-ec", TOOLS + mounts], env=env, pass_fds=[fuse], cwd=work, check=True)
     os.chroot(Path(work, "root"))
+    inputs = [Input(kind=Kind.ENVIRONMENT, name="", path=b"/venv")] if "VENV" in environ else []
     plan = Plan(
         "name",
         job_of(environ),
         b"",
-        Options([], None, "LASTING" in environ, None),
+        Options(inputs, None, "LASTING" in environ, None),
         True,
         [],
         None,

@@ -73,24 +73,29 @@ def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
     """The places for the cache, best first."""
     usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
     usable = places.best_first(usable, keep=plan.options.keep_cache)
-    if plan.shares_cache:
-        usable = _for_sharing(usable, plan, environ)
-    return [*_chosen(plan, environ), *usable]
+
+    bases = []
+    for place in usable:
+        is_unfit = _is_unfit_tmpdir(place, plan, environ)
+        if is_unfit and (common := places.common_place(place, usable, plan.job, environ)):
+            bases.append(common)
+        bases.append(place)
+
+    if plan.shares_cache:  # the first job's copies may have left another disk with more room
+        bases.sort(key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
+    return [*_chosen(plan, environ), *bases]
 
 
-def _for_sharing(
-    ranked: Sequence[places.Place], plan: Plan, environ: Mapping[str, str]
-) -> list[places.Place]:
-    """Rank the places so that the jobs of a ``--share`` name choose the same one."""
-    found = []
-    for place in ranked:
-        is_private_disk = places.is_tmpdir_of_job(place, plan.job, environ) and not place.in_memory
-        if is_private_disk and (common := places.common_place(place, ranked, plan.job, environ)):
-            found.append(common)
-        found.append(place)
+def _is_unfit_tmpdir(place: places.Place, plan: Plan, environ: Mapping[str, str]) -> bool:
+    """Whether this is the job's own TMPDIR, and the cache should be elsewhere on that disk."""
+    if not places.is_tmpdir_of_job(place, plan.job, environ):
+        return False
+    if plan.shares_cache and not place.in_memory:
+        return True
 
-    # The first job's copies may have left another disk with more room.
-    return sorted(found, key=lambda each: not os.path.lexists(each.path / _shared_name(plan)))
+    # A task of a PBS array has one like pbs.7[1].head, to which no script can be relocated.
+    has_environment = any(each.is_environment for each in plan.options.inputs)
+    return has_environment and "[" in place.path.name
 
 
 def make_directories(
