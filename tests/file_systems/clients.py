@@ -94,7 +94,7 @@ class Client:
                 "cd /; umask 022; unset ${!SWARMCACHE_*} ${!_SWARMCACHE_*}",
                 f'export LC_ALL=C PATH={quote(self._site.program_directory)}:"$PATH"',
                 "export SWARMCACHE_CONFIG=/dev/null SWARMCACHE_CACHE__MIN_FREE=0",
-                # As for the daemons of `run`. Otherwise a peer that needs 2 s to connect is bypassed.
+                # As in `run`. Otherwise a peer that needs 2 s to connect is bypassed.
                 "export SWARMCACHE_GET__STALL=30s",
                 *(f"export {name}={quote(os.environ[name])}" for name in kept),
             ]

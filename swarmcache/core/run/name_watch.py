@@ -126,7 +126,7 @@ class NameWatch:
 
     def _choose_listings(self, stamps: Mapping[bytes, Stamp]) -> Compare:
         self._stamps = dict(stamps)
-        self._trusted -= set(filter(self._has_changed, stamps))
+        self._trusted -= {parent for parent in stamps if self._has_changed(parent)}
         untrusted = sorted(stamps.keys() - self._trusted)
         return Compare({parent: self._covers[parent] for parent in untrusted})
 

@@ -99,7 +99,7 @@ class Watch:
                 self._add(event.switches)
             case Dropped():
                 self.dropped.update(event.points)
-                self._vanished -= set(filter(self._is_dropped, self._vanished))
+                self._vanished -= {point for point in self._vanished if self._is_dropped(point)}
             case DiskFailed():
                 return [self._abandon(event.disk)]
             case MountsListed():
