@@ -1162,6 +1162,18 @@ async def test_one_corrupt_small_file_fails_the_whole_batch(wrong: bytes) -> Non
     assert came == []
 
 
+@pytest.mark.parametrize("position", range(len(SMALL)))
+async def test_each_small_file_of_a_batch_is_verified(position: int) -> None:
+    sent, file = list(SMALL), SMALL[position]
+    sent[position] = SmallFile(file.version_id, blake3(b"other data").digest(), file.data)
+
+    async with serving(lambda _: None, read_files=lambda _: sent) as peer:
+        with fetching() as fetcher, pytest.raises(FileCorrupt) as raised:
+            await fetch_together(fetcher, peer, sizes_of(SMALL))
+
+    assert raised.value.version_id == file.version_id
+
+
 async def test_a_holder_that_cannot_read_or_is_gone_is_unavailable() -> None:
     def read_files(_: Sequence[bytes]) -> list[SmallFile]:
         raise OSError(5, "Input/output error")

@@ -319,6 +319,34 @@ def test_a_victim_requested_after_the_choice_is_spared_and_replaced(
     assert here(cache, versions) == [True, False, True]
 
 
+@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.parametrize("use", ["opened", "pinned", "held"])
+def test_a_victim_that_comes_into_use_after_the_choice_stays(
+    three: tuple[CacheDir, list[FileVersion]],
+    monkeypatch: pytest.MonkeyPatch,
+    use: str,
+    position: int,
+) -> None:
+    cache, versions = three
+    victim, evict = versions[position], cache.evictor._evict_victims
+
+    def use_and_evict(*arguments, **options) -> int:
+        if use == "opened":
+            job.callback(os.close, os.open(cache.user_path(victim, ME), os.O_RDONLY))
+        elif use == "pinned":
+            cache.pin(victim.version_id, ME.uid)
+        else:
+            cache.store.uses.hold(victim.version_id)
+        return evict(*arguments, **options)
+
+    monkeypatch.setattr(cache.evictor, "_evict_victims", use_and_evict)
+    with ExitStack() as job:
+        begin(cache, 2)
+
+    assert here(cache, versions) == [version == victim for version in versions]
+    assert cache.lookup(victim, ME) is not None
+
+
 def test_a_just_returned_path_is_protected_even_with_zero_min_age(root: Path) -> None:
     cache = small_cache(root, 1, min_age_s=0.0)
     version, data = numbered(0)

@@ -1,0 +1,63 @@
+"""A download reuses the chunks of an older copy, but only those that match their digests."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.daemon.transfers.predecessors import Predecessors
+from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, publish, write
+from tests.unit.storage.directories import test_directories
+
+open_cache = test_directories.open_cache
+OLD, DATA = a_file(4 * CHUNK_BYTES)
+NEW, _ = a_file(4 * CHUNK_BYTES, seed=2)
+
+
+def middle_digests(data):
+    """The digests of chunks 1 and 2."""
+    chunks = [data[start : start + CHUNK_BYTES] for start in (CHUNK_BYTES, 2 * CHUNK_BYTES)]
+    return b"".join(blake3(chunk).digest() for chunk in chunks)
+
+
+def test_a_span_comes_from_the_older_copy_that_has_its_digests(open_cache):
+    cache = open_cache()
+    other, other_data = a_file(4 * CHUNK_BYTES, seed=3)
+    publish(cache, OLD, DATA)
+    publish(cache, other, other_data)
+    predecessors, partial = Predecessors(cache, NEW), cache.begin(NEW, CHUNK_BYTES)
+
+    assert predecessors.holder(1, middle_digests(DATA)) == OLD.version_id
+    assert predecessors.holder(1, middle_digests(other_data)) == other.version_id
+    assert predecessors.holder(0, middle_digests(DATA)) is None
+    assert predecessors.copy_span(OLD.version_id, 1, middle_digests(DATA), partial)
+
+    write(partial, DATA, 0)
+    write(partial, DATA, 3)
+    assert Path(partial.publish([ME])[ME.uid]).read_bytes() == DATA
+
+
+@pytest.mark.parametrize("offset", [CHUNK_BYTES, 3 * CHUNK_BYTES - 1])
+def test_a_span_with_a_flipped_bit_is_not_reused(open_cache, offset):
+    cache, rotten = open_cache(), bytearray(DATA)
+    rotten[offset] ^= 1
+    older = cache.begin(OLD, CHUNK_BYTES)
+    write(older, DATA, 0)
+    older.write_run(1, bytes(rotten[CHUNK_BYTES:-CHUNK_BYTES]), middle_digests(DATA))
+    write(older, DATA, 3)
+    older.publish([ME])
+    predecessors = Predecessors(cache, NEW)
+
+    with closing(cache.begin(NEW, CHUNK_BYTES)) as partial:
+        assert predecessors.holder(1, middle_digests(DATA)) == OLD.version_id
+        assert not predecessors.copy_span(OLD.version_id, 1, middle_digests(DATA), partial)
+        assert not partial.has(1) and not partial.has(2)
+
+
+def test_a_copy_that_is_gone_gives_no_span(open_cache):
+    cache = open_cache()
+
+    with closing(cache.begin(NEW, CHUNK_BYTES)) as partial:
+        predecessors = Predecessors(cache, NEW)
+        assert not predecessors.copy_span(OLD.version_id, 1, middle_digests(DATA), partial)

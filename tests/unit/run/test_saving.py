@@ -1,0 +1,155 @@
+"""What a job wrote into the cache is saved, or the agent learns that it is not."""
+
+import os
+import shutil
+import socket
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache.run.agent import saving
+from swarmcache.run.workspace.added_files import AddedFile, Zone
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+
+TOP = "swarmcache-saved-7"
+
+
+class Job:
+    """A job that has ended, with two places in which its files can be saved."""
+
+    def __init__(self, directory):
+        self.directory, self.files = directory, []
+        self.first, self.second = directory / "first", directory / "second"
+        self.first.mkdir()
+        self.second.mkdir()
+
+    def write(self, name, **fields):
+        """Add a file, whose content is its name."""
+        path = self.directory / "cache" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(name)
+        encoded = name.encode()
+        self.files.append(AddedFile(bytes(path), "", Zone.INSIDE, encoded, encoded, **fields))
+        return path
+
+    def save(self):
+        """Returns whether all is saved, and notes the names that count as saved or as skipped."""
+        environ = {"SWARMCACHE_SOCKET": str(self.directory / "absent.sock")}
+        logs = [self.directory / "saved", self.directory / "skipped"]
+        with logs[0].open("wb", buffering=0) as saved, logs[1].open("wb", buffering=0) as skipped:
+            is_saved = saving.save_added_files(
+                SimpleNamespace(name="7"),
+                self.files,
+                environ,
+                lambda files: saved.writelines(file.name + b"\n" for file in files),
+                lambda files: skipped.writelines(file.name + b"\n" for file in files),
+                lambda: None,
+            )
+        self.saved, self.skipped = (sorted(log.read_text().split()) for log in logs)
+        return is_saved
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    monkeypatch.setattr(saving._Saver, "_places", lambda _: map(bytes, [job.first, job.second]))
+    return job
+
+
+def node_in(place):
+    return place / TOP / socket.gethostname()
+
+
+def contents_in(place):
+    return sorted(path.read_text() for path in place.rglob("*") if path.is_file())
+
+
+def test_all_files_and_links_are_saved_privately_in_the_first_place(job, capfd):
+    names = ["a", "b", "sub/c", "sub/d.bundle"]
+    for name in names:
+        job.write(name)
+    link = job.write("to")
+    link.unlink()
+    link.symlink_to("nowhere")
+
+    assert job.save()
+
+    assert (job.saved, job.skipped) == ([*names, "to"], [])
+    assert [(node_in(job.first) / name).read_text() for name in names] == names
+    assert os.readlink(node_in(job.first) / "to") == "nowhere"
+    assert (job.first / TOP).stat().st_mode & 0o777 == 0o700
+    assert os.listdir(job.second) == []
+    assert f"saved in {job.first / TOP}" in capfd.readouterr().out
+
+
+@pytest.mark.parametrize("refused", ["a", "b", "c"])
+def test_a_file_that_one_place_refuses_goes_to_the_next(job, refused):
+    for name in "abc":
+        job.write(name)
+    (node_in(job.first) / refused / "in the way").mkdir(parents=True)
+
+    assert job.save()
+
+    assert job.saved == ["a", "b", "c"]
+    assert contents_in(job.second) == [refused]
+
+
+def test_a_file_that_no_place_takes_fails_the_save(job, capfd):
+    job.write("a")
+    job.write("b")
+    (node_in(job.first) / "b/in the way").mkdir(parents=True)
+    job.second.rmdir()
+
+    assert not job.save()
+
+    assert (job.saved, job.skipped) == (["a"], [])
+    assert f"files: {job.second}: No such file" in capfd.readouterr().out
+
+
+def test_a_crash_fails_the_save(job, monkeypatch, capfd):
+    job.write("a")
+    monkeypatch.setattr(saving, "copy_files", lambda *_, **__: 1 / 0)
+
+    assert not job.save()
+
+    assert "ZeroDivisionError" in capfd.readouterr().out
+
+
+def test_only_a_file_with_the_bytes_of_its_original_is_skipped(job, tmp_path):
+    for name, original_text in [("edit", "EDIT"), ("same", "same")]:
+        original = tmp_path / name
+        original.write_text(original_text)
+        shutil.copystat(job.write(name, original=bytes(original)), original)
+
+    assert job.save()
+
+    assert (job.saved, job.skipped) == (["edit"], ["same"])
+
+
+def test_a_touched_copy_whose_original_is_gone_is_no_result(job, tmp_path):
+    job.write("new", is_touched=True)
+    job.write("edited", original=bytes(tmp_path / "gone"))
+    job.write("touched", original=bytes(tmp_path / "gone"), is_touched=True)
+
+    assert job.save()
+
+    assert (job.saved, job.skipped) == (["edited", "new"], ["touched"])
+
+
+@pytest.mark.parametrize(
+    ("mode", "is_own", "is_used"),
+    [(0o1777, False, False), (0o1777, True, True), (0o755, False, True)],
+)
+def test_a_strangers_directory_in_a_public_place_gets_nothing(
+    job, monkeypatch, mode, is_own, is_used
+):
+    job.write("a")
+    (job.first / TOP).mkdir()
+    job.first.chmod(mode)
+    uid = os.geteuid() if is_own else os.geteuid() + 1
+    monkeypatch.setattr(saving, "os", SimpleNamespace(**vars(os) | {"geteuid": lambda: uid}))
+
+    assert job.save()
+
+    assert contents_in(job.first if is_used else job.second) == ["a"]

@@ -1,0 +1,90 @@
+"""What keeps the copy of a directory at the last check before its eviction."""
+
+import math
+
+import pytest
+
+from swarmcache.records.record import directory_id
+from swarmcache.storage.directories.lifetime import protection
+from tests.unit.storage.directories import test_directories
+from tests.unit.storage.directories.test_directories import ME, MIB, Tree
+from tests.unit.storage.directories.test_updates import job_in
+
+open_cache = test_directories.open_cache
+DATA, PART, OTHER = (directory_id(ME, path) for path in (b"/data", b"/data/part", b"/other"))
+
+
+@pytest.fixture
+def cache(open_cache):
+    return open_cache()
+
+
+@pytest.fixture
+def disk(cache):
+    return cache.trees.disks()[0]
+
+
+def test_a_job_in_a_copy_keeps_the_copies_inside_it(cache, disk):
+    Tree("/other", {"file": b"1"}).get(cache)
+    Tree("/data/part", {"file": b"1"}).get(cache)
+    copy = Tree("/data", {"part/file": b"1"}).get(cache)
+
+    with job_in(copy):
+        assert disk.in_use([OTHER, PART, DATA]) == {PART, DATA}
+        assert disk.in_use([OTHER, PART, DATA], to_evict=False) == {DATA}
+    assert disk.in_use([OTHER, PART, DATA]) == set()
+
+
+def test_any_open_large_file_keeps_a_copy_although_proc_hides_the_job(cache, disk, monkeypatch):
+    monkeypatch.setattr(protection, "paths_in_use", lambda *_, **__: set())
+    monkeypatch.setattr(protection, "FILES_MAX", 2)
+    copy = Tree("/data", dict.fromkeys("abc", bytes(MIB + 1))).get(cache)
+    cache.all_directories[0].flush()
+
+    assert disk.in_use([DATA]) == set()
+    for name in "abc":
+        with open(copy / name, "rb"):
+            assert disk.in_use([DATA]) == {DATA}
+
+
+def test_a_copy_is_seized_once_and_not_after_a_recent_use(cache, disk):
+    Tree("/data", {"file": b"1"}).get(cache)
+    used_s = disk.get(DATA).record.used_s
+
+    assert not disk.protection.seize(OTHER, math.inf, even_pinned=True)
+    assert not disk.protection.seize(DATA, used_s - 1, even_pinned=True)
+    assert disk.protection.seize(DATA, used_s, even_pinned=False)
+    assert not disk.protection.seize(DATA, used_s, even_pinned=True)
+
+
+def hold(disk, key):
+    disk.replicas.uses.hold(key)
+
+
+def pin(disk, key):
+    disk.get(key).record.pinned_by = [ME.uid]
+
+
+@pytest.mark.parametrize("keep", [hold, pin])
+def test_a_copy_that_is_kept_between_the_two_checks_is_not_seized(cache, disk, monkeypatch, keep):
+    Tree("/data", {"file": b"1"}).get(cache)
+
+    def keep_after_first_check():
+        keep(disk, DATA)
+        return {}
+
+    monkeypatch.setattr(disk.protection, "pins", keep_after_first_check)
+
+    assert not disk.protection.seize(DATA, math.inf, even_pinned=False)
+    assert bool(disk.protection.seize(DATA, math.inf, even_pinned=True)) == (keep is pin)
+
+
+@pytest.mark.parametrize("keep", [hold, pin])
+def test_a_copy_that_a_kept_one_links_to_is_not_seized(cache, disk, monkeypatch, keep):
+    Tree("/data", {"file": b"1"}).get(cache)
+    Tree("/other", {"file": b"1"}).get(cache)
+    monkeypatch.setattr(disk.protection, "linked", lambda _: [disk.get(DATA)])
+    keep(disk, OTHER)
+
+    assert not disk.protection.seize(DATA, math.inf, even_pinned=False)
+    assert bool(disk.protection.seize(DATA, math.inf, even_pinned=True)) == (keep is pin)

@@ -1,0 +1,42 @@
+"""Each entry of the site list pins its latest copy, and no other."""
+
+import pytest
+
+from swarmcache.core.site_list.owners import OWNER_MIN
+from swarmcache.storage.site_pins import SitePins
+from tests.unit.storage.directories import test_directories
+from tests.unit.storage.directories.test_directories import ME, Tree, store
+
+open_cache = test_directories.open_cache
+
+
+def a_file(cache, size_bytes):
+    return store(cache, b"/nfs/release-%d" % size_bytes, bytes(size_bytes))
+
+
+def a_directory(cache, size_bytes):
+    return Tree(f"/nfs/release-{size_bytes}", {"file": bytes(size_bytes)}).get(cache)
+
+
+def pinned_sizes(cache):
+    """For each pin, the size of its copy."""
+    (disk,) = cache.all_directories
+    records = [cached.record for cached in disk.registry.all()]
+    sizes = [record.size_bytes for record in records for _ in record.pinned_by]
+    sizes += [disk.index.find(key).stamp.size_bytes for key, _ in disk.index.pins_from(OWNER_MIN)]
+    return sorted(sizes)
+
+
+@pytest.mark.parametrize("from_server", [False, True])
+@pytest.mark.parametrize("get", [a_file, a_directory])
+def test_an_update_unpins_the_former_copy_of_its_own_entry(open_cache, get, from_server):
+    cache = open_cache()
+    pins = SitePins(lambda: cache.all_directories)
+
+    for owner, size_bytes in [(OWNER_MIN, 1), (OWNER_MIN + 1, 2), (OWNER_MIN + 1, 3)]:
+        path = bytes(get(cache, size_bytes))
+        assert pins.move(owner, path, ME, from_server=from_server).size_bytes == size_bytes
+
+    assert pinned_sizes(cache) == [1, 3]
+    pins.remove({OWNER_MIN, OWNER_MIN + 1})
+    assert pinned_sizes(cache) == []
