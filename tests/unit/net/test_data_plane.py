@@ -36,6 +36,7 @@ from swarmcache.errors import (
 from swarmcache.net import chunk_server
 from swarmcache.net.buffer_pool import IDLE_MAX_BYTES, BufferPool
 from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_stream
+from swarmcache.net.chunk_connections import Connection
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.rate_limit import RATE_PIECE_MIN_BYTES, RateLimit
 from swarmcache.protocol.auth import (
@@ -1184,3 +1185,40 @@ async def test_a_holder_that_cannot_read_or_is_gone_is_unavailable() -> None:
                 await fetch_together(fetcher, peer, sizes_of(SMALL))
         with pytest.raises(PeerUnavailable):
             await fetch_together(fetcher, peer, sizes_of(SMALL))
+
+
+async def test_small_files_arrive_once_if_their_connection_is_replaced(monkeypatch) -> None:
+    def reset_once(*_: object) -> None:
+        patch.undo()
+        raise ConnectionResetError
+
+    async with serving(lambda _: None, read_files=lambda _: SMALL) as peer:
+        with fetching() as fetcher, monkeypatch.context() as patch:
+            await fetch_together(fetcher, peer, sizes_of(SMALL))
+            patch.setattr(Connection, "receive_data", reset_once)
+
+            assert await fetch_together(fetcher, peer, sizes_of(SMALL)) == list(SMALL)
+
+
+def test_a_kept_buffer_is_not_overwritten_by_the_next_chunk() -> None:
+    kept: list[memoryview] = []
+    with scripted_server(honest) as peer, fetching(threads=1) as fetcher:
+        for chunk in range(2):
+            request, digest = ChunkRequest(VERSION, chunk, 0), blake3(chunk_bytes(chunk)).digest()
+            arguments = (request, CHUNK_BYTES, digest, kept.append, 10, 5)
+            fetcher.fetch(peer, 0, *arguments, keeps=True).result(10)
+
+    assert list(map(bytes, kept)) == [chunk_bytes(0), chunk_bytes(1)]
+
+
+async def test_the_response_to_a_fetch_without_a_buffer_goes_to_no_other(path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+
+    async with serving(lambda _: Source(path, LAYOUT)) as peer:
+        with fetching(threads=1) as fetcher:
+            with monkeypatch.context() as scarce, pytest.raises(OSError, match="allocate"):
+                scarce.setattr(BufferPool, "lend", refuse)
+                await asyncio.wrap_future(fetch(fetcher, peer, 0, stream=0))
+
+            assert await asyncio.wrap_future(fetch(fetcher, peer, 1, stream=0)) == CHUNK_BYTES

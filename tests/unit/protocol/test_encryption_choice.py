@@ -135,3 +135,17 @@ def test_each_step_of_a_rotation_encrypts_in_both_directions(rings):
 def test_another_secret_is_reported_before_a_mismatch_of_modes():
     with pytest.raises(AuthenticationFailed, match="secret"):
         shake(*sides("off", "require", [OLD], [NEW]))
+
+
+@pytest.mark.parametrize(("mode", "frames"), [("off", 3), ("require", 4)])
+def test_a_short_frame_at_any_step_ends_the_handshake_for_good(mode, frames):
+    for position in range(frames):
+        initiator, acceptor = sides(mode, mode)
+        receivers, frame = [acceptor, initiator] * 2, initiator.first()
+        for receiver in receivers[:position]:
+            frame = receiver.handle(frame)
+
+        with pytest.raises(BadMessage):
+            receivers[position].handle(frame[:-1])
+        with pytest.raises(BadMessage):
+            receivers[position].handle(frame)

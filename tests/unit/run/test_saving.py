@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import socket
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ import pytest
 
 from swarmcache.run.agent import saving
 from swarmcache.run.workspace.added_files import AddedFile, Zone
+from tests.support.descriptors import open_descriptors, opened_since
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 
@@ -153,3 +155,46 @@ def test_a_strangers_directory_in_a_public_place_gets_nothing(
     assert job.save()
 
     assert contents_in(job.first if is_used else job.second) == ["a"]
+
+
+def test_files_are_saved_through_the_nodes_daemon_and_not_cached(job, monkeypatch):
+    copy_files = saving.copy_files
+
+    def checked(*arguments, **options):
+        assert os.environ["SWARMCACHE_SOCKET"].endswith("absent.sock")
+        assert not options["register"]
+        return copy_files(*arguments, **options)
+
+    monkeypatch.setattr(saving, "copy_files", checked)
+    job.write("a")
+    before = open_descriptors()
+
+    assert job.save()
+    assert opened_since(before) == {}
+
+
+def test_a_silent_saver_is_killed_but_not_awaited(job, monkeypatch):
+    """On a hung file server, even a killed process may not end."""
+    fork, children = os.fork, []
+
+    def noted_fork():
+        children.append(fork())
+        return children[-1]
+
+    monkeypatch.setattr(os, "fork", noted_fork)
+    monkeypatch.setattr(saving, "FILE_SERVER_WAIT_S", 0)
+    monkeypatch.setattr(saving._Saver, "run", lambda *_: signal.pause())
+
+    assert not job.save()
+    assert os.waitpid(children[0], 0)[1] == signal.SIGKILL
+
+
+def test_comparing_files_counts_as_progress(job):
+    job.write("a").unlink()
+    job.write("b").unlink()
+    signs = []
+
+    saver = saving._Saver(None, lambda *counts: signs.append(counts))
+
+    assert saver.run(job.files, print, print)
+    assert signs == [(0, 0)] * 2

@@ -1168,3 +1168,13 @@ def test_a_download_discarded_during_enospc_handling_fails_cleanly(
     monkeypatch.setattr(os, "pwrite", full)
     with pytest.raises(LocalError):
         write(partial, data, 0)
+
+
+def test_recovery_goes_on_after_a_chunk_that_was_fetched_again(cache: CacheDir) -> None:
+    version, data = a_file(3 * CHUNK_BYTES)
+    fill(cache.begin(version, CHUNK_BYTES), data).close()
+    partial = cache.begin(version, CHUNK_BYTES)
+
+    write(partial, data, 1)
+
+    assert [chunk for chunk, _ in partial.recover()] == [0, 2]

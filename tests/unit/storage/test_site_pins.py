@@ -1,9 +1,12 @@
 """Each entry of the site list pins its latest copy, and no other."""
 
+from contextlib import closing
+
 import pytest
 
 from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.storage.site_pins import SitePins
+from tests.support import disk_helpers
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, Tree, store
 
@@ -40,3 +43,16 @@ def test_an_update_unpins_the_former_copy_of_its_own_entry(open_cache, get, from
     assert pinned_sizes(cache) == [1, 3]
     pins.remove({OWNER_MIN, OWNER_MIN + 1})
     assert pinned_sizes(cache) == []
+
+
+def test_an_entry_is_unpinned_on_any_disk_and_beside_other_pins(open_cache, root):
+    cache = open_cache()
+    path = bytes(a_directory(cache, 1))
+    with closing(disk_helpers.open_cache(root)) as first_disk:
+        pins = SitePins(lambda: [first_disk, *cache.all_directories])
+        pins.move(OWNER_MIN, path, ME, from_server=True)
+        pins.move(OWNER_MIN + 1, path, ME, from_server=True)
+
+        pins.remove({OWNER_MIN + 1})
+
+        assert pins.survey().keys() == {OWNER_MIN}

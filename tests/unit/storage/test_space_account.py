@@ -139,6 +139,9 @@ def test_a_users_limit_spares_the_site_and_what_is_exempt(account):
 
 
 def test_a_download_reserves_only_what_it_has_not_written(account, tmp_path):
+    (tmp_path / b"discarded".hex()).touch()
+    assert account.unallocated_now(b"discarded") == 0
+
     partial = tmp_path / b"a".hex()
     partial.write_bytes(os.urandom(MIB))
     assert account.unallocated_now(b"a") == 4 * MIB - 512 * partial.stat().st_blocks
@@ -161,3 +164,25 @@ def test_a_disk_without_an_inode_table_has_no_limit_on_inodes(figures):
 @pytest.mark.parametrize("free", [0, 1000])
 def test_a_full_or_empty_inode_table_keeps_its_limit(free):
     assert min(limits().inode_room(a_disk(f_favail=free), copies=0, reserved=free + 1)) < 0
+
+
+def test_without_an_eviction_the_limits_hold_and_an_excess_shows(account):
+    account.evicting_for = None
+    account.limits = limits(max_usage_percent=1, user_max_bytes=MIB)
+
+    assert account.excess_files() == 9 - 10 // INODES_PER_COPY
+    assert account.over_user_limit(Demand(WANTED, MIB, user="ben")) == OVERHEAD_BYTES
+    refusal_above(account, "size_bytes", 0, files=0)
+
+
+@pytest.mark.parametrize(
+    ("percents", "freed_bytes"), [((30, 100), 3 * MIB), ((0, 50), 3 * MIB + 2 * OVERHEAD_BYTES)]
+)
+def test_a_refusal_advises_removing_copies_only_if_that_suffices(account, percents, freed_bytes):
+    account.limits = limits(*percents)
+
+    for excess_bytes in (freed_bytes, freed_bytes + 1):
+        with pytest.raises(NoSpace) as refused:
+            account.check(Demand(WANTED, account.room_bytes() + excess_bytes))
+
+        assert ("swarmcache rm" in refused.value.remedy) == (excess_bytes == freed_bytes)

@@ -11,6 +11,8 @@ from swarmcache.client.cp import file
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.source_changes import GROWN
 from swarmcache.client.daemon_client import Client
+from swarmcache.errors import CopyFailed
+from tests.support.descriptors import has_open
 
 CONTENT = b"3 pieces\0\1\2"  # not text, which would make any file a log
 MTIME_NS = 1_700_000_000_123_456_789
@@ -140,3 +142,54 @@ def test_only_a_log_may_grow(source, target, monkeypatch):
 def test_a_source_that_is_longer_than_its_size_fails(target):
     assert cp(Path("/proc/version"), target).error
     assert contents_around(target) == [b"old"]
+
+
+def test_the_sync_and_each_read_back_go_to_the_server_within_the_slot(source, target, monkeypatch):
+    calls = []
+    monkeypatch.setattr(file.FileCopy, "_wait", lambda *_: calls.append("slot"))
+    monkeypatch.setattr(os, "utime", lambda *_, **__: calls.clear())  # it follows the last write
+    monkeypatch.setattr(os, "fsync", lambda _: calls.append("sync"))
+    monkeypatch.setattr(os, "posix_fadvise", lambda *_: calls.append("uncache"))
+
+    assert not cp(source, target).error
+
+    assert calls[:6] == ["slot", "sync", "slot", "uncache", "slot", "uncache"]
+    assert not has_open(target)
+
+
+def test_a_copy_that_is_given_up_just_before_its_rename_replaces_nothing(
+    source, target, monkeypatch
+):
+    def refuse():
+        raise CopyFailed("cancelled")
+
+    def cancel(*_, **__):
+        monkeypatch.setattr(file, "check_cancelled", refuse)
+
+    monkeypatch.setattr(file.FileCopy, "_settle", cancel)
+
+    assert cp(source, target).error
+    assert contents_around(target) == [b"old"]
+
+
+@pytest.mark.parametrize(
+    ("module", "call", "error"),
+    [
+        (os, "fsync", "late"),
+        (os, "rename", "late; the complete copy may still replace the destination"),
+        (file, "sync_directory", ""),
+    ],
+)
+def test_a_copy_that_hangs_says_what_becomes_of_the_destination(
+    source, target, monkeypatch, module, call, error
+):
+    copy, outcomes = file.FileCopy.copy, []
+
+    def copy_with_timeout(self):
+        monkeypatch.setattr(module, call, lambda *_, **__: outcomes.append(self.abandoned("late")))
+        copy(self)
+
+    monkeypatch.setattr(file.FileCopy, "copy", copy_with_timeout)
+    cp(source, target)
+
+    assert outcomes[0].error == error

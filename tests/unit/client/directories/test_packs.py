@@ -13,6 +13,8 @@ from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LeaseExpired, SourceChanged
+from swarmcache.runtime.file_workers import pool
+from tests.support.descriptors import has_open
 
 FILES = 5
 PER_TASK = 3
@@ -52,6 +54,7 @@ def test_a_pack_joins_its_files_also_those_behind_links(tmp_path, entries, file_
     entries[1] = replace(entries[1], name=b"link", source=bytes(tmp_path / "1"), inode=0)
 
     assert read(tmp_path, packs.Pack(entries)) == CONTENT
+    assert not has_open(*tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("position", range(FILES))
@@ -112,3 +115,21 @@ def test_a_pack_waits_for_the_clock_tick_of_its_newest_file(
         read(tmp_path, packs.Pack(scanned))
 
     assert sum(waits_s) >= 1
+
+
+@pytest.mark.parametrize("position", range(FILES))
+def test_a_write_during_the_read_of_any_file_is_noticed(
+    tmp_path, entries, file_system, monkeypatch, position
+):
+    readv, path = os.readv, tmp_path / str(position)
+
+    def read_after_write(fd, buffers):
+        if os.path.samestat(os.fstat(fd), path.stat()):
+            path.write_text("rewritten")
+        return readv(fd, buffers)
+
+    monkeypatch.setattr(os, "readv", read_after_write)
+    monkeypatch.setattr(pool, "THREAD_SLICE_S", 0)  # as with a slow server: one file per slice
+
+    with pytest.raises(SourceChanged, match=f"'{position}' in it changed"):
+        read(tmp_path, packs.Pack(entries))

@@ -37,6 +37,21 @@ def test_without_inode_numbers_only_public_files_are_shared():
     assert not site.may_share(public, ROOT, private, ROOT), "the user's mode must not count"
 
 
+def test_a_file_that_no_permit_covers_is_not_shared():
+    large = replace(FILE, size_bytes=1 << 30)
+    on_other_file_system = replace(FILE, inode=0, source=b"/other/file", mode=0o644)
+
+    assert not site.may_share(large, ROOT, large, ROOT)
+    assert not site.may_share(on_other_file_system, ROOT, on_other_file_system, ROOT)
+
+
+def test_a_permit_without_its_key_or_with_another_length_permits_nothing():
+    key = site.permit_key([b"a", b"b"])
+
+    assert site.permitted(site.encode_permit(b"", [True, True]), key, [4, 7]) == set()
+    assert site.permitted(site.encode_permit(key, [True]), key, [4, 7]) == set()
+
+
 def test_a_permit_counts_only_for_its_own_packs():
     key, other_key = site.permit_key([b"a", b"b"]), site.permit_key([b"a", b"c"])
     permit = site.encode_permit(key, [False, True])

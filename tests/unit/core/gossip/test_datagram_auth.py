@@ -196,6 +196,20 @@ def test_evicted_senders_cannot_be_replayed(
     assert [refusal(b, each, START_US + 20) for each in recorded] == ["repeated"] * 10
 
 
+def test_the_longest_silent_sender_is_evicted_and_none_of_its_datagrams_replayed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(datagram_auth, "SENDERS_MAX", 2)
+    b, busy, silent, new, late = node(B), *(node(f"node-{number}:7381") for number in range(4))
+    sent = [(busy, 1), (silent, 2), (silent, 3), (busy, 8), (new, 9), (late, 4)]
+    recorded = []
+
+    for sender, after_us in sent:
+        recorded.append(sender.seal(b"", B, START_US + after_us))
+        assert refusal(b, recorded[-1], START_US + 20) is None
+        assert {refusal(b, each, START_US + 20) for each in recorded} == {"repeated"}
+
+
 def test_a_step_of_the_trackers_clock_does_not_block_datagrams() -> None:
     a, b = node(A), node(B)
     for time_us in (START_US + 1, START_US - 3600 * SECOND_US, START_US + 7200 * SECOND_US):

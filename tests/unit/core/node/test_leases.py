@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.leases import Leases
+from swarmcache.core.node.leases import HUNG_S, Leases
 from swarmcache.protocol.control import Lease
 
 FILES = [b"a" * 32, b"b" * 32]
@@ -89,3 +89,34 @@ def test_a_lease_without_pending_io_is_a_bug() -> None:
 
     with pytest.raises(AssertionError, match="without a reader"):
         leases.check([FILES[0]])
+
+
+@pytest.mark.parametrize("lease_s", [HUNG_S / 2, HUNG_S * 2])
+def test_a_reader_stops_by_itself_at_the_deadline_or_once_it_counts_as_hung(lease_s: float) -> None:
+    leases = Leases()
+    granted(leases, 1, 100.0 + lease_s, 100.0)
+    end_s = 100.0 + min(lease_s, HUNG_S)
+
+    assert leases.may_read(1, end_s - 0.001)
+    assert not leases.may_read(1, end_s)
+
+
+def test_a_renewal_at_the_deadline_is_too_late() -> None:
+    leases = Leases()
+    granted(leases, 1, 102.0, 100.0)
+
+    leases.renew(104.0, 102.0)
+
+    assert not leases.may_read(1, 102.0)
+
+
+def test_the_next_reader_may_pause_twice_as_long_as_the_last_one_did() -> None:
+    leases = Leases()
+    granted(leases, 1, 1000.0, 100.0)
+    assert leases.progressed(1, 108.0) and leases.progressed(1, 109.0)
+    leases.end(1, 109.0)
+
+    granted(leases, 2, 1000.0, 200.0)
+
+    assert not leases.progressed(1, 200.0)
+    assert leases.may_read(2, 215.0) and not leases.may_read(2, 216.0)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.protocol.control import HungMount
 
 SLOTS = 3
 tickets = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
@@ -178,3 +179,22 @@ def test_renewing_never_shortens() -> None:
     ledger.renew(1, 4.0)
 
     assert ledger.next_expiry_s() == 5.0
+
+
+def test_a_nodes_own_leases_count_with_its_hung_transfers() -> None:
+    ledger, admitted = SlotLedger(SLOTS), []
+    ledger.set_hung("hung", HungMount("nfs", transfers=SLOTS - 1, hung_s=20.0))
+
+    for lease_id, node in enumerate(["other", "hung", "hung"]):
+        ledger.adopt(lease_id, b"a", node, "ada", 10.0)
+        admitted.append(ledger.admits("hung"))
+
+    assert admitted == [True, True, False]
+
+
+def test_a_lease_expires_behind_an_older_one_that_lasts() -> None:
+    ledger = SlotLedger(SLOTS)
+    ledger.grant(1, b"a", "one", "ada", 20.0)
+    short = ledger.grant(2, b"a", "other", "ada", 10.0)
+
+    assert ledger.expired(10.0) == [short]

@@ -1,5 +1,6 @@
 """A segment is readable only if the user can open each of its files at the source."""
 
+import asyncio
 import errno
 import os
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.directories import access_check
 from swarmcache.daemon.directories.access_check import FILES_PER_CALL, AccessCheck
 from swarmcache.errors import SourceFailed
+from tests.support.descriptors import has_open
 from tests.unit.client.directories.test_packs import entry_of
 
 FILES = 2 * FILES_PER_CALL + 1
@@ -78,6 +80,7 @@ async def test_each_file_is_opened_once_and_within_the_slot(source):
     assert await source.readable() == {0, 1}
     assert sorted(source.opened) == sorted(map(bytes, source.paths))
     assert source.slot.has_progressed
+    assert not has_open(*source.paths)
 
 
 async def test_a_denied_file_at_any_position_refuses_just_its_segment(source):
@@ -131,3 +134,26 @@ async def test_a_daemon_that_cannot_take_the_users_rights_opens_nothing(source):
         await source.readable(groups=[54321])
 
     assert source.opened == []
+
+
+async def test_a_refused_segment_costs_no_further_open(source):
+    source.errors = dict.fromkeys(map(bytes, source.paths), errno.EACCES)
+
+    assert await source.readable() == set()
+    assert len(source.opened) == 2
+
+
+async def test_a_failed_check_stops_all_its_workers(source):
+    workers = []
+
+    async def fail_in_first_worker():
+        workers.append(asyncio.current_task())
+        if len(workers) == 1:
+            raise SourceFailed("no slot")
+        await asyncio.Event().wait()
+
+    source.slot.wait = fail_in_first_worker
+    with pytest.raises(SourceFailed):
+        await source.readable()
+
+    assert {worker.cancelling() for worker in workers[1:]} == {1}

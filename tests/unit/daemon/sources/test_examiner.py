@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import io
 import os
 import socket
@@ -18,9 +19,9 @@ import pytest
 from swarmcache.base import procfs
 from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
-from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, same_version
+from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, is_current, same_version
 from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
-from swarmcache.errors import SourceUnreadable
+from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from tests.support.disk_helpers import as_stranger, needs_root
 
 NO_SETTINGS = load({}, {}, Path("/dev/null"))
@@ -473,3 +474,37 @@ def test_only_the_daemons_own_mounts_count_under_root_squash(
                     examiner.examine(false)
     finally:
         os.close(true)
+
+
+def test_a_file_that_was_moved_away_is_another_version_even_behind_a_link(examiner, file) -> None:
+    version = examine(examiner, file).version
+    with file.open("rb") as opened:
+        moved = file.rename(file.with_name("moved"))
+        assert not same_version(opened.fileno(), version)
+
+        file.symlink_to(moved)
+        assert not same_version(opened.fileno(), version)
+
+
+def test_a_version_is_current_until_its_ctime_changes(examiner, file) -> None:
+    version = examine(examiner, file).version
+    with file.open("rb") as opened:
+        assert is_current(opened.fileno(), version)
+
+        while file.stat().st_ctime_ns == version.ctime_ns:
+            file.chmod(0o600)
+        assert not is_current(opened.fileno(), version)
+
+
+@pytest.mark.parametrize(
+    ("number", "error"), [(errno.ESTALE, SourceChanged), (errno.EIO, SourceFailed)]
+)
+def test_a_stale_handle_is_a_change_and_no_failure(examiner, file, monkeypatch, number, error):
+    def fail(_fd: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    version = examine(examiner, file).version
+    monkeypatch.setattr("swarmcache.daemon.sources.examiner.server_stat", fail)
+
+    with pytest.raises(error):
+        is_current(-1, version)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 import random
 import threading
@@ -289,3 +290,26 @@ def test_errors_of_the_sink_propagate(reading: Reading) -> None:
 
     with pytest.raises(NoSpace):
         reading.read(0, 1, meddle=no_space)
+
+
+@pytest.mark.parametrize(("more_bytes", "later_ns"), [(1, 0), (0, 1)])
+def test_a_source_that_has_no_ctime_is_judged_by_size_and_mtime(reading, more_bytes, later_ns):
+    path, mtime_ns = reading.version.path, reading.version.mtime_ns
+    reading.version = FileVersion(path, SIZE_BYTES, mtime_ns)
+    reading.read(0, 1)
+
+    os.truncate(path, SIZE_BYTES + more_bytes)
+    os.utime(path, ns=(0, mtime_ns + later_ns))
+
+    with pytest.raises(SourceChanged):
+        reading.read(0, 1)
+
+
+def test_a_reply_after_the_lease_was_returned_is_discarded(reading: Reading) -> None:
+    source = reader.Source(reading.fd, reading.version, None)
+    access = reader.SourceAccess(None, lease_valid=lambda: True, progressed=lambda: False)
+
+    with pytest.raises(LeaseExpired):
+        access.require_unchanged(source)
+    with pytest.raises(LeaseExpired):
+        access.read(source, 0, 1, memoryview(bytearray(mmap.PAGESIZE)))

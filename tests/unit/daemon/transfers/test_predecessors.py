@@ -30,6 +30,7 @@ def test_a_span_comes_from_the_older_copy_that_has_its_digests(open_cache):
 
     assert predecessors.holder(1, middle_digests(DATA)) == OLD.version_id
     assert predecessors.holder(1, middle_digests(other_data)) == other.version_id
+    assert predecessors.holder(2, middle_digests(DATA)[32:]) == OLD.version_id
     assert predecessors.holder(0, middle_digests(DATA)) is None
     assert predecessors.copy_span(OLD.version_id, 1, middle_digests(DATA), partial)
 

@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from swarmcache.fs.user_tree import User
 from swarmcache.records.record import directory_id
 from swarmcache.storage.directories.lifetime import protection
 from tests.unit.storage.directories import test_directories
@@ -39,7 +40,6 @@ def test_any_open_large_file_keeps_a_copy_although_proc_hides_the_job(cache, dis
     monkeypatch.setattr(protection, "paths_in_use", lambda *_, **__: set())
     monkeypatch.setattr(protection, "FILES_MAX", 2)
     copy = Tree("/data", dict.fromkeys("abc", bytes(MIB + 1))).get(cache)
-    cache.all_directories[0].flush()
 
     assert disk.in_use([DATA]) == set()
     for name in "abc":
@@ -88,3 +88,20 @@ def test_a_copy_that_a_kept_one_links_to_is_not_seized(cache, disk, monkeypatch,
 
     assert not disk.protection.seize(DATA, math.inf, even_pinned=False)
     assert bool(disk.protection.seize(DATA, math.inf, even_pinned=True)) == (keep is pin)
+
+
+def test_the_copies_of_all_users_are_checked(cache, disk):
+    ann = User(ME.uid, "ann")
+    anns_copy = directory_id(ann, b"/other")
+    Tree("/data", {"file": b"1"}).get(cache)
+
+    with job_in(Tree("/other", {"file": b"1"}, user=ann).get(cache)):
+        assert disk.in_use([DATA, anns_copy]) == {anns_copy}
+
+
+def test_a_job_in_a_selection_of_files_keeps_it(cache, disk):
+    copy = Tree("/data", {"file": b"1"}, selection=bytes(32)).get(cache)
+    selections = {cached.record.directory_id for cached in disk.all()}
+
+    with job_in(copy):
+        assert disk.in_use(selections) == selections

@@ -334,7 +334,7 @@ def test_a_victim_that_comes_into_use_after_the_choice_stays(
         if use == "opened":
             job.callback(os.close, os.open(cache.user_path(victim, ME), os.O_RDONLY))
         elif use == "pinned":
-            cache.pin(victim.version_id, ME.uid)
+            cache.index.pin(victim.version_id, ME.uid)  # ``cache.pin`` would also count as a use
         else:
             cache.store.uses.hold(victim.version_id)
         return evict(*arguments, **options)

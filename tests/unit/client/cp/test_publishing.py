@@ -1,0 +1,69 @@
+"""The last steps of ``cp -r``: each new directory is durable before it appears."""
+
+import os
+
+import pytest
+
+from swarmcache.client.cp.target import LATER_MTIME
+from swarmcache.client.cp.tree import publishing
+from tests.integration.cp.test_cp_checkpoints import cp, errors, visible
+from tests.unit.client.cp.test_file import MTIME_NS, fail
+
+DIRECTORIES = ["a", "a/inner", "b"]
+
+
+@pytest.fixture
+def local(tmp_path):
+    top = tmp_path / "local"
+    for name in DIRECTORIES:
+        (top / name).mkdir(parents=True)
+        (top / name / "file").write_text("old")
+    for path in top.rglob("*"):
+        os.utime(path, ns=(0, MTIME_NS))
+    return top
+
+
+@pytest.fixture
+def remote(tmp_path):
+    (tmp_path / "remote").mkdir()
+    return tmp_path / "remote"
+
+
+def test_each_new_directory_is_synced_with_its_mtime_before_any_appears(local, remote, monkeypatch):
+    synced = []
+
+    def sync(path):
+        synced.append((os.stat(path).st_mtime_ns, visible(remote)))
+
+    monkeypatch.setattr(publishing, "sync", sync)
+
+    assert errors(cp(f"{local}/.", remote)) == {}
+    assert synced == [(MTIME_NS, {})] * len(DIRECTORIES)
+
+
+@pytest.mark.parametrize(("module", "call"), [(publishing, "sync"), (os, "rename")])
+def test_a_directory_that_cannot_be_finished_is_reported_and_shows_no_file(
+    local, remote, monkeypatch, module, call
+):
+    monkeypatch.setattr(module, call, fail)
+
+    assert errors(cp(local, remote)).keys() == {"local"}
+    assert not any(visible(remote).values())
+
+
+def test_each_file_whose_twin_appears_meanwhile_gets_a_later_mtime(local, remote, monkeypatch):
+    def write_twins(*arguments):
+        for name in DIRECTORIES:
+            (remote / name / "file").write_text("new")
+            os.utime(remote / name / "file", ns=(0, MTIME_NS))
+        return publication(*arguments)
+
+    for name in DIRECTORIES:
+        (remote / name).mkdir()
+    publication = publishing.Publication
+    monkeypatch.setattr(publishing, "Publication", write_twins)
+
+    outcomes = cp(f"{local}/.", remote)
+
+    assert [outcome.notes for outcome in outcomes] == [[LATER_MTIME]] * len(DIRECTORIES)
+    assert all(path.stat().st_mtime_ns > MTIME_NS for path in remote.rglob("file"))
