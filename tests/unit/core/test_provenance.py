@@ -9,6 +9,7 @@ from swarmcache.core.provenance import Provenance, State, provenance_of
 
 MTIME_NS = 1_700_000_000_123_456_789
 ROW = State(5, MTIME_NS, inode=7)
+REBOOTED = ROW._replace(predates_boot=True)
 ENTRY = State(5, MTIME_NS)
 LINK_ENTRY = State(link_text=b"target")
 
@@ -27,6 +28,13 @@ LINK_ENTRY = State(link_text=b"target")
         (State(5, 1, 7, b"other"), [LINK_ENTRY, ENTRY], Provenance.JOB),
         (State(5, MTIME_NS, 9, b"../../large"), [ENTRY], Provenance.LINK),
         (State(5, LINK_MTIME_NS, 9, b"alias"), [], Provenance.LINK),
+        (State(6, 1, 7, b"target"), [ENTRY, LINK_ENTRY], Provenance.LINK),
+        (ROW, [ROW._replace(link_text=b"target")], Provenance.JOB),
+        (ROW._replace(size_bytes=4), [ROW], Provenance.JOB),
+        (REBOOTED._replace(size_bytes=4), [ROW], Provenance.COPY),
+        (REBOOTED._replace(size_bytes=6), [ROW], Provenance.JOB),
+        (REBOOTED._replace(size_bytes=None), [ROW], Provenance.JOB),
+        (REBOOTED, [ROW._replace(size_bytes=None)], Provenance.JOB),
     ],
 )
 def test_an_entry_is_ours_only_if_a_record_describes_it(found, recorded, expected):

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -298,3 +299,24 @@ def test_the_proc_scan_is_cached(directory: Path, monkeypatch: pytest.MonkeyPatc
 
     with process(directory / NAME):
         assert open_files.among([(status.st_dev, status.st_ino)]) == set()
+
+
+@pytest.mark.parametrize("has_leases", [True, False])
+def test_each_file_of_a_batch_is_judged_by_itself(directory: Path, has_leases: bool) -> None:
+    for name in ("first", "last"):
+        (directory / name).touch()
+
+    with opened(directory) as fd, (directory / NAME).open():
+        use_check = UseCheck(fd)
+        use_check._leases = has_leases
+        with use_check.unused(["first", "absent", NAME, "last"], fd) as unused:
+            assert unused == {"first", "absent", "last"}
+
+
+def test_a_file_that_refuses_the_check_counts_as_used(directory: Path) -> None:
+    with opened(directory) as fd:
+        use_check = UseCheck(fd)
+        assert use_check.offers_leases()
+
+        with patch("os.open", side_effect=BlockingIOError), use_check.unused([NAME], fd) as unused:
+            assert unused == set()

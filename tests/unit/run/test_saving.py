@@ -1,5 +1,6 @@
 """What a job wrote into the cache is saved, or the agent learns that it is not."""
 
+import ctypes
 import os
 import shutil
 import signal
@@ -15,6 +16,7 @@ from tests.support.descriptors import open_descriptors, opened_since
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 
 TOP = "swarmcache-saved-7"
+PR_GET_PDEATHSIG = 2  # linux/prctl.h
 
 
 class Job:
@@ -198,3 +200,14 @@ def test_comparing_files_counts_as_progress(job):
 
     assert saver.run(job.files, print, print)
     assert signs == [(0, 0)] * 2
+
+
+def test_the_kernel_would_kill_the_saver_with_its_agent(job, monkeypatch):
+    def would_be_killed(*_):
+        number = ctypes.c_int()
+        ctypes.CDLL(None).prctl(PR_GET_PDEATHSIG, ctypes.byref(number))
+        return number.value == signal.SIGKILL
+
+    monkeypatch.setattr(saving._Saver, "run", would_be_killed)
+
+    assert job.save()

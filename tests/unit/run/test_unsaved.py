@@ -75,3 +75,19 @@ def test_on_a_full_disk_the_whole_cache_stays(cache, tmp_path, capfd, monkeypatc
     remove_tree(cache.parent)
 
     assert kept_below(capfd) == {"a", "b"}
+
+
+def test_a_link_is_kept_as_such_and_a_release_removes_only_the_new_directories(cache, tmp_path):
+    (place := tmp_path / "place").mkdir()
+    (cache / "link").symlink_to("nowhere")
+    file, steps = added(cache, "a"), []
+    files = [file, file._replace(path=bytes(cache / "link"), saved_as=b"other/link")]
+    unsaved = Unsaved("7", {bytes(cache): bytes(place)})
+
+    unsaved.keep(files, lambda: steps.append(None))
+    (top,) = place.iterdir()
+    assert os.readlink(top / "other/link") == "nowhere"
+    assert len(steps) == len(files)
+
+    unsaved.release(files)
+    assert os.listdir(place) == []

@@ -1178,3 +1178,17 @@ def test_recovery_goes_on_after_a_chunk_that_was_fetched_again(cache: CacheDir) 
     write(partial, data, 1)
 
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
+
+
+def test_a_corrupt_chunk_costs_no_waiting_user_the_link(cache: CacheDir) -> None:
+    version, data = a_file(2 * CHUNK_BYTES)
+    first = cache.begin(version, CHUNK_BYTES)
+    first.write_chunk(0, bytes(CHUNK_BYTES), blake3(data[:CHUNK_BYTES]).digest())
+    first.close()
+    partial = cache.begin(version, CHUNK_BYTES)
+    partial.users.append(ME)
+
+    assert list(partial.recover()) == []
+    fill(partial, data).publish([])
+
+    assert Path(cache.user_path(version, ME)).read_bytes() == data

@@ -193,3 +193,11 @@ def test_a_copy_that_hangs_says_what_becomes_of_the_destination(
     cp(source, target)
 
     assert outcomes[0].error == error
+
+
+def test_a_new_ctime_does_not_excuse_data_beyond_the_size(source, target, monkeypatch):
+    pread = os.pread
+    monkeypatch.setattr(os, "pread", lambda *arguments: pread(*arguments) or b"?")
+    after_last_read(monkeypatch, lambda: source.chmod(0o640))
+
+    assert "changed" in cp(source, target).error

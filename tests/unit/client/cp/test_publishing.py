@@ -4,6 +4,8 @@ import os
 
 import pytest
 
+from swarmcache.client.cp.publication import Publication
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import LATER_MTIME
 from swarmcache.client.cp.tree import publishing
 from tests.integration.cp.test_cp_checkpoints import cp, errors, visible
@@ -56,14 +58,40 @@ def test_each_file_whose_twin_appears_meanwhile_gets_a_later_mtime(local, remote
         for name in DIRECTORIES:
             (remote / name / "file").write_text("new")
             os.utime(remote / name / "file", ns=(0, MTIME_NS))
-        return publication(*arguments)
+        return Publication(*arguments)
 
     for name in DIRECTORIES:
         (remote / name).mkdir()
-    publication = publishing.Publication
     monkeypatch.setattr(publishing, "Publication", write_twins)
 
     outcomes = cp(f"{local}/.", remote)
 
     assert [outcome.notes for outcome in outcomes] == [[LATER_MTIME]] * len(DIRECTORIES)
     assert all(path.stat().st_mtime_ns > MTIME_NS for path in remote.rglob("file"))
+
+
+@pytest.mark.parametrize(("size_bytes", "is_newest"), [(MARKER_MAX_BYTES + 1, False), (1, True)])
+def test_a_marker_waits_for_the_sync_of_data_or_of_the_newest_file(
+    local, remote, monkeypatch, size_bytes, is_newest
+):
+    (local / "first").write_bytes(bytes(size_bytes))
+    (local / "marker").write_bytes(bytes(MARKER_MAX_BYTES))
+    synced, publication = [], Publication(print, print)
+    monkeypatch.setattr(os, "fsync", lambda _: synced.append(os.listdir(remote)))
+
+    publication.publish(bytes(local / "first"), bytes(remote / "first"), is_newest=is_newest)
+    publication.publish(bytes(local / "marker"), bytes(remote / "marker"))
+
+    assert synced == [["first"]]
+
+
+def test_a_link_that_replaces_a_look_alike_file_leaves_its_target_alone(local, remote):
+    link, replaced = local / "link", remote / "link"
+    link.symlink_to("a/file")
+    replaced.write_text("a/file")
+    for path in (link, replaced):
+        os.utime(path, ns=(0, MTIME_NS), follow_symlinks=False)
+
+    Publication(print, print).publish(bytes(link), bytes(replaced))
+
+    assert (local / "a/file").stat().st_mtime_ns == MTIME_NS

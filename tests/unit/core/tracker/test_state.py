@@ -68,11 +68,15 @@ from swarmcache.protocol.control import (
     Replicas,
     ReportCorrupt,
     Revoked,
+    ScanTurn,
     Status,
     StatusRequest,
     Suspected,
     ToTracker,
+    WantScan,
+    WantWrite,
     WhoHas,
+    WriteLease,
 )
 
 MIB = 1 << 20
@@ -519,6 +523,31 @@ def test_a_heartbeat_renews_every_lease_of_the_node() -> None:
 
     assert len(bench.leases()) == 2
     assert bench.messages(Renewed)[-1].until_s == pytest.approx(1029.0 + LEASE_S - LEASE_MARGIN_S)
+
+
+@pytest.mark.parametrize(
+    ("message", "grant"),
+    [(WantWrite(b"w" * 16, SERVER, "ada"), WriteLease), (WantScan(1, FILE, 0), ScanTurn)],
+)
+def test_a_heartbeat_keeps_a_write_or_a_scan_from_passing_on(message, grant) -> None:
+    bench = Bench(slots_max=1)
+    bench.connect("a", "b")
+    for node in "ab":
+        bench.say(node, message)
+
+    bench.wait_until(bench.now_s + 2 * LEASE_S, "a", "b")
+
+    assert len(bench.messages(grant)) == 1
+
+
+def test_a_lease_between_two_heartbeats_has_its_full_length() -> None:
+    bench = Bench()
+    bench.connect("a")
+    bench.now_s += 0.5
+
+    bench.join("a")
+
+    assert bench.messages(Lease)[0].until_s == pytest.approx(bench.now_s + LEASE_S - LEASE_MARGIN_S)
 
 
 def test_new_node_gets_seeds_in_rotation() -> None:

@@ -11,14 +11,16 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
 from swarmcache.base import procfs
 from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
+from swarmcache.daemon.sources import path_check
 from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, is_current, same_version
 from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
@@ -508,3 +510,42 @@ def test_a_stale_handle_is_a_change_and_no_failure(examiner, file, monkeypatch, 
 
     with pytest.raises(error):
         is_current(-1, version)
+
+
+@pytest.mark.parametrize(
+    ("is_own_mount", "suffix", "daemon_finds", "is_accepted"),
+    [
+        (True, b"", "denial", True),
+        (True, b" (deleted)", "denial", False),
+        (False, b"", "denial", False),
+        (False, b"", "another", False),
+        (False, b"", "the file", True),
+    ],
+)
+def test_a_name_that_the_user_cannot_look_up_needs_the_daemons_mount_or_lookup(
+    file, monkeypatch, is_own_mount, suffix, daemon_finds, is_accepted
+):
+    found = {"denial": None, "another": file.parent.stat(), "the file": file.stat()}
+    monkeypatch.setattr(path_check, "_look_up", Mock(side_effect=[None, found[daemon_finds]]))
+    if not is_own_mount:
+        monkeypatch.setattr(path_check, "_mount_id", lambda _: -1)
+    outcome = nullcontext() if is_accepted else pytest.raises(SourceUnreadable)
+
+    with file.open() as opened, closing(MountTable()) as table, outcome:
+        path_check.check_name(opened.fileno(), bytes(file) + suffix, file.stat(), table.current())
+
+
+def test_a_name_is_not_looked_up_in_the_daemons_working_directory(file, monkeypatch):
+    monkeypatch.chdir(file.parent)
+
+    with file.open() as opened, pytest.raises(SourceUnreadable):
+        path_check.check_name(opened.fileno(), os.fsencode(file.name), file.stat(), {})
+
+
+def test_a_file_that_cannot_be_looked_up_must_keep_its_name(examiner, file):
+    version = examine(examiner, file).version
+
+    with file.open() as opened, patch("os.stat", side_effect=PermissionError):
+        assert same_version(opened.fileno(), version)
+        file.rename(file.with_name("moved"))
+        assert not same_version(opened.fileno(), version)

@@ -1,13 +1,19 @@
 """What the reader of a group stores when it fails or hangs."""
 
 import os
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
-from swarmcache.daemon.sources.reader import ReadWindow, Source, SourceAccess, stream_threads
+from swarmcache.daemon.sources.reader import (
+    PIECE_MIN_BYTES,
+    ReadWindow,
+    Source,
+    SourceAccess,
+    stream_threads,
+)
 from swarmcache.errors import LeaseExpired, SourceChanged
 from swarmcache.net.buffer_pool import BufferPool
 
@@ -54,3 +60,29 @@ def test_an_idle_fence_closes_at_once():
     fence.close(lambda: closed.append(True))
 
     assert closed == [True]
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_file_of_several_pieces_is_checked_after_its_last(tmp_path, monkeypatch, is_changed):
+    path, data, stored = tmp_path / "file", os.urandom(3 * PIECE_MIN_BYTES), []
+    path.write_bytes(data)
+    version = FileVersion(os.fsencode(path), len(data), path.stat().st_mtime_ns)
+    read = SourceAccess.read
+
+    def change_before_last_piece(access, source, offset, *arguments):
+        if is_changed and offset == 2 * PIECE_MIN_BYTES:
+            os.utime(path, ns=(0, 0))
+        return read(access, source, offset, *arguments)
+
+    monkeypatch.setattr(SourceAccess, "read", change_before_last_piece)
+    monkeypatch.setattr(ReadWindow, "piece_bytes", PIECE_MIN_BYTES)
+    with path.open() as file, closing(stream_threads()) as threads, suppress(SourceChanged):
+        reading = GroupReading(
+            SourceAccess(threads, lambda: True, lambda: True),
+            ReadWindow(1),
+            BufferPool(1 << 30),
+            lambda sound: stored.extend(bytes(each.data) for each in sound),
+        )
+        reading.run([ReadFile(Source(file.fileno(), version, None), 0)], direct=False)
+
+    assert stored == ([] if is_changed else [data])

@@ -172,3 +172,19 @@ def test_server_stat_agrees_with_stat(tmp_path):
         status = os.fstat(file.fileno())
 
         assert server_stat(file.fileno()) == (3, -1_500_000_001, status.st_ctime_ns)
+
+
+@pytest.mark.parametrize(
+    ("mount", "fraction_ns", "is_same"), [(NFS, 1000, True), (NFS, 10**6, False), (SSHFS, 1, False)]
+)
+def test_only_an_inode_and_a_ctime_below_milliseconds_outweigh_the_servers_name(
+    mount, fraction_ns, is_same
+):
+    other = Mount(mount.point, mount.fs_type, "other:/export")
+    ctime_ns = SECOND_NS + fraction_ns
+
+    assert (seen(mount, ctime_ns=ctime_ns) == seen(other, ctime_ns=ctime_ns)) == is_same
+
+
+def test_an_unstable_inode_number_is_zero_as_on_the_nodes_of_earlier_releases():
+    assert f":0 {SECOND_NS}" in seen(SSHFS).origin

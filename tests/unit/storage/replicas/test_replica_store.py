@@ -125,3 +125,39 @@ def test_a_permanently_failing_removal_does_not_block_the_flush(
     replica = index.find(used[0].version_id)
     index.close()
     assert replica is not None and replica.last_used_s > 1
+
+
+@pytest.mark.parametrize(
+    ("change", "editable", "level"),
+    [
+        ("content", "never", "WARNING"),
+        ("content", "later", "WARNING"),
+        ("content", "already", None),
+        ("mode", "never", "WARNING"),
+        ("mode", "already", "INFO"),
+        ("removal", "already", "INFO"),
+    ],
+)
+def test_a_changed_copy_is_not_served_and_stays_only_as_a_jobs_edit(
+    cache, root, caplog, change, editable, level
+):
+    version, data = a_file(CHUNK_BYTES)
+    path = Path(publish(cache, version, data)[ME.uid])
+    before_ns = path.stat().st_ctime_ns
+    while path.stat().st_ctime_ns == before_ns:
+        path.chmod(0o644)
+    if change == "content":
+        path.write_bytes(b"result")
+    elif change == "removal":
+        object_of(root, version).unlink()
+
+    changed_ns = path.stat().st_ctime_ns
+    since_ns = {"never": None, "already": changed_ns, "later": changed_ns + 1}
+    cache.store.objects.editable_since_ns = since_ns[editable]
+    with caplog.at_level("INFO"), cache.store.lock:
+        assert cache.store.checked(version.version_id) is None
+        assert cache.store.checked(version.version_id) is None
+
+    assert cache.store.is_damaged(version.version_id)
+    assert [record.levelname for record in caplog.records] == ([level] if level else [])
+    assert level or path.read_bytes() == b"result"
