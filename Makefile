@@ -33,7 +33,7 @@ APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install
 
 .NOTPARALLEL:
 .PHONY: help demo test test-long test-cluster test-jobs check lint docs docs-serve bench simulate \
-    bytecode dist cluster-setup cluster-programs box-packages bench-packages clean
+    test-guards bytecode dist cluster-setup cluster-programs box-packages bench-packages clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
@@ -52,6 +52,9 @@ test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace
 
 test-jobs: .venv/.ready bytecode ## 2,000 fresh generated jobs, also on the releases; ARGS=--help
 	.venv/bin/python -m tests.generated_jobs $(ARGS)
+
+test-guards: .venv/.mutation bytecode ## mutation testing of the guards; ARGS="isolation" for some
+	.venv/bin/python -m tests.mutation $(ARGS)
 
 check: lint docs dist test test-long test-cluster ## everything that a change must pass
 
@@ -147,6 +150,10 @@ bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
 .venv/.cluster: pyproject.toml bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
+
+.venv/.mutation: .venv/.ready
+	$(PIP_INSTALL) --no-compile --group mutation
+	touch $@
 
 # An environment of its own, so that it can be installed while tests run.
 .venv/docs/.ready: pyproject.toml | .venv/.pip

@@ -1,0 +1,1 @@
+"""Mutation testing of the functions that guard the promises: ``make test-guards``."""
