@@ -526,13 +526,16 @@ def test_a_heartbeat_renews_every_lease_of_the_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("message", "grant"),
-    [(WantWrite(b"w" * 16, SERVER, "ada"), WriteLease), (WantScan(1, FILE, 0), ScanTurn)],
+    ("messages", "grant"),
+    [
+        ([WantWrite(letter * 16, SERVER, "ada") for letter in (b"a", b"b")], WriteLease),
+        ([WantScan(1, FILE, 0)] * 2, ScanTurn),
+    ],
 )
-def test_a_heartbeat_keeps_a_write_or_a_scan_from_passing_on(message, grant) -> None:
+def test_a_heartbeat_keeps_a_write_or_a_scan_from_passing_on(messages, grant) -> None:
     bench = Bench(slots_max=1)
     bench.connect("a", "b")
-    for node in "ab":
+    for node, message in zip("ab", messages, strict=True):
         bench.say(node, message)
 
     bench.wait_until(bench.now_s + 2 * LEASE_S, "a", "b")
