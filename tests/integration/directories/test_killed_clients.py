@@ -1,10 +1,9 @@
 """What a daemon keeps of a client that was killed in the middle of a directory."""
 
 import os
-import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -14,8 +13,8 @@ from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 
 pytestmark = pytest.mark.slow
 
-# It has no garbage collector, and keeps no recent packs. It takes one delivery of a group of packs
-# and leaves the others queued, as a busy daemon does for a moment.
+# It has no garbage collector, and keeps no recent packs. It leaves the packs of a group in their
+# queue, as a busy daemon does for a moment.
 DAEMON = """
 import asyncio, gc, sys
 gc.disable()
@@ -26,39 +25,38 @@ from swarmcache.daemon.transfers.pack_groups import Delivery
 pack_memory.RECENT_S = 0
 take = asyncio.Queue.get
 
-async def take_one_delivery(queue):
-    if hasattr(queue, "has_delivered"):
-        await asyncio.Future()
+async def take_no_delivery(queue):
     item = await take(queue)
-    if isinstance(item, Delivery):
-        queue.has_delivered = True
-    return item
+    if not isinstance(item, Delivery):
+        return item
+    queue.put_nowait(item)
+    print("a delivery waits", file=sys.stderr, flush=True)
+    await asyncio.Future()
 
-asyncio.Queue.get = take_one_delivery
+asyncio.Queue.get = take_no_delivery
 from swarmcache.cli import main
 sys.exit(main())
 """
-# It kills itself at the pack with a given number: before its reply, or without an inbox, between
-# the reply and the pack's bytes.
+# It never finishes the pack with a given number. Without an inbox, it sends just its header.
 CLIENT = """
-import itertools, os, signal, sys
+import itertools, sys
 from swarmcache import Client
 from swarmcache.client.directories import agent, session
 from swarmcache.protocol.directories import encode_frame
 
-socket, directory, fatal_pack, route = sys.argv[1:]
+socket, directory, unfinished, route = sys.argv[1:]
 packs, send = itertools.count(1), session.Session._send
 
-def send_or_die(self, message, payload=b""):
+def send_or_withhold(self, message, payload=b""):
     is_pack = getattr(message, "in_inbox", False) or len(payload) >= 1 << 20
-    if is_pack and next(packs) == int(fatal_pack):
+    if not is_pack or next(packs) != int(unfinished):
+        return send(self, message, payload)
+    if payload:
         self._sending.acquire()
-        if payload:
-            self._socket.sendall(encode_frame(message, len(payload)))
-        os.kill(os.getpid(), signal.SIGKILL)
-    send(self, message, payload)
+        self._socket.sendall(encode_frame(message, len(payload)))
+    print("withheld", flush=True)
 
-session.Session._send = send_or_die
+session.Session._send = send_or_withhold
 if route == "socket":
     agent.Agent.use_inbox = lambda *_: None
 Client(socket).get(directory, strict=True)
@@ -73,17 +71,41 @@ def shared_memory_of(process):
     return [target for target in targets if target.startswith("/memfd:")]
 
 
-@pytest.mark.parametrize(("files", "fatal_pack", "route"), [(1, 1, "socket"), (100, 6, "inbox")])
-def test_its_buffers_are_closed_without_the_garbage_collector(tmp_path, files, fatal_pack, route):
-    (source := tmp_path / "source").mkdir()
+@pytest.fixture
+def daemon(tmp_path):
+    settings = f'[file_servers.nfs]\npaths = ["{tmp_path}/source"]\n'
+    with LocalDaemons(tmp_path) as daemons:
+        daemons.start_tracker(settings)
+        daemon = daemons.start_daemon("a", settings, command=[sys.executable, "-c", DAEMON])
+        daemon.wait_for_tracker()
+        yield daemon
+
+
+@contextmanager
+def stuck_client(daemon, source, *, files, unfinished, route):
+    """A client in the middle of a new directory. It is killed at the end of the block."""
+    source.mkdir()
     for number in range(files):
         (source / str(number)).write_bytes(bytes([number]) * (1 << 20))
 
-    with LocalDaemons(tmp_path) as daemons:
-        daemons.start_tracker()
-        daemon = daemons.start_daemon(command=[sys.executable, "-c", DAEMON])
-        daemon.wait_for_tracker()
-        words = [sys.executable, "-c", CLIENT, daemon.socket, source, str(fatal_pack), route]
+    words = [sys.executable, "-c", CLIENT, daemon.socket, source, str(unfinished), route]
+    with subprocess.Popen(words, stdout=subprocess.PIPE) as client:
+        try:
+            assert client.stdout.readline() == b"withheld\n"
+            yield
+        finally:
+            client.kill()
 
-        assert subprocess.run(words, check=False).returncode == -signal.SIGKILL
-        wait_until(lambda: not shared_memory_of(daemon.process), PATIENCE_S, "closed buffers")
+
+def test_its_inbox_and_packs_are_closed_without_the_garbage_collector(daemon, tmp_path):
+    with stuck_client(daemon, tmp_path / "source", files=100, unfinished=6, route="inbox"):
+        wait_until(lambda: "a delivery waits" in daemon.said(), PATIENCE_S, "queued packs")
+
+    wait_until(lambda: not shared_memory_of(daemon.process), PATIENCE_S, "closed buffers")
+
+
+def test_a_half_sent_pack_is_closed_without_the_garbage_collector(daemon, tmp_path):
+    with stuck_client(daemon, tmp_path / "source", files=1, unfinished=1, route="socket"):
+        wait_until(lambda: len(shared_memory_of(daemon.process)) > 1, PATIENCE_S, "a buffer")
+
+    wait_until(lambda: not shared_memory_of(daemon.process), PATIENCE_S, "closed buffers")
