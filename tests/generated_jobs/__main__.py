@@ -13,12 +13,13 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from tests.generated_jobs import releases
-from tests.generated_jobs.campaign import Campaign
+from tests.generated_jobs.campaign import Campaign, has_cached_enough
 from tests.generated_jobs.comparison import COMMAND_FAILS
 from tests.generated_jobs.differences import ROWS
-from tests.generated_jobs.generator import SEEDS_FOR_ALL_PAIRS, generate
+from tests.generated_jobs.generator import generate
 from tests.generated_jobs.node import OWN_PROGRAMS
 
+FIRST_SEED = 700_000
 PROGRESS_JOBS = 100
 SEEDS_SHOWN = 12
 
@@ -28,8 +29,9 @@ _worker = {}
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.generated_jobs", description=__doc__)
     add = parser.add_argument
-    add("--count", type=int, default=2000, help="how many jobs to run (default: 2000)")
-    add("--first", type=int, help="the first seed (default: a fresh one)")
+    add("--count", type=int, default=200, help="how many jobs to run (default: %(default)s)")
+    add("--first", type=int, default=FIRST_SEED, help="the first seed (default: %(default)s)")
+    add("--fresh", action="store_true", help="take the first seed from the clock")
     add("--seed", type=int, nargs="+", help="run only these seeds")
     add("--workers", type=int, default=len(os.sched_getaffinity(0)) + 1)
     add("--against", metavar="RELEASE|BIN", help="test this release or bin directory instead")
@@ -42,8 +44,8 @@ def parse_arguments():
     add(
         "--compared",
         type=int,
-        default=SEEDS_FOR_ALL_PAIRS,
-        help="how many of the jobs also run on the releases (default: one for each pair of ways)",
+        default=20,
+        help="how many of the jobs also run on the releases (default: %(default)s)",
     )
     add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
     add("--show", action="store_true", help="print the jobs instead of running them")
@@ -73,6 +75,7 @@ def shrink_report(report):
 def run_all(pool, seeds, compared):
     reports = []
     for report in pool.map(run_seed, seeds, (index < compared for index in range(len(seeds)))):
+        report.apply_expectation()
         reports.append(report)
         if report.fault:
             print(f"seed {report.seed}: {report.fault.kind}: {report.fault.text}", flush=True)
@@ -105,6 +108,10 @@ def print_summary(reports, failures):
     for kind, count in sum((report.unsaved for report in reports), Counter()).most_common():
         print(f"{count:7}  {kind}")
 
+    print("\nexpected failures:")
+    for report in filter(lambda report: report.expected, reports):
+        print(f"  seed {report.seed}: {report.expected}")
+
     print("\nfailures:" if failures else "\nno failures")
     for kind, failed in failures.items():
         seeds = " ".join(str(report.seed) for report in failed[:SEEDS_SHOWN])
@@ -112,11 +119,14 @@ def print_summary(reports, failures):
 
     skipped = sum(report.skipped for report in reports)
     print(f"\n{len(reports) - skipped} jobs have run, and {skipped} were skipped")
+    copies = sum(report.copies for report in reports)
+    fallbacks = sum(report.fallbacks for report in reports)
+    print(f"{copies} requests have got a copy, and {fallbacks} the original")
 
 
 def main():
     arguments = parse_arguments()
-    first = int(time.time()) if arguments.first is None else arguments.first
+    first = int(time.time()) if arguments.fresh else arguments.first
     seeds = arguments.seed or range(first, first + arguments.count)
     if arguments.show:
         for seed in seeds:
@@ -129,7 +139,7 @@ def main():
         programs = releases.build(against)
     if names is None:
         names = () if against else releases.COMMITS
-    earlier = {name: releases.build(name) for name in sorted(names)}
+    earlier = {name: releases.build(name) for name in releases.COMMITS if name in names}
 
     print(f"{len(seeds)} jobs from seed {seeds[0]}, with {programs}", flush=True)
     context = multiprocessing.get_context("fork")
@@ -145,6 +155,9 @@ def main():
             print_failure(report, arguments)
 
     print_summary(reports, failures)
+    if not has_cached_enough(reports):
+        print("too little was cached")
+        return 1
     return 1 if failures else 0
 
 

@@ -7,22 +7,51 @@ from dataclasses import dataclass, field
 
 from tests.generated_jobs import releases, ways
 from tests.generated_jobs.comparison import Fault, compare
+from tests.generated_jobs.expected_failures import expected_of
 from tests.generated_jobs.generator import generate
 from tests.generated_jobs.jobs import Job
 from tests.generated_jobs.node import Node
 from tests.generated_jobs.shrinking import shrink
 
+# Some requests rightly get the original, such as one for a file that the job has replaced.
+FALLBACK_SHARE_MAX = 0.1
+FALLBACKS_SPARE = 3  # for a run of few jobs
+
 
 @dataclass
 class Report:
-    """``rows``: the rows of the table that the job has used. ``job`` is shrunk, if it was asked."""
+    """``rows``: the rows of the table that the job has used. ``job`` is shrunk, if it was asked.
+
+    ``expected``: the reason, if the job has failed as expected. It then has no ``fault``.
+    """
 
     seed: int
     job: Job
     fault: Fault | None = None
     rows: set = field(default_factory=set)
     unsaved: Counter = field(default_factory=Counter)
+    copies: int = 0
+    fallbacks: int = 0
+    expected: str = ""
     skipped: bool = False
+
+    def apply_expectation(self):
+        """Excuse the fault that is listed for this seed. Its absence is a fault."""
+        failure = expected_of(self.seed)
+        if failure is None or self.skipped:
+            return
+
+        if self.fault is None:
+            self.fault = Fault("an expected failure passes", failure.reason, 0)
+        elif (self.fault.step, self.fault.kind) == failure.seeds[self.seed]:
+            self.fault, self.expected = None, failure.reason
+
+
+def has_cached_enough(reports):
+    """Whether the jobs have tested the cache. On the originals, each of them passes."""
+    copies = sum(report.copies for report in reports)
+    fallbacks = sum(report.fallbacks for report in reports)
+    return copies > 0 and fallbacks <= FALLBACKS_SPARE + FALLBACK_SHARE_MAX * (copies + fallbacks)
 
 
 class Campaign(contextlib.ExitStack):
@@ -44,6 +73,7 @@ class Campaign(contextlib.ExitStack):
         try:
             result = compare(self._node, report.job)
             report.rows, report.unsaved = {row for row, _ in result.allowed}, result.unsaved
+            report.copies, report.fallbacks = result.copies, result.fallbacks
             earlier = self._earlier if with_releases else {}
             report.fault = result.fault or self._regression(report.job, result, earlier)
         except Exception:

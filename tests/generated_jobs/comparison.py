@@ -43,6 +43,7 @@ class Result:
 
     ``allowed`` has each difference with its row. ``done``: the steps that ran in both worlds.
     ``originals``: the places that are the original path. ``unsaved``: see ``Ending``.
+    ``copies``, ``fallbacks``: how many places lead to a copy, also by a mount, and how many do not.
     """
 
     fault: Fault | None = None
@@ -50,6 +51,8 @@ class Result:
     done: set = field(default_factory=set)
     originals: set = field(default_factory=set)
     unsaved: Counter = field(default_factory=Counter)
+    copies: int = 0
+    fallbacks: int = 0
 
 
 class Faulty(Exception):
@@ -105,7 +108,11 @@ class Comparison:
         elif step.place not in self._places:
             return False
         elif step.action in LOOKS:
-            self._look(step, self._places[step.place])
+            try:
+                self._look(step, self._places[step.place])
+            except Faulty:
+                self._end_command()  # An expected failure must not hide a lost write.
+                raise
         else:
             return self._change(step, step.action, self._places[step.place])
         return True
@@ -157,8 +164,19 @@ class Comparison:
 
     def _add(self, place):
         self._places[place.way.place] = place
-        if place.way.kind not in ways.MOUNTS and self._is_original(place.path):
+        is_original = self._is_original(place.path)
+        if is_original and place.way.kind not in ways.MOUNTS:
             self._history.originals.add(place.way.place)
+
+        if not is_original or self._has_mounts(place.path):
+            self._result.copies += 1
+        elif place.way.kind != "no-wait":  # Its copy may still come.
+            self._result.fallbacks += 1
+
+    def _has_mounts(self, path):
+        points = self._worlds.command.call("mount_points")
+        points = [point for point in points if is_within(point, self._server.path)]
+        return any(is_within(point, path) or is_within(path, point) for point in points)
 
     def _is_original(self, path):
         return is_within(self._worlds.command.call("real_path", path), self._server.path)

@@ -29,7 +29,7 @@ def node():
 
 @pytest.fixture
 def check(node, request):
-    """Run a job, and fail if it breaks an invariant."""
+    """Run a job, and fail if it breaks an invariant or gets only originals."""
 
     def check(job, seed=None):
         if any(way.kind in ways.MOUNTS for way in job.ways):
@@ -42,6 +42,7 @@ def check(node, request):
         if fault := result.fault:
             shrink = f'shrink it with: make test-jobs ARGS="--seed {seed}"' * (seed is not None)
             pytest.fail(f"{fault.text}\n{job}\n{fault.said}{shrink}", pytrace=False)
+        assert result.copies, f"nothing was cached\n{job}"
         return result
 
     return check

@@ -54,7 +54,8 @@ def modes(difference, history):
     unpacked = is_within(difference.name, UNPACKED)
     if difference.action == "cp" and not unpacked:
         if any(change.in_copy for change in history.changes_of(difference.name)):
-            return seen == _mode_of_original(difference.name, history)
+            private = plain & 0o700 | 0o200
+            return seen == (_mode_of_original(difference.name, history) or private)
         return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
 
     public = 0o555 if plain & 0o111 else 0o444
@@ -64,8 +65,9 @@ def modes(difference, history):
 
 
 def mounted_files(difference, history):
-    # The files of a permanent daemon have no write permission, which Linux checks first.
-    errors = ["EROFS", "EBUSY", *["EACCES"] * (history.job.daemon in PERMANENT_DAEMONS)]
+    errors = ["EROFS", "EBUSY"]
+    if history.job.daemon in (*PERMANENT_DAEMONS, "shared"):
+        errors.append("EACCES")  # Shared files have no write permission, which Linux checks first.
     if difference.aspect != "error" or difference.seen not in errors:
         return False
 
@@ -150,12 +152,15 @@ def links(difference, history):
         moved = {each.name for each in history.changes if each.action == "move" and each.in_copy}
         is_renamed = not moved.isdisjoint([*passed, real])
         was_link = bool(passed or twins)
-        earlier = [each.before for each in history.changes]
+        earlier = [change.before for each in (name, *twins) for change in history.changes_of(each)]
         return is_renamed and was_link and difference.seen in earlier
 
+    # Such a link stays when its file becomes small.
+    had_large_twin = any(entry.name in twins and entry.size > MIB for entry in history.job.tree)
     return difference.aspect in ("link", "resolved") and (
         place.way.kind in ways.ENVIRONMENTS
         or is_copy_of_target
+        or had_large_twin
         or (is_single and bool(passed or twins))
     )
 
@@ -166,10 +171,16 @@ def outdated_siblings(difference, history):
     if not is_link or not _is_in_cache(difference.place, history):
         return False
 
-    return any(
-        not change.in_copy and _is_checked_after(change, history)
-        for change in history.changes_of(difference.name)
-    )
+    changes = history.changes_of(difference.name)
+    if has_lost_original:  # The links to an outdated file lead to their own originals too.
+        changes += [change for link in changes for change in history.changes_of(link.led_to)]
+    else:
+        real = history.route(difference.name, history.plain)[-1]
+        if _is_checked_under_mount(real, history):
+            return True
+        # A file gets a new ctime when another of its names is replaced or removed.
+        changes += [change for twin in history.twins(real) for change in history.changes_of(twin)]
+    return any(not change.in_copy and _is_checked_after(change, history) for change in changes)
 
 
 def later_changes(difference, history):
@@ -206,7 +217,7 @@ def writes_into_copies(difference, history):
 
 
 def reset_edits(difference, history):
-    if difference.aspect != "content":
+    if difference.aspect not in ("content", "mode"):
         return False
 
     changes = history.changes_of(difference.name)
@@ -218,6 +229,9 @@ def reset_edits(difference, history):
         and history.original(change.name) != "missing"
         and (is_outdated or any(_may_reset(each, change) for each in history.requests))
     ]
+    if difference.aspect == "mode":
+        is_restored = int(difference.seen, 8) == _mode_of_original(difference.name, history)
+        return is_restored and any(edit.action in ("replace", "move", "remove") for edit in edits)
     return _is_unchanged(difference, edits, history)
 
 
@@ -266,9 +280,9 @@ def _is_from_server(name, history):
 
 
 def _mode_of_original(name, history):
-    """The mode that `swarmcache cp` gives to a file from the cache."""
+    """The mode on the file server, or None if the file is not there."""
     path = f"{history.cached}/{name}"
-    return os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o600
+    return os.stat(path).st_mode & 0o777 if os.path.exists(path) else None
 
 
 def _is_large(name, history):
@@ -403,6 +417,14 @@ def _is_checked_after(change, history):
         for request in history.requests
         for name in names
     )
+
+
+def _is_checked_under_mount(name, history):
+    """Whether the job has requested a sibling of a file whose original a mount hides."""
+    later = [request for request in history.requests if request.step > history.started]
+    requested = [each for request in later if request.by_this_job for each in request.reach]
+    siblings = [each for each in requested if parent_of(each) == parent_of(name)]
+    return history.is_mounted(name) and not all(map(history.is_mounted, siblings))
 
 
 def _is_own(change, difference):

@@ -1,7 +1,7 @@
 """Makes a job from a seed.
 
 The seed picks an ordered pair of ways, round-robin. Both ask for the same part of the tree, and the
-job works there before, between and after them.
+job works there before, between and after them. Last, it repeats a request whose files have changed.
 """
 
 import itertools
@@ -36,6 +36,7 @@ MANY = f"{SERVER}/many"
 OUTSIDE = f"{SERVER}/outside"
 UNPACKED_FILES = [f"{UNPACKED}/{name}" for name in (*trees.ARCHIVE_FILES, trees.ARCHIVE_LINK)]
 UNPACKED_DIRECTORIES = [UNPACKED, f"{UNPACKED}/sub", f"{UNPACKED}/{trees.ARCHIVE_DIRECTORY}"]
+REQUESTED_FILES = ("ref.fa", "ref.fa.fai", "labels.csv", "a.txt")
 
 ACTIONS = {
     "read": 3, "stat": 2, "resolve": 2, "walk": 2, "copy": 0.4, "cp": 0.1,
@@ -46,6 +47,12 @@ ACTIONS = {
 VARIANTS_OF_REPLACE = {
     "pause": 0.5, "old-mtime": 0.25, "same-mtime": 0.15, "same-size": 0.3, "read-only": 0.2,
 }  # fmt: skip
+CHANGES_OF_SOURCES = (
+    ("source-write", ()),
+    ("source-append", ()),
+    ("source-replace", ()),
+    ("source-replace", ("same-size", "same-mtime")),
+)
 
 
 def pair_of(seed):
@@ -102,6 +109,7 @@ class Generator:
             self._start(*self._steps[0].ways)
             self._work()
         self._check()
+        self._change_and_request_again()
         return Job(self._daemon, tuple(self._tree), tuple(self._steps))
 
     def _chance(self, probability):
@@ -250,6 +258,31 @@ class Generator:
             name = choice(["empty", "run.sh", "large.bin", "relative", "sub/deep/b.txt"])
             self._steps.append(Step("source-remove", name=f"{focus}/{name}"))
 
+    def _change_and_request_again(self):
+        """Change the originals of an earlier request, repeat it, and read them."""
+        earlier = [way for step in self._steps for way in step.ways]
+        earlier = [way for way in earlier if way.kind not in ways.ARCHIVES]
+        if not earlier:
+            return
+
+        way = self._repetition_of(self._rng.choice(earlier))
+        files = [name for name in self._files if os.path.basename(name) in REQUESTED_FILES]
+        changed = [name for name in files if is_within(name, way.names[0])]
+        for name in changed:
+            action, how = self._rng.choice(CHANGES_OF_SOURCES)
+            self._steps.append(Step(action, name=name, how=how))
+
+        self._request(way)
+        self._steps += [Step("read", way.place, name) for name in changed]
+
+    def _repetition_of(self, way):
+        """The same command, or for an option of `run`, a `get` of its path."""
+        place = f"P{next(self._numbers)}"
+        if way.kind in ways.COMMANDS and way.kind != "get-copy":
+            return Way(way.kind, place, way.names)
+        kind = "get-file" if way.names[0] in self._files else "get-directory"
+        return Way(kind, place, way.names[:1])
+
     def _check(self):
         """Look at all that the job has been given, and at what it has written."""
         for place, name in self._places.items():
@@ -317,7 +350,7 @@ class Generator:
         """Later ways ask for these files, and Python reads the package."""
         if name.endswith("/__init__.py"):
             return action in ("replace", "move", "remove")
-        is_requested = os.path.basename(name) in ("ref.fa", "ref.fa.fai", "labels.csv", "a.txt")
+        is_requested = os.path.basename(name) in REQUESTED_FILES
         return is_requested and action in ("move", "remove") and self._chance(0.7)
 
     def _new_name(self, directory, known):

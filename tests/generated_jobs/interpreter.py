@@ -93,6 +93,11 @@ def real_path(path):
     return os.path.realpath(path)
 
 
+def mount_points():
+    with open("/proc/self/mountinfo") as mounts:
+        return [line.split()[4] for line in mounts]
+
+
 def change(action, path, word, how):
     """Return the name of the error, if any, and the real path of what was changed."""
     directory, name = os.path.split(path)

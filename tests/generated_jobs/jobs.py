@@ -89,6 +89,14 @@ class Step:
         return " ".join(filter(None, [self.action, self.name, how, through, *map(str, self.ways)]))
 
 
+def start(*inputs):
+    return Step("start", ways=inputs)
+
+
+def request(kind, place, *names, action="request"):
+    return Step(action, ways=(Way(kind, place, names),))
+
+
 @dataclass(frozen=True)
 class Job:
     daemon: str

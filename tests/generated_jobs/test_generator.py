@@ -6,6 +6,7 @@ from testbed.box import REPOSITORY
 from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.differences import ROWS
 from tests.generated_jobs.generator import PAIRS, SEEDS_FOR_ALL_PAIRS, generate, pair_of
+from tests.generated_jobs.jobs import Step
 from tests.generated_jobs.shrinking import shrink
 
 
@@ -29,6 +30,17 @@ def test_a_seed_gives_one_job_which_starts_with_its_pair():
 
         assert job == generate(seed)
         assert tuple(way.kind for way in job.ways[:2]) == pair_of(seed)
+
+
+def test_most_jobs_end_by_reading_a_changed_file_from_a_repeated_request():
+    def does_so(job):
+        read, (*earlier, last) = job.steps[-1], job.ways
+        change = job.steps[job.steps.index(Step("request", ways=(last,))) - 1]
+        is_repeated = any(way.names[0] == last.names[0] for way in earlier)
+        is_changed = change.action.startswith("source-")
+        return is_repeated and is_changed and read == Step("read", last.place, change.name)
+
+    assert sum(does_so(generate(seed)) for seed in range(100)) >= 90
 
 
 def test_a_failing_job_shrinks_to_the_steps_that_matter():

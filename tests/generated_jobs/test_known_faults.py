@@ -3,22 +3,13 @@
 import pytest
 
 from tests.generated_jobs.generator import MANY, SET, VENV
-from tests.generated_jobs.jobs import Entry, Job, Step, Way
+from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
 from tests.generated_jobs.trees import SITE_PACKAGES
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 DATA, INDEX, IMAGES = f"{SET}/ref.fa", f"{SET}/ref.fa.fai", f"{SET}/images"
 FILES = (Entry(DATA, size=40), Entry(INDEX, size=30))
-
-
-def start(*inputs):
-    return Step("start", ways=inputs)
-
-
-def request(kind, place, *names, action="request"):
-    return Step(action, ways=(Way(kind, place, names),))
-
 
 LOST_EDIT = Job(
     "own",

@@ -1,0 +1,124 @@
+"""Shrunk jobs from long runs: rare cases of the manual's table, and the expected failures."""
+
+import pytest
+
+from tests.generated_jobs.comparison import compare
+from tests.generated_jobs.expected_failures import (
+    DATA,
+    ENVIRONMENT,
+    EXPECTED_FAILURES,
+    INDEX,
+    LABELS,
+    LINK,
+    PACKAGE,
+    RENAMED,
+    TWIN,
+)
+from tests.generated_jobs.generator import SET, VENV
+from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
+
+pytestmark = pytest.mark.slow
+
+TOOL = f"{SET}/run.sh"
+FILES = (Entry(DATA, size=40), Entry(LABELS, size=30), Entry(TOOL, size=30, mode=0o750))
+
+RENAMED_COPY = Job(
+    "permanent",
+    FILES,
+    (
+        start(),
+        request("get-file", "F", TOOL),
+        Step("move", "F", TOOL, ("renamed",)),
+        Step("cp", "F", RENAMED),
+    ),
+)
+SHARED_MOUNT = Job(
+    "shared",
+    ENVIRONMENT,
+    (
+        start(Way("mount-directory", "M", (SET,)), Way("env", "E", (VENV,))),
+        Step("append", "M", INDEX),
+    ),
+)
+REPLACED_TWIN = Job(
+    "permanent",
+    (*FILES, Entry(TWIN, "hard-link", target=DATA)),
+    (
+        start(),
+        request("get-directory", "D", SET),
+        Step("source-replace", name=DATA, how=("pause",)),
+        Step("source-replace", name=TOOL),
+        request("get-file", "F", TOOL),
+        Step("walk", "D", SET),
+    ),
+)
+SHORTENED_TWIN = Job(
+    "permanent",
+    (Entry(DATA, size=2 << 20), Entry(TWIN, "hard-link", target=DATA)),
+    (
+        start(),
+        request("get-directory", "D", SET),
+        Step("source-write", name=DATA),
+        request("get-directory", "G", SET),
+        Step("walk", "G", SET),
+    ),
+)
+MOUNTED_SIBLING = Job(
+    "permanent",
+    FILES,
+    (
+        start(),
+        request("get-directory", "D", SET),
+        start(Way("prefetch", "P", (SET,)), Way("mount-part", "M", (SET, DATA))),
+        Step("source-replace", name=DATA),
+        request("get-file", "F", DATA),
+        Step("walk", "F", SET),
+    ),
+)
+REMOVED_LINK = Job(
+    "permanent",
+    (*ENVIRONMENT, Entry(f"{PACKAGE}/data", size=40)),
+    (
+        start(),
+        request("get-directory", "D", PACKAGE),
+        Step("source-remove", name=LINK),
+        Step("source-write", name=INDEX),
+        Step("source-write", name=f"{PACKAGE}/data"),
+        request("get-file", "F", f"{PACKAGE}/data"),
+        Step("read", "D", LINK),
+    ),
+)
+RESET_MODE = Job(
+    "own",
+    FILES,
+    (
+        start(Way("data-directory", "D", (SET,))),
+        Step("replace", "D", TOOL),
+        request("get-directory", "G", SET),
+        Step("write", "D", TOOL),
+        Step("stat", "D", TOOL),
+    ),
+)
+ALLOWED = {
+    "renamed copy": (RENAMED_COPY, "Modes"),
+    "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
+    "replaced twin": (REPLACED_TWIN, "Outdated files become links"),
+    "shortened twin": (SHORTENED_TWIN, "Some links differ"),
+    "mounted sibling": (MOUNTED_SIBLING, "Outdated files become links"),
+    "removed link": (REMOVED_LINK, "Outdated files become links"),
+    "reset mode": (RESET_MODE, "A later request resets an edit"),
+}
+
+
+@pytest.mark.parametrize(("job", "row"), ALLOWED.values(), ids=ALLOWED)
+def test_a_rare_job_differs_as_its_row_says(check, job, row):
+    assert {used for used, _ in check(job).allowed} == {row}
+
+
+@pytest.mark.parametrize("expected", EXPECTED_FAILURES.values(), ids=EXPECTED_FAILURES)
+def test_an_expected_failure_still_fails_in_its_way(node, expected):
+    fault = compare(node, expected.job).fault
+
+    assert fault is not None, "it passes: move its job to test_known_faults.py"
+    assert fault.kind == expected.kind, fault.text
+    pytest.xfail(expected.reason)

@@ -1,0 +1,74 @@
+"""What makes a long run pass or fail."""
+
+import pytest
+
+from tests.generated_jobs import node as nodes
+from tests.generated_jobs.campaign import Report, has_cached_enough
+from tests.generated_jobs.comparison import Fault, compare
+from tests.generated_jobs.contradictions import EXCUSES, is_contradicted
+from tests.generated_jobs.differences import ROWS, Difference
+from tests.generated_jobs.ending import Ending
+from tests.generated_jobs.expected_failures import DATA, EXPECTED_FAILURES
+from tests.generated_jobs.generator import OUTSIDE, SET
+from tests.generated_jobs.jobs import Entry, Job, Step, request, start
+from tests.generated_jobs.releases import COMMITS
+
+
+@pytest.mark.parametrize(
+    ("copies", "fallbacks", "passes"),
+    [(0, 0, False), (0, 2, False), (80, 20, False), (95, 5, True)],
+)
+def test_a_run_passes_only_if_most_requests_get_a_copy(copies, fallbacks, passes):
+    assert has_cached_enough([Report(1, None, copies=copies, fallbacks=fallbacks)]) is passes
+
+
+@pytest.mark.slow
+def test_a_job_whose_cache_is_too_small_counts_no_copy(node, monkeypatch):
+    monkeypatch.setattr(nodes, "SETTINGS", '[cache]\nmax_usage = "1MiB"\n')
+    job = Job("permanent", (Entry(DATA, size=2 << 20),), (start(), request("get-file", "F", DATA)))
+
+    with nodes.Node(node.swarmcache.removesuffix("/swarmcache")) as small:
+        result = compare(small, job)
+
+    assert (result.fault, result.copies, result.fallbacks) == (None, 0, 1)
+
+
+def test_a_listed_seed_must_fail_at_its_step_and_in_its_way():
+    [(seed, (step, kind)), *_] = EXPECTED_FAILURES["replaced file"].seeds.items()
+    faults = [Fault(kind, "", step), Fault(kind, "", step + 1), Fault("other", "", step), None]
+    reports = [Report(seed, None, fault) for fault in faults]
+
+    for report in reports:
+        report.apply_expectation()
+
+    assert [report.fault is None for report in reports] == [True, False, False, False]
+
+
+@pytest.mark.slow
+def test_an_expected_failure_hides_no_lost_write(node, monkeypatch):
+    monkeypatch.setattr(Ending, "_is_saved", lambda *_: True)  # A permanent daemon saves nothing.
+
+    fault = compare(node, EXPECTED_FAILURES["link out of a subdirectory"].job).fault
+
+    assert fault.kind == "a lost replace through env-command"
+
+
+def test_each_excuse_names_known_releases_and_rows():
+    for excuse in EXCUSES:
+        assert set(excuse.releases) <= set(COMMITS)
+        assert set(excuse.rows) <= set(ROWS)
+
+
+def test_an_excuse_covers_only_its_releases_its_row_and_what_its_step_requests():
+    look = Step("walk", "D", SET)
+    job = Job("permanent", (), (start(), look, request("all-or-nothing", "A", SET), look))
+
+    def is_excused(release="0.6.0", row="Some links differ", step=3, name=DATA):
+        difference = Difference(step, "walk", None, name, "link", True, False)
+        return is_contradicted(release, job, row, difference)
+
+    assert is_excused()
+    assert not is_excused(release="0.7.0")
+    assert not is_excused(row="Modes")
+    assert not is_excused(step=1)
+    assert not is_excused(name=f"{OUTSIDE}/link")
