@@ -50,12 +50,16 @@ class Modes:
         is_sticky = is_directory and bool(mode & stat.S_ISVTX)
         if original.startswith(b"/" + os.fsencode(OWN_DIRECTORY)):  # such as an unpacked archive
             return 0o755 if is_sticky else mode, ""
+
+        # A job may have closed the entry to others, or put a private file in its place.
+        closed = sum(bits for bits in (stat.S_IRWXG, stat.S_IRWXO) if not mode & bits)
+        allowed = 0o7777 if is_sticky else 0o7777 & ~closed
         if mounted := self._of_mounted(original, mode):  # its status would be that of a copy
-            return mounted
+            return mounted[0] & allowed, mounted[1]
         with suppress(OSError):
             original_status = os.stat(original)
             if stat.S_IFMT(original_status.st_mode) == stat.S_IFMT(status.st_mode):
-                return stat.S_IMODE(original_status.st_mode), ""
+                return original_status.st_mode & allowed, ""
 
         # The original is missing. If the entry is a copy of it, it may have been private.
         may_be_copy = is_sticky if is_directory else self._may_be_copy(top, real_path, status)

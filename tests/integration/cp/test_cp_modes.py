@@ -115,3 +115,15 @@ def test_a_sticky_directory_outside_a_cache_keeps_its_mode(original):
     cp(original, result := original.with_name("result"), register=False)
 
     assert modes(result) == modes(original)
+
+
+def test_what_a_job_has_closed_in_a_copy_stays_closed(client, original):
+    copy, result = Path(client.get(original, writable=["*"], strict=True)), original.with_name("r")
+    (copy / "open/secret").replace(copy / "open/a")
+    (copy / "own/b").chmod(0o660)
+    (copy / "team").chmod(0o700)
+
+    cp(copy, result, register=False)
+
+    expected = {"open": 0o755, "open/a": 0o600, "own/b": 0o660, "team": 0o700}
+    assert expected.items() <= modes(result).items()
