@@ -26,6 +26,7 @@ from tests.file_systems.shell import Failure
 
 SSH = "ssh -T -x -oBatchMode=yes {host}"
 SRUN = "srun --overlap --nodes=1 --ntasks=1 --nodelist={host}"
+ADVICE = "Some file systems need an option: see the table in docs/start/requirements.md."
 REMARK_MAX = 90  # characters; stderr has the whole message
 
 
@@ -43,6 +44,8 @@ def main() -> int:
 
     for failure in failures:
         print(f"\n{failure}", file=sys.stderr)
+    if failures:
+        print(f"\n{ADVICE}", file=sys.stderr)
     return 1 if failures else 0
 
 
@@ -81,7 +84,7 @@ def _parse() -> Site:
     parser.add_argument(
         "--launcher",
         metavar="COMMAND",
-        help="runs a program on {host}; default: srun in a Slurm job, otherwise ssh",
+        help="runs a program on {host}, up to four at once; default: srun under Slurm, else ssh",
     )
     parser.add_argument("--users", type=_two, metavar="A,B", help="for root: as whom to act")
     parser.add_argument(

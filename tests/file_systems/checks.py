@@ -15,6 +15,7 @@ from tests.file_systems.clients import Client, Pair
 from tests.file_systems.shell import Failure, Shell
 
 AT_ONCE = "at once"
+PLAIN_READ = "even a read without swarmcache"
 LARGE_BYTES = 3_000_001
 # A node needs a few seconds to drop a mount, and up to 30 s if its file server is slow.
 DROP_MAX_S = 45.0
@@ -93,7 +94,7 @@ def _require_noticed(reader: Shell, expected: changes.View) -> str:
         require_same("get", cached_view(reader, expected), expected)
         return AT_ONCE
 
-    await_same("a plain read", lambda: view(reader, expected), expected)
+    await_same(PLAIN_READ, lambda: view(reader, expected), expected)
     require_same("get", cached_view(reader, expected), expected)
     return "as soon as a plain read does"
 
@@ -132,7 +133,7 @@ def lost_access(pair: Pair) -> str:
 
     pair.b.run("chmod 0 file")
 
-    await_same("a plain read", lambda: view(pair.a.user, ["file"]), {"file": changes.UNREADABLE})
+    await_same(PLAIN_READ, lambda: view(pair.a.user, ["file"]), {"file": changes.UNREADABLE})
     _require_denied(pair.a.user, "file")
     return ""
 
@@ -276,7 +277,7 @@ def scans_spread_no_stale_name(pair: Pair) -> str:
 
 def _await_plain_read(pair: Pair, reader: Shell, path: str) -> None:
     """Wait until the file system itself shows a reader what client b has written."""
-    await_same("a plain read", lambda: view(reader, [path]), view(pair.b.user, [path]))
+    await_same(PLAIN_READ, lambda: view(reader, [path]), view(pair.b.user, [path]))
 
 
 def _job(client: Client, mounted: str) -> Shell:
