@@ -160,7 +160,7 @@ def _make_directory(path: bytes) -> None:
     if os.path.islink(path):
         os.unlink(path)
     with suppress(FileExistsError):
-        os.mkdir(path, 0o1700)  # sticky, by which ``cp`` knows the directories of a cache
+        os.mkdir(path, 0o700)
 
 
 def _is_free(path: bytes) -> bool:
