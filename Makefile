@@ -5,15 +5,15 @@ PYTHON ?= python3
 # Debian packages for the cluster tests and benchmarks. RETURNN and mypyc need the compiler.
 BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge openssh-sftp-server \
     pkg-config prometheus python3-dev slurm-client slurmctld slurmd sshfs systemd xfsprogs \
-    libopenmpi-dev openmpi-bin openssh-client fish man-db zsh \
+    libopenmpi-dev openmpi-bin openssh-client fish man-db rsync zsh \
     bwa samtools bzip2 libarchive-tools p7zip-full unzip xz-utils zip zstd
 BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sbatch slurmctld \
     slurmd sshfs prometheus promtool systemd-analyze tc 7z bsdtar bzip2 unzip xz zip zstd bwa samtools \
-    mpicc mpirun ssh fish man zsh
+    mpicc mpirun ssh fish man rsync zsh
 # conda-forge builds Python against old C headers. The last one is the newest supported version.
 CONDA_PYTHONS = 3.12 3.14
 # The tools that only the benchmarks need.
-BENCH_PACKAGES = aria2 mktorrent rsync
+BENCH_PACKAGES = aria2 mktorrent
 
 # One process more than there are cores, since many tests mostly wait. A module stays in one process,
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
