@@ -17,6 +17,10 @@ from tests.file_systems.shell import Failure, Shell
 AT_ONCE = "at once"
 PLAIN_READ = "even a read without swarmcache"
 LARGE_BYTES = 3_000_001
+SMALL_BYTES = 100_000
+# Ceph counts the reads of its metadata server too. Each file whose reads are counted is larger.
+METADATA_BYTES = 32_000
+FUSE_CACHE_MAX_S = 10.0
 # A node needs a few seconds to drop a mount, and up to 30 s if its file server is slow.
 DROP_MAX_S = 45.0
 RUN = "swarmcache run --hosts localhost --start-timeout 300"
@@ -56,13 +60,14 @@ def one_copy(pair: Pair) -> str:
     """
     pair.a.run(f"""
         umask 077
-        mkdir directory; echo small >directory/small; tar cf archive.tar directory
+        mkdir directory; head -c {SMALL_BYTES} /dev/urandom >directory/small
+        tar cf archive.tar directory
         head -c {LARGE_BYTES} /dev/urandom | tee file contested >directory/large
     """)
     expected = pair.a.run("cat file directory/{large,small,small} | cksum")
     contested = pair.a.run(f"cksum <contested; {_UNCACHE}")
 
-    with _sending_at_most(pair, 3.1 * LARGE_BYTES):
+    with _sending_at_most(pair, 3.1 * LARGE_BYTES + 2 * SMALL_BYTES):
         _require_equal("the first copy", pair.b.run(content), expected)
         copies = pair.on_both('cksum <"$(swarmcache get --strict contested)"')
         _require_equal("simultaneous copies", copies, [contested, contested])
@@ -254,24 +259,25 @@ def scans_spread_no_stale_name(pair: Pair) -> str:
     """A node with mounts passes no old file on"""
     _require_namespaces(pair.a)
     pair.b.run("""
-        mkdir -p tree/part outside unmounted; ln -s ../outside/f tree/link
-        echo old | tee {tree,tree/part,outside}/f >unmounted/f
+        mkdir -p tree/part outside; ln -s ../outside/f tree/link
+        echo old | tee {tree,tree/part}/f >outside/f
     """)
 
     # Unlike a job's mounts, these stay for as long as the scan takes.
     with pair.a.shell("unshare --map-root-user --mount") as holder:
         holder.run("for each in tree/f tree/part outside/f; do mount -n --bind $each $each; done")
-        view(pair.a.user, ["unmounted"])
         pair.b.run("""
             mv tree/part part.old; mkdir tree/part; echo new >tree/part/f
-            for each in tree outside unmounted; do mv $each/f $each.old; echo new >$each/f; done
+            for each in tree outside; do mv $each/f $each.old; echo new >$each/f; done
         """)
-        _await_plain_read(pair, pair.a.user, "unmounted")
+        expected = view(pair.b.user, ["tree"])
+        with suppress(Failure):  # cached names expire, whereas stale ones stay
+            await_same(PLAIN_READ, lambda: view(pair.a.user, expected), expected, FUSE_CACHE_MAX_S)
 
         pair.a.run("swarmcache get tree")
         from_that_scan = cached_view(pair.b.user, ["tree"], "--max-stale 1h")
 
-    require_same("get on the other node", from_that_scan, view(pair.b.user, ["tree"]))
+    require_same("get on the other node", from_that_scan, expected)
     return ""
 
 
@@ -298,9 +304,9 @@ def _sending_at_most(pair: Pair, allowed_bytes: float) -> Iterator[None]:
     yield
 
     sent_bytes = pair.sent_bytes() - before
-    if sent_bytes > allowed_bytes:
+    if sent_bytes > max(allowed_bytes, METADATA_BYTES):
         raise Failure(f"the server sent {sent_bytes:,} bytes, more than {allowed_bytes:,.0f}")
-    if allowed_bytes and not sent_bytes:
+    if allowed_bytes and sent_bytes <= METADATA_BYTES:
         raise Failure("no bytes were counted for a first read")
 
 

@@ -128,7 +128,7 @@ def test_on_nfs_one_copy_leaves_the_server_and_a_cancelled_job_saves_and_cleans(
         "train.sh": TRAIN,
     }
     enter = f"cd /nfs/job; export PATH=/local/bin:{conda}:/usr/bin:/bin TMPDIR=/var/tmp"
-    with nfs._guest(systemd=False) as guest:
+    with nfs.new_guest(systemd=False) as guest:
 
         def start(node, script):
             return guest.start(f"as ann {node} bash -ec {shlex.quote(f'{enter}; {script}')}")
