@@ -67,7 +67,7 @@ def one_copy(pair: Pair) -> str:
     expected = pair.a.run("cat file directory/{large,small,small} | cksum")
     contested = pair.a.run(f"cksum <contested; {_UNCACHE}")
 
-    with _sending_at_most(pair, 3.1 * LARGE_BYTES + 2 * SMALL_BYTES):
+    with _sending_at_most(pair, 3.1 * LARGE_BYTES + 2 * SMALL_BYTES, at_least=2 * LARGE_BYTES):
         _require_equal("the first copy", pair.b.run(content), expected)
         copies = pair.on_both('cksum <"$(swarmcache get --strict contested)"')
         _require_equal("simultaneous copies", copies, [contested, contested])
@@ -299,15 +299,15 @@ def _require_namespaces(client: Client) -> None:
 
 
 @contextmanager
-def _sending_at_most(pair: Pair, allowed_bytes: float) -> Iterator[None]:
+def _sending_at_most(pair: Pair, allowed_bytes: float, at_least: int = 0) -> Iterator[None]:
     before = pair.sent_bytes()
     yield
 
     sent_bytes = pair.sent_bytes() - before
     if sent_bytes > max(allowed_bytes, METADATA_BYTES):
         raise Failure(f"the server sent {sent_bytes:,} bytes, more than {allowed_bytes:,.0f}")
-    if allowed_bytes and sent_bytes <= METADATA_BYTES:
-        raise Failure("no bytes were counted for a first read")
+    if sent_bytes < at_least:
+        raise Failure(f"only {sent_bytes:,} bytes were counted for a first read")
 
 
 def _require_equal(subject: str, seen: object, expected: object) -> None:
