@@ -41,11 +41,11 @@ def test_a_span_comes_from_the_older_copy_that_has_its_digests(open_cache):
 
 @pytest.mark.parametrize("offset", [CHUNK_BYTES, 3 * CHUNK_BYTES - 1])
 def test_a_span_with_a_flipped_bit_is_not_reused(open_cache, offset):
-    cache, rotten = open_cache(), bytearray(DATA)
-    rotten[offset] ^= 1
+    cache, corrupt = open_cache(), bytearray(DATA)
+    corrupt[offset] ^= 1
     older = cache.begin(OLD, CHUNK_BYTES)
     write(older, DATA, 0)
-    older.write_run(1, bytes(rotten[CHUNK_BYTES:-CHUNK_BYTES]), middle_digests(DATA))
+    older.write_run(1, bytes(corrupt[CHUNK_BYTES:-CHUNK_BYTES]), middle_digests(DATA))
     write(older, DATA, 3)
     older.publish([ME])
     predecessors = Predecessors(cache, NEW)
