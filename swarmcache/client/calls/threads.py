@@ -38,7 +38,7 @@ POLL_S = 0.1  # how soon a waiting thread notices a cancellation
 LISTEN_S = 1.0  # see ``AwakeClock``
 # Per mount. Further calls wait without a thread, so a process that retries for hours stays small.
 STUCK_MAX = 8
-EXITING_MAX = 32  # more than the threads of one ``get_many``
+EXITING_MAX = 128  # more than the threads of one ``get_many``
 _NEVER = float("inf")
 
 _running: dict[int, Call] = {}  # by thread
@@ -345,6 +345,10 @@ def deadline_s(timeout_s: float | None) -> float | None:
 def time_left_s(end_s: float | None) -> float | None:
     """Return the time until a ``deadline_s``, or None if there is none."""
     return None if end_s is None else max(0.0, end_s - time.monotonic())
+
+
+def current_call() -> Call | None:
+    return _running.get(_thread.get_ident())
 
 
 def current_names() -> Names:

@@ -1,0 +1,137 @@
+"""A loop over calls to a file server, whose round trips overlap.
+
+The calling thread begins alone, and starts helper threads once it has spent more time waiting than
+computing. Calls that the kernel answers from its caches thus need no threads, which would only
+contend for the GIL, and a mount that hangs from the start blocks a single thread. A helper does not
+keep the process from exiting.
+
+Imported on a cache hit of several files: see ``client/connection/local_socket.py``.
+
+Invariant: no call is running when the loop ends, unless a signal handler has raised an exception.
+"""
+
+from __future__ import annotations
+
+import _thread  # its functions are looked up on each use, because gevent replaces them
+import os
+import sys
+import time
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from typing import Any, TypeVar
+
+    Item = TypeVar("Item")
+    Result = TypeVar("Result")
+    Work = Callable[[], None]
+
+CALLS_MAX = 32  # in flight for one loop, as for the scan of a directory
+HELPERS_MAX = 2 * CALLS_MAX  # of all loops of a process; further loops go on without
+WAIT_MIN_S = 0.001  # about what it takes to start the helpers
+
+_helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until it ends
+os.register_at_fork(after_in_child=_helpers.clear)
+
+
+def side_by_side(
+    function: Callable[[Item], Result],
+    items: Iterable[Item],
+    run: Callable[[Work], None] = lambda work: work(),
+) -> list[Result]:
+    """Return ``function(item)`` for each item, in order.
+
+    After an exception no further call begins, and that of the earliest item is raised.
+    Each thread passes its work to ``run``, which can set up the thread's state around it.
+    """
+    loop = _Loop(function, list(items))
+    try:
+        while loop.has_work() and not loop.helpers:
+            run(loop.work_until_slow)
+            loop.start_helpers(run)
+        if loop.has_work():
+            run(loop.work)
+    finally:
+        loop.stop()
+    return loop.results()
+
+
+class _Loop:
+    """The items and outcomes that the threads of one loop share."""
+
+    def __init__(self, function: Callable[[Any], Any], items: list[Any]) -> None:
+        self._function = function
+        self._waiting = list(enumerate(items))[::-1]  # a stack
+        self._results: list[Any] = [None] * len(items)
+        self._errors: dict[int, BaseException] = {}
+        self.helpers: list[_thread.LockType] = []
+
+    def has_work(self) -> bool:
+        return bool(self._waiting)
+
+    def work(self) -> None:
+        while self._waiting:
+            self._call_next()
+
+    def work_until_slow(self) -> None:
+        """Make calls until this thread has waited for longer than it has computed."""
+        began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+        while self._waiting:
+            self._call_next()
+
+            computed_s = time.thread_time() - began_cpu_s
+            waited_s = time.perf_counter() - began_s - computed_s
+            if waited_s > max(computed_s, WAIT_MIN_S):
+                return
+
+    def _call_next(self) -> None:
+        try:
+            index, item = self._waiting.pop()
+        except IndexError:  # another thread has taken the last
+            return
+
+        try:
+            self._results[index] = self._function(item)
+        except BaseException as error:
+            self._waiting.clear()
+            self._errors[index] = error
+
+    def start_helpers(self, run: Callable[[Work], None]) -> None:
+        """Start as many helpers as the work needs and the limits allow, which may be none."""
+        if sys.is_finalizing():  # a new thread would never run
+            return
+
+        for _ in range(min(len(self._waiting), CALLS_MAX) - 1):
+            if len(_helpers) >= HELPERS_MAX:
+                return
+
+            running = _thread.allocate_lock()
+            running.acquire()
+            _helpers.add(running)
+            try:
+                _thread.start_new_thread(self._help, (run, running))
+            except RuntimeError:  # the job's limit on processes or on address space
+                _helpers.discard(running)
+                return
+            self.helpers.append(running)
+
+    def _help(self, run: Callable[[Work], None], running: _thread.LockType) -> None:
+        try:
+            run(self.work)
+        finally:
+            _helpers.discard(running)
+            running.release()
+
+    def stop(self) -> None:
+        """Begin no further call, and wait for those that are running."""
+        self._waiting.clear()
+        for running in self.helpers:
+            running.acquire()
+
+    def results(self) -> list[Any]:
+        if not self._errors:
+            return self._results
+        try:
+            raise self._errors[min(self._errors)]
+        finally:
+            self._errors.clear()  # their tracebacks lead to this object

@@ -1,0 +1,78 @@
+import _thread
+import threading
+import time
+
+import pytest
+
+from swarmcache.base import side_by_side as loops
+from swarmcache.base.side_by_side import CALLS_MAX, side_by_side
+from tests.support.overlap import Overlap
+
+
+def test_calls_that_wait_overlap_up_to_the_limit_and_keep_their_order():
+    overlap, all_there = Overlap(), threading.Barrier(CALLS_MAX, timeout=30)
+
+    def double(number):
+        if number:
+            all_there.wait()
+        overlap.round_trip()
+        return 2 * number, threading.get_ident()
+
+    numbers = range(1 + 3 * CALLS_MAX)
+    results, threads = zip(*side_by_side(double, numbers), strict=True)
+
+    assert list(results) == [2 * number for number in numbers]
+    assert len(set(threads)) == CALLS_MAX
+
+
+def test_calls_that_do_not_wait_start_no_thread(monkeypatch):
+    monkeypatch.setattr(time, "perf_counter", time.thread_time)  # as on an idle machine
+    monkeypatch.setattr(_thread, "start_new_thread", lambda *_: pytest.fail("a thread"))
+
+    assert side_by_side(abs, range(10_000)) == list(range(10_000))
+
+
+def test_the_earliest_error_is_raised_when_no_call_is_running():
+    begun, ended, later_failed = [], [], threading.Event()
+
+    def fail(number):
+        begun.append(number)
+        try:
+            if number == 7:
+                later_failed.set()
+            elif number:
+                assert later_failed.wait(30)
+            time.sleep(0.01)
+            if number >= 3:
+                raise KeyError(number)
+        finally:
+            ended.append(number)
+
+    with pytest.raises(KeyError, match=r"^3$"):
+        side_by_side(fail, range(1000))
+
+    assert sorted(ended) == sorted(begun)
+    assert len(begun) < 2 * CALLS_MAX
+
+
+def test_without_threads_the_caller_makes_all_calls(monkeypatch):
+    def refuse(*_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(_thread, "start_new_thread", refuse)
+    overlap = Overlap()
+
+    side_by_side(overlap.round_trip, range(5))
+
+    assert overlap.in_series == 5
+
+
+def test_nested_loops_share_the_limit_of_the_process(monkeypatch):
+    monkeypatch.setattr(loops, "HELPERS_MAX", 4)
+    monkeypatch.setattr(loops, "_helpers", set())
+    overlap = Overlap()
+
+    side_by_side(lambda _: side_by_side(overlap.round_trip, range(6)), range(6))
+
+    assert overlap.calls.total() == 36
+    assert overlap.most <= 2 * (1 + 4)  # Each thread may see the last place free.
