@@ -32,14 +32,18 @@ class SlowServerUnavailable(Exception):
 class SlowServer:
     """Serves ``backing`` at ``mount_point``, until ``stack`` is closed."""
 
-    def __init__(self, directory: Path, latency_us: int, stack: ExitStack) -> None:
+    def __init__(
+        self, directory: Path, latency_us: int, stack: ExitStack, *, writable: bool = False
+    ) -> None:
         if os.geteuid() != 0 or not os.path.exists("/dev/fuse"):
             raise SlowServerUnavailable("needs root and /dev/fuse")
         self.backing, self.mount_point = directory / "backing", directory / "mount"
         self.backing.mkdir()
         self.mount_point.mkdir()
         program = _compile(directory / "slowfs")
-        self._command = [program, self.backing, self.mount_point, Path(str(latency_us))]
+        self._command = [str(program), str(self.backing), str(self.mount_point), str(latency_us)]
+        if writable:
+            self._command.append("rw")
         self._stack = stack
         self._hosts: list[ThreadPoolExecutor] = []
 
@@ -70,6 +74,21 @@ class SlowServer:
         before = self._counters()
         result = work()
         return result, self._counters() - before
+
+    def longest_chain(self, host: ThreadPoolExecutor) -> int:
+        """The most operations of a host so far of which each began after the previous had ended."""
+        return int(host.submit((self.mount_point / ".chain").read_text).result())
+
+    def set_latency(self, latency_us: int) -> None:
+        """Change the latency for the present hosts of a writable server."""
+        for host in self._hosts:
+            host.submit((self.mount_point / ".latency").write_text, str(latency_us)).result()
+
+    def drop_caches(self) -> None:
+        """Make all hosts forget the names and attributes of the files that are not in use."""
+        remount = ["mount", "--internal-only", "-o", "remount", str(self.mount_point)]
+        for host in self._hosts:
+            host.submit(subprocess.run, remount, check=True).result()
 
     def _counters(self) -> Counter[str]:
         total: Counter[str] = Counter()
