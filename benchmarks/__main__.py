@@ -27,6 +27,7 @@ from benchmarks.cases import (
     memory,
     own_start,
     pair,
+    round_trips,
     run_costs,
     serial_cost,
     single,
@@ -69,6 +70,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "api": api.measure,
     "sizes": sizes.measure,
     "serial_cost": serial_cost.measure,
+    "round_trips": round_trips.measure,
     "compare_directory": compare_directory.measure,
     "directory_swarm": directory_swarm.measure,
     "width": width.measure,
@@ -91,9 +93,17 @@ FOR_ANY_INSTALLATION = (
     "site_users",
     "sizes",
     "serial_cost",
+    "round_trips",
     "run_few",
     "run_images",
     "run_million",
+)
+CASES = (
+    *SHAPES,
+    *serial_cost.SHAPES,
+    *compare_directory.CONDITIONS,
+    *whole_job.JOBS,
+    *round_trips.CASES,
 )
 
 
@@ -170,7 +180,7 @@ def _parse() -> argparse.Namespace:
         type=float,
         nargs="+",
         default=(),
-        help="of the links; of run_images' operations",
+        help="of the links; of the operations of run_images and round_trips",
     )
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
     parser.add_argument(
@@ -184,10 +194,10 @@ def _parse() -> argparse.Namespace:
     parser.add_argument(
         "--cases",
         nargs="+",
-        choices=[*SHAPES, *serial_cost.SHAPES, *compare_directory.CONDITIONS, *whole_job.JOBS],
+        choices=CASES,
         default=(),
         help="datasets of width, directory_swarm, tracker_restart and serial_cost;"
-        " conditions of compare_directory; jobs of whole_job",
+        " conditions of compare_directory; jobs of whole_job; ways and states of round_trips",
     )
     parser.add_argument(
         "--installation",
@@ -215,8 +225,9 @@ def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> No
             parser.error(f"{name}: expected one of {', '.join(BENCHMARKS)}")
     if arguments.runs is not None and arguments.runs < 1:
         parser.error("--runs: expected at least 1")
-    if arguments.files is not None and arguments.files < many_files.FILES_MIN:
-        parser.error(f"--files: expected at least {many_files.FILES_MIN}")
+    files_min = 1 if arguments.names == ["round_trips"] else many_files.FILES_MIN
+    if arguments.files is not None and arguments.files < files_min:
+        parser.error(f"--files: expected at least {files_min}")
     if arguments.rate_mbit is not None and arguments.rate_mbit < swarm.RATE_MIN_MBIT:
         parser.error(f"--rate-mbit: expected at least {swarm.RATE_MIN_MBIT}")
     if any(each < swarm.RATE_MIN_MBIT for each in arguments.server_mbit):
