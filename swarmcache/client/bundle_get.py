@@ -10,11 +10,13 @@ For ``--all-or-nothing``, see ``all_or_nothing.py``.
 from __future__ import annotations
 
 import os
+from functools import partial
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
+from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
 from swarmcache.client.calls.threads import GRACE_S
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
@@ -77,10 +79,11 @@ _Result = tuple[_Item, list[Answer]]
 
 def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
     """Expand the bundles, run ``stage`` on all paths, and give each bundle a ``BundleAnswer``."""
-    items = [_read(request.connections, path, request.bundle) for path in request.paths]
+    items = side_by_side(partial(_read, request.connections, bundle=request.bundle), request.paths)
     for item in items:
         if request.real_paths and isinstance(item, Bundle):
-            item.lines = [_resolved(line) for line in item.lines]
+            enter_directories_of(item.members)
+            item.lines = side_by_side(_resolved, item.lines)
 
     if request.all_or_nothing:
         results = _get_all_or_nothing(request, items, stage)

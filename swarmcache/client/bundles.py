@@ -21,6 +21,7 @@ from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.text_files import BYTE_ORDER_MARK, to_utf8
 from swarmcache.client.calls.names import may_be_bundle
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.files.source import is_directory, lexists, open_source
 from swarmcache.errors import SourceUnreadable, UsageError
 
@@ -109,7 +110,19 @@ def parse_bundle(
         lines = [each for line in lines for each in _split_at_cr(line, directory, exists)]
     if any(len(line) > LINE_MAX_BYTES for line in lines):
         raise NoBundle(f"it is no list of paths: a line has more than {LINE_MAX_BYTES} bytes")
-    return [line and _parse_line(line, directory, exists) for line in lines]
+
+    odd = list(filter(_may_need_cleaning, lines))
+    paths = side_by_side(lambda line: _parse_line(line, directory, exists), odd)
+    parsed = {b"": b"", **dict(zip(odd, paths, strict=True))}
+    return [parsed[line] if line in parsed else _joined(directory, line) for line in lines]
+
+
+def _may_need_cleaning(line: bytes) -> bool:
+    return bool(line) and (line[0] in _ODD_ENDS or line[-1] in _ODD_ENDS or _DOLLAR in line)
+
+
+def _joined(directory: bytes, line: bytes) -> bytes:
+    return line if line[0] == _SLASH else os.path.join(directory, line)
 
 
 def _split_at_cr(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) -> list[bytes]:
@@ -125,9 +138,7 @@ def _parse_line(line: bytes, directory: bytes, exists: Callable[[bytes], bool]) 
     The line is tried literally and then as each of its ``_readings``. The result is the first path
     that exists, or else the last.
     """
-    path = line if line[0] == _SLASH else os.path.join(directory, line)
-    if line[0] not in _ODD_ENDS and line[-1] not in _ODD_ENDS and _DOLLAR not in line:
-        return path
+    path = _joined(directory, line)
     # A byte order mark is left where bundles were concatenated.
     text = _stripped(line.removeprefix(BYTE_ORDER_MARK))
     if not text or text.startswith(b"#"):

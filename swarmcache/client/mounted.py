@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from swarmcache.base.job_mounts import own_points
 from swarmcache.client.answers import Answer, MountedAnswer
+from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
 from swarmcache.client.files.source import real_path_of, requested_path
 from swarmcache.errors import ReasonCode
 
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
 def get_unless_mounted(request: Request, stage: Stage) -> Iterator[Answer]:
     """Answer for the mounted paths, and run a stage for the others."""
     points = set(own_points())
-    answers = [_answer(path, points) if points else None for path in request.paths]
+    enter_directories_of(request.paths)
+    answers = side_by_side(lambda path: _answer(path, points) if points else None, request.paths)
 
     unanswered = [index for index, answer in enumerate(answers) if answer is None]
     stage_answers = stage(request.part(unanswered))

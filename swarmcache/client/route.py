@@ -35,7 +35,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.calls.names import is_hub_name, may_be_bundle
 from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.files.source import is_directory
+from swarmcache.client.files.source import NoFile, directories_among
 from swarmcache.client.request import Request, SiblingCheck, get_files, in_time, originals
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -97,19 +97,28 @@ def _route(request: Request) -> Iterator[Answer]:
 
 def _route_originals(request: Request) -> Iterator[Answer]:
     """Choose the route for paths that ``run --mount`` has not mounted."""
-    if not _may_select(request) and not any(map(is_directory, request.paths)):
-        return SiblingCheck(request).run(get_files(request))
-    with IMPORTING:
-        from swarmcache.client.directory_options import DirectoryOptions
-
-    request = request.replace(options=request.options or DirectoryOptions())
     selected: dict[int, Answer] = {}
     if _may_select(request):
         with IMPORTING:
             from swarmcache.client.directories.selections import get_selections
 
+        request = _with_directory_options(request)
         selected = get_selections(request, SELECTION_FILES_MIN)
-    return SiblingCheck(request, selected.values()).run(_get_mixed(request, selected))
+
+    rest = [path for index, path in enumerate(request.paths) if index not in selected]
+    directories = directories_among(rest)
+    if not selected and not directories:
+        return SiblingCheck(request).run(get_files(request))
+
+    answers = _get_mixed(_with_directory_options(request), selected, directories)
+    return SiblingCheck(request, selected.values()).run(answers)
+
+
+def _with_directory_options(request: Request) -> Request:
+    with IMPORTING:
+        from swarmcache.client.directory_options import DirectoryOptions
+
+    return request.replace(options=request.options or DirectoryOptions())
 
 
 def _may_select(request: Request) -> bool:
@@ -122,10 +131,12 @@ def _may_select(request: Request) -> bool:
     return is_long and not (request.real_paths or request.all_or_nothing)
 
 
-def _get_mixed(request: Request, selected: dict[int, Answer]) -> Iterator[Answer]:
+def _get_mixed(
+    request: Request, selected: dict[int, Answer], directory_paths: set[bytes]
+) -> Iterator[Answer]:
     """Send the paths that are not ``selected`` by their routes, and merge the answers in order."""
     rest = [index for index in range(len(request.paths)) if index not in selected]
-    directories = {index for index in rest if is_directory(request.paths[index])}
+    directories = {index for index in rest if request.paths[index] in directory_paths}
     file_answers = get_files(request.part([index for index in rest if index not in directories]))
     directory_answers = _get_directories(request.part(sorted(directories)))
     try:
@@ -177,7 +188,7 @@ def _get_at_once(request: Request) -> Iterator[Answer]:
         relayed = request.replace(on_progress=relay) if relay else request
         if tries_files_first(request):
             for index, answer in enumerate(SiblingCheck(relayed).run(relayed.exchanges().run())):
-                if answer.usable or not is_directory(paths[index]):
+                if not isinstance(answer, NoFile):
                     ready[index] = answer
         if rest := [index for index in indexes if index not in ready]:
             ready.update(zip(rest, _route(relayed.part(rest)), strict=True))

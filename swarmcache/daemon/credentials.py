@@ -8,12 +8,14 @@ import os
 import socket
 import struct
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 from msgspec import Struct
 
 from swarmcache.base.libc import libc
+from swarmcache.base.side_by_side import side_by_side
 from swarmcache.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
@@ -23,6 +25,9 @@ _NO_ID = ctypes.c_uint32(0xFFFFFFFF)  # changes nothing, and the call returns th
 _SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159, "riscv64": 159, "ppc64le": 81, "s390x": 206}.get(
     os.uname().machine
 )
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 
 class Credentials(Struct, frozen=True):
@@ -82,6 +87,22 @@ def acting_as(client: Credentials | None) -> Iterator[None]:
     finally:
         _acting.client = former
         _switch(former or own)
+
+
+def side_by_side_as(
+    client: Credentials | None, function: Callable[[_Item], _Result], items: Iterable[_Item]
+) -> list[_Result]:
+    """``side_by_side``, with each thread ``acting_as`` a user.
+
+    Call it as the daemon itself, since a new thread inherits the credentials of its creator.
+    """
+    assert _acting.client is None
+
+    def run(work: Callable[[], None]) -> None:
+        with acting_as(client):
+            work()
+
+    return side_by_side(function, items, run)
 
 
 def is_acting_as(client: Credentials) -> bool:

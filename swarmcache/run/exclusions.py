@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from swarmcache.base.globs import Globs, has_wildcard, literal_start
 from swarmcache.base.paths import with_ancestors
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.protocol.run import Options
 
 
@@ -80,7 +81,7 @@ class Exclusions:
             return []
 
         globs = [argument.text for argument in self._writable]
-        starts = [glob.escape(os.path.realpath(path)) + b"/" for path in directories]
+        starts = [glob.escape(path) + b"/" for path in side_by_side(os.path.realpath, directories)]
         for argument in self._writable:
             for spelling in argument.spellings.globs:
                 names = [spelling.removeprefix(top) for top in starts if spelling.startswith(top)]

@@ -10,11 +10,12 @@ from __future__ import annotations
 import os
 import struct
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.run import system_calls
 
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
@@ -60,9 +61,9 @@ class Writes:
             for path in (os.path.join(directory, name) for name in [*below, *files]):
                 self._examine(path, source + path[len(copy) :])
 
-    def examine_processes(self, sources: Iterable[bytes]) -> None:
+    def examine_processes(self, sources: Sequence[bytes]) -> None:
         """Mark as touched the user's working directories, and the files open for writing."""
-        by_real_path = {os.path.realpath(each): each for each in sources}
+        by_real_path = dict(zip(side_by_side(os.path.realpath, sources), sources, strict=True))
         for path in {*_working_directories(), *paths_open_for_writing()}:
             for top in with_ancestors(path):
                 if top in by_real_path:

@@ -10,25 +10,22 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
-from itertools import islice
+from contextlib import suppress
 
 from blake3 import blake3
 
 from swarmcache.base.paths import parent_of
 from swarmcache.client.answers import Answer, NewCopy
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
-from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.client.request import Request
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, is_safe_name
 from swarmcache.errors import BadMessage, DaemonUnavailable, SourceUnreadable
 from swarmcache.protocol.directories import Done
-
-RESOLVING_THREADS = 16
 
 
 def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
@@ -132,14 +129,7 @@ def _by_file_system(paths: Sequence[bytes]) -> list[dict[bytes, list[int]]]:
         with suppress(OSError, ValueError):
             parents[parent] = os.path.realpath(parent), os.stat(parent or b".").st_dev
 
-    with closing(Workers(RESOLVING_THREADS)) as workers:
-        group = TaskGroup(workers)
-        distinct = set(map(os.path.dirname, paths))
-        for parent in islice(distinct, 1):  # or each thread revalidates the top directories
-            names.revalidate(parent)
-        for parent in distinct:
-            group.submit(resolve, parent)
-        group.wait()
+    side_by_side(resolve, set(map(os.path.dirname, paths)))
 
     found: dict[int, dict[bytes, list[int]]] = defaultdict(dict)
     for index, path in enumerate(paths):

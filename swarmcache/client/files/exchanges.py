@@ -5,7 +5,8 @@ one of the file descriptors in ``awaited`` becomes readable when there is more. 
 the calling thread, ``aio.py`` in an event loop.
 
 Files are looked up in batches, and the daemon fetches the missing ones of a batch together. Files
-that are still missing, such as large ones, are requested one by one.
+that are still missing, such as large ones, are requested one by one. The calls to the file server
+that open, check and close the sources run side by side.
 
 Imported on every cache hit: see ``local_socket.py``.
 
@@ -16,12 +17,12 @@ transfer.
 
 from __future__ import annotations
 
-import errno
 import os
 import select
 import time
 
 from swarmcache.client.answers import Answer, NewCopy, Progress
+from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
 from swarmcache.client.calls.threads import (
     GRACE_S,
     AwakeClock,
@@ -34,14 +35,13 @@ from swarmcache.client.calls.threads import (
 from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connection, Connections
 from swarmcache.client.files.messages import Exchange, Found, LookUp, get_line, look_up_line
 from swarmcache.client.files.source import (
+    NotOpened,
     Source,
     check_copy,
     give_up_copies,
-    is_denied,
     is_same,
     keep_requested_name,
     open_source,
-    requested_path,
 )
 from swarmcache.errors import (
     BadMessage,
@@ -94,6 +94,14 @@ class Backlog:
         self.batch_files = FEW_FILES
         self._batch_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
         self._shuffled = False
+
+    def take_batch(self, trees: Mapping[bytes, bytes]) -> list[tuple[int, bytes]]:
+        """Remove and return the next paths, with their indexes. All belong to one tree or none."""
+        batch: list[tuple[int, bytes]] = []
+        tree = trees.get(self.paths[-1][1]) if self.paths else None
+        while self.paths and len(batch) < self.batch_files and trees.get(self.paths[-1][1]) == tree:
+            batch.append(self.paths.pop())
+        return batch
 
     def limit_batches(self, files: int) -> None:
         self.batch_files = self._batch_files_max = max(files, FEW_FILES)
@@ -154,6 +162,8 @@ class Exchanges:
         self._missed: list[Exchange] = []  # open, not cached, not yet requested
         self._in_flight: dict[int, Exchange] = {}  # by the connection's file descriptor
         self._look_ups: dict[int, LookUp] = {}  # likewise
+        self._unchecked: list[tuple[Exchange, Answer]] = []  # see ``_recheck_sources``
+        self._answered: list[Source] = []  # to be closed together
         self._answers: dict[int, Answer] = {}
         self._next_index = 0
         self._fault: DaemonUnavailable | None = None  # why no more requests are sent
@@ -175,8 +185,8 @@ class Exchanges:
         self._look_ups.clear()
         self._in_flight.clear()
         self._missed.clear()
-        while self._sources:
-            self._sources.pop().close()
+        self._answered = list(self._sources)
+        self._close_answered()
         reason_codes, self._unreported = self._unreported, []
         if not isinstance(self._fault, RequestUnread):  # or no daemon would read the report
             self._connections.report_fallbacks(reason_codes)
@@ -218,6 +228,8 @@ class Exchanges:
         if self._missed and len(self._in_flight) < REQUESTS_MAX:
             self._ask(self._missed.pop(0))  # a few dozen at most
             return True
+
+        self._close_answered()
         if self._missed or len(self._look_ups) >= LOOK_UPS_MAX:
             return False
         opened, any_failed = self._open_batch()
@@ -260,6 +272,9 @@ class Exchanges:
             else:
                 self._receive_found(self._look_ups[fd])
 
+        self._recheck_sources()
+        self._close_answered()
+
     def _timed_out(self) -> list[tuple[Exchange | LookUp, DaemonUnavailable]]:
         """Return the requests that have timed out, each with its error."""
         if self._deadline_s is not None and time.monotonic() >= self._deadline_s + GRACE_S:
@@ -278,50 +293,76 @@ class Exchanges:
 
     def _open_batch(self) -> tuple[list[Exchange], bool]:
         """Open the next batch. Also returns whether a source failed to open."""
-        opened: list[Exchange] = []
+        batch = self._backlog.take_batch(self._trees)
+        outcomes = self._open_all([asked for _, asked in batch])
+        opened = [
+            Exchange(index, asked, source)
+            for (index, asked), source in zip(batch, outcomes, strict=True)
+            if isinstance(source, Source)
+        ]
+        frees_fds = bool(opened or self._in_flight or self._look_ups)
+
+        postponed: list[tuple[int, bytes]] = []  # until other sources are closed
         denied: list[bytes] = []
-        any_failed = False
-        while len(opened) < self._backlog.batch_files and self._backlog.paths:
-            index, asked = item = self._backlog.paths.pop()
-            if opened and self._trees.get(asked) != self._trees.get(opened[0].asked):
-                self._backlog.paths.append(item)  # all files of a request belong to one tree
-                break
-            try:
-                opened.append(Exchange(index, asked, self._open(asked)))
-            except SourceUnreadable as error:
-                out_of_fds = _is_out_of_fds(error)
-                if out_of_fds and (opened or self._in_flight or self._look_ups):
-                    self._backlog.paths.append(item)  # retried when other sources are closed
-                    if len(opened) > SPARE_FDS:
-                        self._put_back(opened[-SPARE_FDS:])
-                        del opened[-SPARE_FDS:]
-                    break
-                self._answers[index] = answer = _not_opened(asked, error, usable=out_of_fds)
-                if out_of_fds:
-                    answer.reason_code = ReasonCode.OVERLOADED
-                    self._note_fallback(asked, answer.reason_code)
-                elif is_denied(error):
-                    denied.append(asked)
-                any_failed = True
+        for (index, asked), outcome in zip(batch, outcomes, strict=True):
+            if isinstance(outcome, Source):
+                continue
+            if outcome is None or (outcome.lacks_fd and frees_fds):
+                postponed.append((index, asked))
+                continue
+
+            self._answers[index] = outcome.answer
+            if outcome.lacks_fd:
+                self._note_fallback(asked, outcome.answer.reason_code)
+            elif outcome.is_denied:
+                denied.append(asked)
+        any_failed = len(opened) + len(postponed) < len(batch)
+
+        self._backlog.paths += reversed(postponed)
+        if postponed and len(opened) > SPARE_FDS:
+            self._put_back(opened[-SPARE_FDS:])
+            del opened[-SPARE_FDS:]
         if denied and not self._fault:
             self._fault = give_up_copies(self._connections, denied, self._wait_s())
         return opened, any_failed
 
-    def _open(self, asked: bytes) -> Source:
-        """Open a source, and remember it for ``close``. Raises SourceUnreadable."""
-        source = open_source(asked, real=asked in self._trees, names=self._names)
+    def _open_all(self, paths: list[bytes]) -> list[Source | NotOpened | None]:
+        """Open sources side by side. Once descriptors have run out, the rest get None."""
+        lacks_fd = False
+
+        def open_one(asked: bytes) -> Source | NotOpened | None:
+            nonlocal lacks_fd
+            outcome = None if lacks_fd else self._open(asked)
+            if isinstance(outcome, NotOpened) and outcome.lacks_fd:
+                lacks_fd = True
+            return outcome
+
+        enter_directories_of(paths, self._names)
+        return side_by_side(open_one, paths)
+
+    def _open(self, asked: bytes) -> Source | NotOpened:
+        """Open a source, and remember it for ``close``. Thread-safe."""
+        try:
+            source = open_source(asked, real=asked in self._trees, names=self._names)
+        except SourceUnreadable as error:
+            return NotOpened(asked, error)
         self._sources.add(source)
         return source
 
     def _close(self, source: Source) -> None:
+        """Close a source, which may wait for an NFSv4 or Lustre server. Thread-safe."""
         self._sources.remove(source)
         source.close()
 
+    def _close_answered(self) -> None:
+        answered, self._answered = self._answered, []
+        side_by_side(self._close, answered)
+
     def _put_back(self, opened: list[Exchange]) -> None:
         """Close sources that no request uses, and queue them to be opened again."""
+        side_by_side(self._close, [exchange.source for exchange in opened])
         while opened:
             exchange = opened.pop()
-            self._close(exchange.source)
             self._backlog.paths.append((exchange.index, exchange.asked))
 
     def _wait_s(self) -> float | None:
@@ -392,6 +433,10 @@ class Exchanges:
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
         self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
+
+        fetched = [exchange for place, exchange in enumerate(files) if place in found.fetched]
+        changed = _changed_among(fetched)  # the fetch may have taken long
+
         for place, (exchange, copy) in enumerate(zip(files, found.copies, strict=True)):
             if place in found.timed_out:
                 self._fall_back(exchange, found.reason, found.reason_code)
@@ -401,7 +446,7 @@ class Exchanges:
                 size_bytes = exchange.source.size_bytes
                 answer = Answer(exchange.asked, copy, cached=True, hit=True, size_bytes=size_bytes)
                 self._settle(exchange, answer)
-            elif is_same(exchange.asked, exchange.source):  # the fetch may have taken long
+            elif exchange.index not in changed:
                 whole_bytes = exchange.source.size_bytes if place in found.read else 0
                 self._settle_fetched(exchange, copy, found.read_bytes.get(place, whole_bytes))
             else:
@@ -450,7 +495,10 @@ class Exchanges:
 
     def _ask_later(self, exchange: Exchange, error: NoDescriptor) -> None:
         """Retry when a file descriptor is free, or fall back if none can be freed."""
-        if self._missed:
+        if self._answered:
+            self._close_answered()
+            self._missed.append(exchange)
+        elif self._missed:
             self._put_back(self._missed)
             self._missed.append(exchange)
         elif self._in_flight or self._look_ups:
@@ -522,22 +570,32 @@ class Exchanges:
         elif answer.hit or is_final_fallback:
             self._settle(exchange, answer)
         else:  # a hit was validated a moment ago, but a transfer may have taken hours
-            self._recheck_source(exchange, answer)
+            self._unchecked.append((exchange, answer))
 
-    def _recheck_source(self, exchange: Exchange, answer: Answer) -> None:
-        """Reopen the source: finish if it is unchanged, and otherwise retry."""
-        try:
-            source = self._open(exchange.asked)
-        except SourceUnreadable as error:
-            if not _is_out_of_fds(error):
-                self._settle(exchange, _not_opened(exchange.asked, error))
+    def _recheck_sources(self) -> None:
+        """Reopen the sources of the transfers that have ended, and finish or retry each."""
+        ended, self._unchecked = self._unchecked, []
+        outcomes = side_by_side(self._reopen, [exchange for exchange, _ in ended])
+        for (exchange, answer), outcome in zip(ended, outcomes, strict=True):
+            if isinstance(outcome, Source):
+                self._finish_reopened(exchange, answer, outcome)
+            elif not outcome.lacks_fd:
+                self._settle(exchange, outcome.answer)
             elif answer.cached and is_same(exchange.asked, exchange.source):
                 self._settle(exchange, answer)
             else:
-                self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
-            return
+                self._fall_back(exchange, outcome.answer.reason, ReasonCode.OVERLOADED)
+
+    def _reopen(self, exchange: Exchange) -> Source | NotOpened:
+        """Open a source again, and if that succeeds, close the former one. Thread-safe."""
+        outcome = self._open(exchange.asked)
+        if isinstance(outcome, Source):
+            self._close(exchange.source)
+        return outcome
+
+    def _finish_reopened(self, exchange: Exchange, answer: Answer, source: Source) -> None:
+        """Finish if the source is unchanged, and otherwise retry."""
         changed = source.version != exchange.source.version
-        self._close(exchange.source)
         exchange.source = source
         if answer.cached and not changed:
             self._settle(exchange, answer)
@@ -562,7 +620,7 @@ class Exchanges:
             self._on_progress(progress)
 
     def _settle(self, exchange: Exchange, answer: Answer) -> None:
-        """Record the final answer for a file, and close its source."""
+        """Record the final answer for a file, and queue its source to be closed."""
         if answer.cached and exchange.progress is not None:
             exchange.progress.complete(answer)
             self._report(exchange.progress)
@@ -570,7 +628,7 @@ class Exchanges:
         source = exchange.source
         if answer.cached and exchange.asked not in self._trees:
             answer = keep_requested_name(answer, source)
-        self._close(source)
+        self._answered.append(source)
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
         if answer.cached and is_new:
@@ -588,10 +646,7 @@ class Exchanges:
         return connection
 
 
-def _is_out_of_fds(error: SourceUnreadable) -> bool:
-    """Whether the open failed because too many files are open."""
-    return getattr(error.__cause__, "errno", 0) in (errno.EMFILE, errno.ENFILE)
-
-
-def _not_opened(asked: bytes, error: SourceUnreadable, *, usable: bool = False) -> Answer:
-    return Answer(asked, requested_path(asked), usable=usable, reason=str(error))
+def _changed_among(exchanges: list[Exchange]) -> set[int]:
+    """The indexes of those whose paths no longer lead to the file versions that were opened."""
+    same = side_by_side(lambda exchange: is_same(exchange.asked, exchange.source), exchanges)
+    return {each.index for each, unchanged in zip(exchanges, same, strict=True) if not unchanged}

@@ -9,7 +9,7 @@ from binascii import b2a_base64
 
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection.local_socket import Connection, is_progress, parse_answer, path_of
-from swarmcache.client.files.source import Source, fallback_path, requested_path
+from swarmcache.client.files.source import Source, fallback_path
 from swarmcache.errors import BadMessage, DaemonBusy, DaemonRefused, ReasonCode
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -52,7 +52,7 @@ class Exchange:
     def original(self, reason: str, reason_code: str) -> Answer:
         """Return the fallback: the path of the source, under the requested name."""
         source = self.source
-        path = requested_path(self.asked) if source.is_link else source.real_path
+        path = source.link or source.real_path
         path = fallback_path(self.asked, path, reason_code)
         return Answer(
             self.asked, path, reason=reason, reason_code=reason_code, size_bytes=source.size_bytes

@@ -23,6 +23,7 @@ from swarmcache.base.copies import is_alike
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import LINK_PREFIX
 from swarmcache.client.answers import Answer, NewCopy
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.calls.threads import GRACE_S, time_left_s
 from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
 from swarmcache.client.files.exchanges import Exchanges
@@ -86,14 +87,12 @@ class Siblings:
     def _renew(self, names: Iterable[bytes]) -> bool:
         """Replace or update the outdated copies among these, and return whether there were any."""
         differing: Differing = {}
-        for name in names:
-            if time.monotonic() >= self._end_s + GRACE_S:
-                break
-            with suppress(FileNotFoundError):  # removed by the daemon or by another client
-                differing |= self._compare(name)
+        for found in side_by_side(self._compare_in_time, names):
+            differing |= found
 
         replicas = self._have_replaced(differing)
-        kept = [path for path, found in differing.items() if not _finish_link(path, *found)]
+        finished = side_by_side(lambda path: _finish_link(path, *differing[path]), differing)
+        kept = [path for path, is_gone in zip(differing, finished, strict=True) if not is_gone]
 
         # A job may have put its own file in place of a replica. The daemon refuses to ``get`` that.
         stayed = [path for path in kept if path in replicas]
@@ -108,6 +107,14 @@ class Siblings:
     def _get(self, paths: list[bytes]) -> Iterator[Answer]:
         trees = {path: os.path.dirname(path) for path in paths}
         return Exchanges(self._connections, paths, time_left_s(self._end_s), None, trees).run()
+
+    def _compare_in_time(self, name: bytes) -> Differing:
+        if time.monotonic() >= self._end_s + GRACE_S:
+            return {}
+        try:
+            return self._compare(name)
+        except FileNotFoundError:  # removed by the daemon or by another client
+            return {}
 
     def _compare(self, name: bytes) -> Differing:
         """What must be replaced for an entry to show its source. Raises OSError."""

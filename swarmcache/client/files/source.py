@@ -14,6 +14,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
+from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
 from swarmcache.client.calls.threads import check_cancelled, current_names
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
@@ -25,12 +26,12 @@ HUB_NAME_REFUSED = "expected a path; hf:// names are for get, prefetch and run"
 class Source:
     """A source file that is open for reading, and its version."""
 
-    __slots__ = ("changed_ns", "fd", "is_link", "linked_ns", "real_path", "size_bytes", "version")
+    __slots__ = ("changed_ns", "fd", "link", "linked_ns", "real_path", "size_bytes", "version")
 
-    def __init__(self, fd: int, real_path: bytes, found: os.stat_result, is_link: bool) -> None:
+    def __init__(self, fd: int, real_path: bytes, found: os.stat_result, link: bytes) -> None:
         self.changed_ns = found.st_ctime_ns
         self.fd = fd
-        self.is_link = is_link  # whether the requested name is a symbolic link
+        self.link = link  # the ``requested_path``, if that name is a symbolic link
         self.linked_ns = 0  # ctime of its copy, which changes when the daemon links it for a user
         self.real_path = real_path
         self.size_bytes = found.st_size
@@ -38,6 +39,28 @@ class Source:
 
     def close(self) -> None:
         open_files.close(self.fd)
+
+
+class NoFile(Answer):
+    """The answer for a directory that was requested as a file."""
+
+    __slots__ = ()
+
+
+class NotOpened:
+    """A source that could not be opened, with the answer for it.
+
+    ``lacks_fd``: too many files are open, so the original may still be usable.
+    """
+
+    def __init__(self, asked: bytes, error: SourceUnreadable) -> None:
+        self.is_denied = is_denied(error)
+        self.lacks_fd = getattr(error.__cause__, "errno", 0) in (errno.EMFILE, errno.ENFILE)
+
+        kind = NoFile if not self.lacks_fd and is_directory(asked) else Answer
+        self.answer = kind(asked, requested_path(asked), usable=self.lacks_fd, reason=str(error))
+        if self.lacks_fd:
+            self.answer.reason_code = ReasonCode.OVERLOADED
 
 
 def open_source(asked: bytes, *, real: bool = False, names: Names | None = None) -> Source:
@@ -64,8 +87,9 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
         _check_regular(found)
         os.set_blocking(fd, True)  # the daemon reads through this file descriptor
         real_path = asked if real else _real_path_of_open(fd, asked)
+        link = (_path_of_link(asked) or real_path) if is_link else b""
         check_cancelled()
-        return Source(fd, real_path, found, is_link)
+        return Source(fd, real_path, found, link)
     except BaseException as error:
         for fd in fds:
             open_files.close(open_files.track(fd))
@@ -103,7 +127,7 @@ def give_up_copies(
     with IMPORTING:
         from swarmcache.client.connection.cache_client import remove_denied
 
-    return remove_denied(connections, [real_path_of(each) for each in denied], timeout_s)
+    return remove_denied(connections, side_by_side(real_path_of, denied), timeout_s)
 
 
 def is_same(asked: bytes, source: Source) -> bool:
@@ -142,6 +166,13 @@ def is_directory(asked: bytes) -> bool:
     except (OSError, ValueError):
         return False
     return os.path.isdir(asked) if stat.S_ISLNK(mode) else stat.S_ISDIR(mode)
+
+
+def directories_among(paths: list[bytes]) -> set[bytes]:
+    """Those of the paths for which ``is_directory`` holds."""
+    enter_directories_of(paths)
+    found = side_by_side(is_directory, paths)
+    return {path for path, is_one in zip(paths, found, strict=True) if is_one}
 
 
 def lexists(asked: bytes) -> bool:
@@ -206,14 +237,22 @@ def requested_path(asked: bytes) -> bytes:
     if is_hub_name(asked):
         return asked
     try:
-        if os.path.islink(asked) and not os.path.isdir(asked):
-            directory, name = os.path.split(asked)
-            directory = os.path.realpath(directory)
-            if directory != b"/dev" and not directory.startswith(b"/proc/"):
-                return os.path.join(directory, name)
+        if os.path.islink(asked) and not os.path.isdir(asked) and (link := _path_of_link(asked)):
+            return link
         return os.path.realpath(asked) if asked else asked
     except (OSError, ValueError):  # no current directory; a NUL in the name
         return asked
+
+
+def _path_of_link(link: bytes) -> bytes:
+    """A link's name in its real directory; empty for one such as ``/dev/stdin``."""
+    directory, name = os.path.split(link)
+    try:
+        directory = os.path.realpath(directory)
+    except OSError:  # no current directory
+        return b""
+    is_per_process = directory == b"/dev" or directory.startswith(b"/proc/")
+    return b"" if is_per_process else os.path.join(directory, name)
 
 
 def check_copy(path: bytes, source: Source) -> str:
@@ -234,10 +273,10 @@ def keep_requested_name(answer: Answer, source: Source) -> Answer:
     """Give the answer for a cached symbolic link the link's name: see ``link_names.py``."""
     if VIEW_PREFIX in source.real_path:  # the shared copy lacks the job's neighbours and edits
         return answer.at(requested_path(os.fsencode(answer.asked)))
-    if not source.is_link:
+    if not source.link:
         return answer
 
-    link, copy = requested_path(os.fsencode(answer.asked)), os.fsencode(answer)
+    link, copy = source.link, os.fsencode(answer)
     user_dir = copy.removesuffix(source.real_path)
     if user_dir == copy or link == source.real_path:
         return answer

@@ -10,8 +10,10 @@ from __future__ import annotations
 import os
 import shutil
 from contextlib import suppress
+from itertools import pairwise
 from typing import NamedTuple
 
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.commands.fast_parser import RUN
 
 _INPUT_OPTIONS = ("--prefetch", "--mount")
@@ -81,17 +83,18 @@ def _takes_value(name: str) -> bool:
 
 def _possible_programs(options: list[_Option]) -> list[tuple[_Option, str]]:
     """The further words at which the command could begin, each with its option."""
-    programs = []
+    candidates = []
+    questions = []
     environment = ""
     for option in options:
         if option.name == "--env":
             environment = option.value
-        previous = option.value
-        for word in option.further:
-            if not _is_plain_path(option.name, word, previous, environment):
-                programs.append((option, word))
-            previous = word
-    return programs
+        for previous, word in pairwise([option.value, *option.further]):
+            candidates.append((option, word))
+            questions.append((option.name, word, previous, environment))
+
+    are_paths = side_by_side(lambda question: _is_plain_path(*question), questions)
+    return [each for each, is_path in zip(candidates, are_paths, strict=True) if not is_path]
 
 
 def _is_plain_path(option: str, word: str, previous: str, environment: str) -> bool:
@@ -133,7 +136,9 @@ def _are_all_matches(
     names = {option.name for option in options}
     if not command or command[0].startswith("-") or not names <= {*RUN, *_PATH_OPTIONS}:
         return False
-    if not all(option.name in _PATH_OPTIONS and os.path.lexists(word) for option, word in programs):
+    if not all(option.name in _PATH_OPTIONS for option, _ in programs):
+        return False
+    if not all(side_by_side(os.path.lexists, [word for _, word in programs])):
         return False
 
     # Two words, such as a script and its data, can be all matches of a pattern by chance.

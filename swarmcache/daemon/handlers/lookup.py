@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
+from itertools import compress
 from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
@@ -24,7 +25,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.node.batches import batchable
 from swarmcache.core.node.events import AnswerFiles
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.credentials import ClientFile, side_by_side_as
 from swarmcache.daemon.handlers.get import PROGRESS_S
 from swarmcache.daemon.handlers.status import progress_of
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -186,14 +187,16 @@ class Lookup:
     def _find_fetched(self) -> dict[int, bytes]:
         """The copies that have arrived, if their sources are still the requested versions."""
         timed_out = self._timed_out()  # their file server may hang
+        indexes = [index for index in self._missing if index not in timed_out]
+        client = self._connection.credentials
+
+        def is_unchanged(index: int) -> bool:
+            return same_version(self._fds[index], self._missing[index], client)
+
         try:
             seen_s = time.monotonic()
-            unchanged = {
-                index: version
-                for index, version in self._missing.items()
-                if index not in timed_out
-                and same_version(self._fds[index], version, self._connection.credentials)
-            }
+            verdicts = side_by_side_as(client, is_unchanged, indexes)
+            unchanged = {index: self._missing[index] for index in compress(indexes, verdicts)}
             return self._find(unchanged, seen_s)
         except SwarmcacheError as error:
             log.debug("cannot examine a source: %s", error)  # the following ``get`` reports it

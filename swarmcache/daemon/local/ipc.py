@@ -26,6 +26,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.side_by_side import side_by_side
 from swarmcache.base.socket_owners import process_behind
 from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.local.socket_directory import check_socket_directory
@@ -181,16 +182,18 @@ class LocalConnection:
             loop.call_soon_threadsafe(loop.call_later, CLOSE_RETRY_S, self.close_files, fds)
 
     def close_files_here(self, fds: Iterable[int]) -> None:
-        """Close descriptors in the calling thread.
+        """Close descriptors, and wait for that.
 
         The client's user can make this block indefinitely, with a FUSE file or a lingering socket.
         """
-        for fd in fds:
-            try:
-                os.close(fd)
-            except OSError as error:  # a deferred write error, which concerns the client
-                log.info("closing a file of uid %d: %s", self.user.uid, error)
-            self._server.count_descriptors(self.user.uid, -1)
+        side_by_side(self._close_file, fds)
+
+    def _close_file(self, fd: int) -> None:
+        try:
+            os.close(fd)
+        except OSError as error:  # a deferred write error, which concerns the client
+            log.info("closing a file of uid %d: %s", self.user.uid, error)
+        self._server.count_descriptors(self.user.uid, -1)
 
     def share(self, fd: int) -> ClientFile:
         """Wrap a descriptor from this client in a reference count that ends in ``close_files``."""

@@ -22,7 +22,7 @@ from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.config import Config
 from swarmcache.core.copy_modes import source_mode
 from swarmcache.core.directories.snapshot import DirectorySource
-from swarmcache.daemon.credentials import Credentials, acting_as
+from swarmcache.daemon.credentials import Credentials, acting_as, side_by_side_as
 from swarmcache.daemon.sources.identity import FileSystem, Identities
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.daemon.sources.path_check import access_denied, check_name
@@ -135,8 +135,7 @@ class SourceExaminer:
     ) -> list[SourceFile | None]:
         """``examine`` for many descriptors, with None for those that it would refuse."""
         view = self._view()
-        with acting_as(client):  # once for all of them
-            return [self._examine_or_none(fd, client, view) for fd in fds]
+        return side_by_side_as(client, lambda fd: self._examine_or_none(fd, client, view), fds)
 
     def _examine_or_none(
         self, fd: int, client: Credentials | None, view: _View

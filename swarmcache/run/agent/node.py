@@ -10,6 +10,7 @@ import fcntl
 import os
 import time
 from contextlib import ExitStack, suppress
+from functools import cached_property
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import STANDBY_NAME, SWARM_SOCKET_NAME, SWARMS_DIRS
@@ -156,8 +157,12 @@ class Node:
             self._observer = ObserverProcess(self._plan.name, self._order, request, copies, caches)
 
     def _announcement_of(self, copy: Copy) -> messages.Cached:
-        index = self._plan.options.inputs.index(copy.input)
-        return messages.Cached(index, copy.path, copy.since_ns)
+        return messages.Cached(self._input_indexes[copy.input], copy.path, copy.since_ns)
+
+    @cached_property
+    def _input_indexes(self) -> dict[messages.Input, int]:
+        """The first position of each input."""
+        return {given: index for index, given in reversed([*enumerate(self._plan.options.inputs)])}
 
     def advance(self) -> None:
         """Start the fetcher once the daemon serves, and handle what the processes have sent."""

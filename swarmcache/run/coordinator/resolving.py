@@ -56,13 +56,14 @@ def recent_work(options: Options) -> list[bytes]:
     if not mounts:
         return []
 
+    from swarmcache.client.calls.side_by_side import side_by_side
     from swarmcache.client.calls.threads import TimedOut, call
     from swarmcache.run.mounts.recent_work import RecentWork
 
     found: list[bytes] = []
 
     def search(_: object) -> None:
-        named = set(map(os.path.realpath, filter(os.path.isabs, mounts)))
+        named = set(side_by_side(os.path.realpath, filter(os.path.isabs, mounts)))
         for root in sorted(filter(options.is_project, named)):
             found.extend(RecentWork(options.working_directory).at_source(root, named))
 

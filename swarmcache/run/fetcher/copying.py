@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from swarmcache.base.paths import is_below, is_within
 from swarmcache.client.answers import Answer
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.client.route import DIRECTORIES_IN_FLIGHT
 from swarmcache.core.run import retries, room
@@ -178,7 +179,7 @@ class Copying:
 
     def _room_for(self, bulky: _Input) -> room.Room:
         requests = self._channel.requests
-        space = requests.space_at([os.path.realpath(path) for path in bulky.files or [bulky.name]])
+        space = requests.space_at(side_by_side(os.path.realpath, bulky.files or [bulky.name]))
         if space is None:  # the request tries the whole, and reports what is wrong with the daemon
             return room.Room(bulky.size_bytes, taken_bytes=0)
 

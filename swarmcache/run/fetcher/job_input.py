@@ -25,6 +25,7 @@ class JobInput:
     # Whether the job starts only once this input is cached.
     is_awaited: bool
     members: list[bytes] = field(default_factory=list)  # the files of a prefix
+    problem: str = ""  # what is wrong with its source
     directory_mode: int = 0  # of the original, if that is a directory
     # Whether its copy has been searched for matches of ``--exclude`` and ``--writable``.
     is_searched: bool = False
@@ -51,11 +52,11 @@ class JobInput:
         """Whether the job reaches the original until it is switched to the copy."""
         return self.given.is_linked and self.given.original is not None
 
-    def is_directory(self) -> bool:
-        return os.path.isdir(self.given.path)
+    def examine(self) -> None:
+        """Look at the source before any transfer."""
+        self.problem = self._find_problem()
 
-    def examine(self) -> str:
-        """Look at the source before any transfer, and return what is wrong with it, or ""."""
+    def _find_problem(self) -> str:
         path = self.given.path
         if self.given.kind is Kind.DATA and not os.path.lexists(path):
             self.members = neighbours.members_of(path)

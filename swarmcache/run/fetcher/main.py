@@ -10,10 +10,12 @@ import os
 import queue
 import select
 import time
+from itertools import compress
 from typing import NoReturn
 
 import msgspec
 
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.core.run import rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol.run import Fetch, Ready
@@ -55,6 +57,7 @@ class _Fetcher:
             JobInput(given, index, order.options.awaits(given))
             for index, given in enumerate(order.options.inputs)
         ]
+        side_by_side(JobInput.examine, [each for each in inputs if not each.is_mount])
         self._inputs = list(filter(self._is_usable, inputs))
         self._rounds = rounds.Rounds(self._inputs)
 
@@ -75,7 +78,7 @@ class _Fetcher:
         if job_input.is_mount:  # the agent has reported a lack of the namespace
             return self._context.namespace is not None
 
-        problem = job_input.examine()
+        problem = job_input.problem
         if problem:
             path = os.fsdecode(job_input.given.path)
             self._context.reporter.refuse(job_input, f"{path!r}: {problem}")
@@ -123,7 +126,8 @@ class _Fetcher:
         send(Ready())
 
         late = [job_input for job_input in self._inputs if not job_input.is_awaited]
-        self._events.put(rounds.ReadyReported(set(filter(JobInput.is_directory, late))))
+        are_directories = side_by_side(os.path.isdir, [each.given.path for each in late])
+        self._events.put(rounds.ReadyReported(set(compress(late, are_directories))))
 
 
 def _job_has_started() -> bool:

@@ -20,6 +20,7 @@ from swarmcache.base.paths import is_below, is_within
 from swarmcache.base.procfs import read_mountinfo
 from swarmcache.base.quantities import rounded_size
 from swarmcache.client.answers import Answer, MountedAnswer
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
@@ -37,7 +38,7 @@ from swarmcache.run.fetcher.requests import Query
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.projects import Projects
-from swarmcache.run.mounts.sources import Sources, matches_of, outermost
+from swarmcache.run.mounts.sources import Examined, Sources, examine, matches_of, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
@@ -86,15 +87,11 @@ class Mounting:
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
-        """Find the files and directories meant. A missing path may be a prefix or a pattern."""
+        """Find the files and directories meant."""
         sources = Sources()
-        for path in paths:
-            matches = []
-            if not os.path.lexists(path):
-                matches = neighbours.members_of(path) or matches_of(path)
-
+        for path, matches in zip(paths, side_by_side(_meant_by, paths), strict=True):
             try:
-                sources.add(path, matches or [path])
+                sources.add(path, matches)
             except SourceUnreadable as error:
                 self._warn(f"{os.fsdecode(path)!r}: {error}")
         return sources
@@ -271,6 +268,14 @@ class Mounting:
             ]
             if warning := lack_of_bytecode(copies, prefix):
                 self._warn(warning)
+
+
+def _meant_by(argument: bytes) -> list[Examined]:
+    """What the argument of a ``--mount`` names. A missing path may be a prefix or a pattern."""
+    matches = []
+    if not os.path.lexists(argument):
+        matches = neighbours.members_of(argument) or matches_of(argument)
+    return side_by_side(examine, matches or [argument])
 
 
 def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:

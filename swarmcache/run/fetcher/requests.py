@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.connection.cache_client import space_at
 from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
@@ -72,8 +73,8 @@ class Requests:
         if any(os.path.isdir(answer.copy_path) for answer in answers):
             answers = self._get_from_any_daemon(replace(query, exact=True))
 
-        for path, answer in zip(query.paths, answers, strict=True):
-            writes.examine(answer.copy_path, path)
+        copies = {path: answer.copy_path for path, answer in zip(query.paths, answers, strict=True)}
+        side_by_side(lambda path: writes.examine(copies[path], path), copies)
         writes.examine_processes(query.paths)
         return answers
 

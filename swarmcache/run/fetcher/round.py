@@ -252,7 +252,7 @@ def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
             batches["mounts"].append(job_input)
         elif job_input.given.kind is not Kind.DATA:
             batches[job_input].append(job_input)
-        elif job_input.is_directory():  # after files, their size would be reported too late
+        elif job_input.directory_mode:  # after files, their size would be reported too late
             batches["directories"].append(job_input)
         else:
             batches["files"].append(job_input)

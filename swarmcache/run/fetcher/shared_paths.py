@@ -9,11 +9,13 @@ from __future__ import annotations
 import os
 from collections.abc import Set
 from functools import cached_property
+from itertools import compress
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_below
 from swarmcache.base.surroundings import LINKED, WHOLE, Surroundings, first_names
 from swarmcache.base.views import view_of
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.neighbours import Neighbours
@@ -53,8 +55,9 @@ class SharedPaths:
 
     @cached_property
     def _directory_sources(self) -> list[bytes]:
-        paths = (given.path for given in self._order.options.inputs if given.kind is Kind.DATA)
-        return sorted(os.path.realpath(path) for path in paths if os.path.isdir(path))
+        paths = [given.path for given in self._order.options.inputs if given.kind is Kind.DATA]
+        directories = compress(paths, side_by_side(os.path.isdir, paths))
+        return sorted(map(os.path.realpath, directories))
 
     def _has_only_inputs(self, directory: bytes, user_directory: bytes) -> bool:
         """Whether a shared directory has only this job's copies, and links to originals."""

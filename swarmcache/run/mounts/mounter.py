@@ -11,16 +11,16 @@ import stat
 import tempfile
 from collections.abc import Callable, Collection, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from itertools import groupby
+from itertools import count, groupby
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmcache.base.copies import is_alike
 from swarmcache.base.paths import with_ancestors
+from swarmcache.base.side_by_side import side_by_side
 from swarmcache.core.directories.layout import is_in_any
 from swarmcache.core.run.mount_modes import exposes, is_misleading
 from swarmcache.protocol.run import Mount, Serving
@@ -29,7 +29,6 @@ from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
 
-LOOKUP_THREADS = 16  # each waits for the file server
 _MOUNTS_PER_REPORT = 256
 _SECRET_MAX_BYTES = 16 << 10
 _READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
@@ -82,10 +81,9 @@ class Mounter:
     def _anchor(self, paths: Collection[bytes]) -> None:
         """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""
         above_mounts = {path for point in self._earlier_points for path in with_ancestors(point)}
-        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
-            for _, level in groupby(sorted(set(paths) - above_mounts, key=_depth), _depth):
-                list(pool.map(_mount_onto_itself, level))
-                send(Serving())
+        for _, level in groupby(sorted(set(paths) - above_mounts, key=_depth), _depth):
+            side_by_side(_mount_onto_itself, level)
+            send(Serving())
 
     def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
         files = [mount for mount in mounts if not mount.is_whole]
@@ -115,7 +113,8 @@ class Mounter:
             unmount(view)
 
     def _in_parallel(self, make: Callable[[Mount], None], mounts: Sequence[Mount]) -> None:
-        """Call ``make`` for each mount in threads, noting failures and reporting progress."""
+        """Call ``make`` for each mount side by side, noting failures and reporting progress."""
+        finished = count()
 
         def attempt(mount: Mount) -> None:
             try:
@@ -123,10 +122,10 @@ class Mounter:
             except OSError as error:
                 self._outcome.failed.append((mount.point, error.errno or errno.EIO))
 
-        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
-            for count, _ in enumerate(pool.map(attempt, mounts)):
-                if count % _MOUNTS_PER_REPORT == 0:
-                    send(Serving())
+            if next(finished) % _MOUNTS_PER_REPORT == 0:
+                send(Serving())
+
+        side_by_side(attempt, mounts)
 
     def _is_covered(self, point: bytes) -> bool:
         """Whether the job sees a copy at this real path without a further mount."""

@@ -8,9 +8,32 @@ import stat
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
+from msgspec import Struct
+
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.bundles import read_if_bundle
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.environments.venvs import base_python, is_environment
+
+
+class Examined(Struct, frozen=True):
+    """A path with what the file server has said of it. ``size_bytes``: of a file's data."""
+
+    path: bytes
+    is_directory: bool = False
+    size_bytes: int = 0
+
+
+def examine(path: bytes) -> Examined:
+    try:
+        status = os.stat(path)
+    except (OSError, ValueError):  # the request reports it
+        return Examined(path)
+
+    if stat.S_ISDIR(status.st_mode):
+        return Examined(path, is_directory=True)
+    # Some file systems report no blocks at all, so that does not count as sparse.
+    return Examined(path, size_bytes=sparse_data_bytes(status) or status.st_size)
 
 
 class Sources:
@@ -28,21 +51,20 @@ class Sources:
         # The libraries of base Pythons, each with the subdirectories that no venv needs.
         self.libraries: dict[bytes, list[bytes]] = {}
 
-    def add(self, argument: bytes, paths: Iterable[bytes]) -> None:
+    def add(self, argument: bytes, matches: Iterable[Examined]) -> None:
         """Add the files, directories and bundles of a ``--mount``. Raises SourceUnreadable."""
-        for path in paths:
-            for member in read_if_bundle(path, None) or [path]:
-                self._add(member, os.path.dirname(member) if member == argument else argument)
+        for match in matches:
+            listed = read_if_bundle(match.path, None)
+            for member in side_by_side(examine, listed) if listed else [match]:
+                is_named = member.path == argument
+                self._add(member, os.path.dirname(argument) if is_named else argument)
 
-    def _add(self, path: bytes, set_name: bytes) -> None:
-        size_bytes = 0
-        with suppress(OSError, ValueError):  # the request reports it
-            status = os.stat(path)
-            if stat.S_ISDIR(status.st_mode):
+    def _add(self, source: Examined, set_name: bytes) -> None:
+        path, size_bytes = source.path, source.size_bytes
+        if source.is_directory:
+            with suppress(OSError, ValueError):  # the request reports it
                 self._add_directory(path.rstrip(b"/") or path)
                 return
-            # Some file systems report no blocks at all, so that does not count as sparse.
-            size_bytes = sparse_data_bytes(status) or status.st_size
 
         self.files.append(path)
         self.sizes_bytes[path] = size_bytes
@@ -63,7 +85,7 @@ class Sources:
         """Add the interpreter and the standard library that a venv is based on."""
         programs, libraries = base_python(venv)
         for program in programs:
-            self._add(program, set_name=program)
+            self._add(examine(program), set_name=program)
         for library, unneeded in libraries.items():
             another_venv_needs_all = self.libraries.get(library) == []
             if not another_venv_needs_all:
@@ -72,8 +94,8 @@ class Sources:
     def real_paths(self) -> set[bytes]:
         """All files and directories. A file that is a link has its own name and its target's."""
         paths = {*self.directories, *self.libraries}
-        for file in self.files:
-            paths |= {_in_real_parent(file), os.path.realpath(file)}
+        paths.update(side_by_side(_in_real_parent, self.files))
+        paths.update(side_by_side(os.path.realpath, self.files))
         return paths
 
 

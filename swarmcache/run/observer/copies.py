@@ -12,13 +12,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from itertools import chain
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.core.run.observations import InputUse
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol.run import Cached, Fetch, Input, Kind, Mount
+from swarmcache.protocol.run import Cached, Fetch, Kind, Mount
 from swarmcache.run.observer.inotify import (
     HEAD,
     IN_OPEN,
@@ -39,7 +41,6 @@ class Copies:
 
     def __init__(self, order: Fetch, inotify: Inotify) -> None:
         self._inputs = order.options.inputs
-        self.input_paths = [os.path.realpath(given.path) for given in self._inputs]
         self.mount_points: set[bytes] = set()
         self._journal = Journal(order.directories) if order.directories else None
         self._inventories = [Inventory(inotify) for _ in self._inputs]
@@ -54,19 +55,23 @@ class Copies:
         self._heads: set[bytes] = set()  # of the events that have occurred
         self._unwatched: set[int] = set()
 
+        members = [_members_of(it.path) if it.kind is Kind.MOUNT else [] for it in self._inputs]
+        paths = [given.path for given in self._inputs]
+        real_paths, missing = _resolve(order, {*paths, *chain(*members)})
+        self.input_paths = [real_paths[path] for path in paths]
+
         for index, given in enumerate(self._inputs):
             self._inventories[index].has_gaps = not order.options.awaits(given)
-            if given.kind is Kind.MOUNT:
-                self._expect_mounts(index, given)
+            for path in members[index]:
+                self._expect_mounts(index, path, None if path in missing else real_paths[path])
 
-    def _expect_mounts(self, index: int, given: Input) -> None:
-        """Note the paths or patterns by which mounts are later attributed to this input."""
-        for path in _members_of(given.path):
-            if os.path.lexists(path):
-                self._mounted_by_path[path].add(index)
-                self._mounted_by_path[os.path.realpath(path)].add(index)
-            else:
-                self._patterns += [(path + ending, index) for ending in (b"", b"/*", b"[._]*")]
+    def _expect_mounts(self, index: int, path: bytes, real_path: bytes | None) -> None:
+        """Note a path by which mounts are attributed to an input. A missing one is a pattern."""
+        if real_path:
+            self._mounted_by_path[path].add(index)
+            self._mounted_by_path[real_path].add(index)
+        else:
+            self._patterns += [(path + ending, index) for ending in (b"", b"/*", b"[._]*")]
 
     # --- listing ----------------------------------------------------------------------------------
 
@@ -152,6 +157,21 @@ class Copies:
             inventory.has_gaps |= OVERFLOW in self._heads
         inventories = enumerate(self._inventories)
         return [it.use(index, self._unopened) for index, it in inventories if it.events]
+
+
+def _resolve(order: Fetch, paths: set[bytes]) -> tuple[dict[bytes, bytes], set[bytes]]:
+    """The real path of each, and those that are missing. The journal knows the mounted ones."""
+    switches = Journal(order.directories).read_new() if order.directories else []
+    real_paths = {mount.source: mount.point for mount in switches if isinstance(mount, Mount)}
+    missing = set()
+
+    def look_up(path: bytes) -> None:
+        real_paths[path] = os.path.realpath(path)
+        if not os.path.lexists(path):
+            missing.add(path)
+
+    side_by_side(look_up, paths - real_paths.keys())
+    return real_paths, missing
 
 
 def _members_of(path: bytes) -> list[bytes]:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.core.run.name_watch import Compared, Cover, Examined, Stamp
 from swarmcache.fs.stale_names import listed_inodes
-from swarmcache.run.mounts.mounter import LOOKUP_THREADS
 
 _GONE = (FileNotFoundError, NotADirectoryError)
 _NO_INODE = -1
@@ -53,8 +52,7 @@ class CoveredInodes:
             except OSError:
                 return  # the next round tries again
 
-        with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
-            list(pool.map(compare_in, covers))
+        side_by_side(compare_in, covers)
         return Compared(stale, denied)
 
     def _stale_in(self, parent: bytes, covers: Collection[Cover]) -> list[Cover]:

@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
 
 from swarmcache.base.copies import has_mtime_of
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.protocol.run import Fetch, Mount
-from swarmcache.run.mounts.mounter import LOOKUP_THREADS
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal
 from swarmcache.runtime.server_stat import refresh_attributes
@@ -33,16 +32,15 @@ def compare(mounts: Sequence[Mount]) -> dict[State, list[Mount]]:
     groups: dict[State, list[Mount]] = {state: [] for state in State}
     parents = list({os.path.dirname(mount.point) for mount in mounts})
 
-    with ThreadPoolExecutor(LOOKUP_THREADS) as pool:
-        is_reachable = dict(zip(parents, pool.map(os.path.isdir, parents), strict=True))
+    is_reachable = dict(zip(parents, side_by_side(os.path.isdir, parents), strict=True))
 
-        def state_of(mount: Mount) -> State:
-            if not is_reachable[os.path.dirname(mount.point)]:
-                return State.UNREACHABLE
-            return _state_of(mount)
+    def state_of(mount: Mount) -> State:
+        if not is_reachable[os.path.dirname(mount.point)]:
+            return State.UNREACHABLE
+        return _state_of(mount)
 
-        for mount, state in zip(mounts, pool.map(state_of, mounts), strict=True):
-            groups[state].append(mount)
+    for mount, state in zip(mounts, side_by_side(state_of, mounts), strict=True):
+        groups[state].append(mount)
     return groups
 
 
