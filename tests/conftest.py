@@ -148,3 +148,9 @@ def cache(root: Path) -> Iterator[CacheDir]:
 def user_namespaces():
     if subprocess.run(["unshare", "-Urm", "true"], check=False).returncode:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no user namespaces")
+
+
+@pytest.fixture
+def overlapping(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make ``side_by_side`` start its helpers at once, however fast the disk is."""
+    monkeypatch.setattr("swarmcache.base.side_by_side._Loop.work_until_slow", lambda _: None)

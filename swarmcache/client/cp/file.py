@@ -36,16 +36,19 @@ from swarmcache.chunks import FileVersion
 from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
+from swarmcache.client.cp.pipeline import Step, Turn
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
-from swarmcache.client.cp.source_changes import GROWN, has_grown, is_log
-from swarmcache.client.cp.target import LATER_MTIME, Target
+from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
+from swarmcache.client.cp.target import LATER_MTIME, Place, Target
 from swarmcache.client.cp.temp_files import (
     CREATE,
     make_beside,
     remove_own_left_over,
     sync_directory,
 )
+from swarmcache.client.cp.writeback import Writeback, writeback_for
+from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.errors import (
     CopyFailed,
@@ -55,16 +58,19 @@ from swarmcache.fs.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
 _ZEROS = bytes(PIECE_BYTES)
+_CREATING = "create a temporary file in the destination directory"
 
 
 class FileCopy:
-    """The copy of one file."""
+    """The copy of one file. ``index``: its number in the reports of progress."""
 
     _found: os.stat_result  # of the source, before its first byte is read
+    _status: os.stat_result  # of the complete copy
 
     def __init__(
         self,
         run: Run,
+        turn: Turn,
         index: int,
         source: bytes,
         target: bytes,
@@ -74,6 +80,8 @@ class FileCopy:
         self.outcome = CopyOutcome(source, target)
         self.source_grew = False  # and that is why the copy failed
         self._run = run
+        self._turn = turn
+        self._using_slot = ExitStack()
         self._progress = CopyProgress(index, source, 0, 0)
         self._digest = blake3()
         self._ends: dict[int, bytes] = {}  # the first and last block, by offset
@@ -81,10 +89,14 @@ class FileCopy:
         self._temporary = ""  # the name of the temporary file, while it exists
         self._renaming = False
         self._in_place = False
+        self._is_offered = False
 
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
         outcome = replace(self.outcome, notes=list(self.outcome.notes))
+        if self._is_offered:
+            return outcome
+
         if self._in_place:
             outcome.not_registered = reason if self._run.register else ""
         elif self._renaming:
@@ -99,13 +111,21 @@ class FileCopy:
         """Copy the file and record the result in ``outcome``."""
         with ExitStack() as stack:
             try:
-                source, place = self._open(stack, self.outcome.destination)
-                fd = self._transfer(stack, source, place, self._write_and_rename)
+                source = self._open_source(stack)
+                place = self._open_target(stack, source, self.outcome.destination)
+                slot = self._begin(stack, source, place)
+                fd = self._keep_identical(stack, slot, source, place)
+                if fd is None:
+                    fd = self._write_and_rename(stack, slot, source, place)
+                    self.outcome.unsupervised = slot.reason
             except (SourceUnreadable, CopyFailed) as error:
                 self.outcome.record(error)
                 return
+
+            self._turn.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
             if self._run.register:
                 offer(self._run, self.outcome, Digest(self._digest.digest()), fd, source.fd)
+                self._is_offered = True
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
         """Copy the file without publishing it. Returns None after an error, see ``outcome``.
@@ -114,76 +134,96 @@ class FileCopy:
         unless it is identical, and says where to write. It may raise OSError.
         """
         staged = b""
-
-        def write(stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
-            nonlocal staged
-            with copy_errors("create a temporary file in the destination directory"):
-                staged = staged_path(place.path)
-                fd = os.open(staged, CREATE, 0o600)
-            stack.callback(open_files.close, open_files.track(fd))
-            place.is_staged = staged == place.path
-            try:
-                self._write(slot, source, place, fd)
-            except CopyFailed:
-                with suppress(OSError):  # others may need the space
-                    os.unlink(staged)
-                raise
-            return fd
-
         try:
             with ExitStack() as stack:
-                source, place = self._open(stack, target)
-                fd = self._transfer(stack, source, place, write)
-                with copy_errors("examine the copy"):
-                    status = os.fstat(fd)
+                source = self._open_source(stack)
+                place = self._open_target(stack, source, target)
+                slot = self._begin(stack, source, place)
+                if self._keep_identical(stack, slot, source, place) is None:
+                    with copy_errors(_CREATING):
+                        staged = staged_path(place.path)
+                    self._write_staged(stack, slot, source, place, staged)
         except (SourceUnreadable, CopyFailed) as error:
             self.outcome.record(error)
             return None
-        return Written(
-            self.outcome, place.path, staged, status, self._found, Digest(self._digest.digest())
-        )
+        return self._written(place.path, staged)
 
-    def _open(self, stack: ExitStack, target: bytes) -> tuple[Source, Target]:
-        """Open the source and the target's directory. Raises SourceUnreadable, CopyFailed."""
+    def stage_at(self, staged: bytes) -> Written | None:
+        """Like ``stage``, for a path in a staged directory, which has no file to replace."""
+        place = Place(staged)
+        try:
+            with ExitStack() as stack:
+                source = self._open_source(stack)
+                slot = self._begin(stack, source, place)
+                self._write_staged(stack, slot, source, place, staged)
+        except (SourceUnreadable, CopyFailed) as error:
+            self.outcome.record(error)
+            return None
+        return self._written(self.outcome.destination, staged)
+
+    def _written(self, path: bytes, staged: bytes) -> Written:
+        digest = Digest(self._digest.digest())
+        return Written(self.outcome, path, staged, self._status, self._found, digest)
+
+    def _open_source(self, stack: ExitStack) -> Source:
+        """Open the source. Raises SourceUnreadable."""
         source = open_source(self.outcome.source)
         stack.callback(source.close)
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
+        return source
+
+    def _open_target(self, stack: ExitStack, source: Source, target: bytes) -> Target:
+        """Open the target's directory. Raises CopyFailed."""
         place = Target(target, source, follow=self._follow)
         stack.callback(place.close)
-        return source, place
-
-    def _transfer(
-        self,
-        stack: ExitStack,
-        source: Source,
-        place: Target,
-        write: Callable[[ExitStack, Slot, Source, Target], int],
-    ) -> int:
-        """Write the destination if it differs, and return its descriptor. Raises CopyFailed."""
         place.check_rights()
-        slot = self._run.slot(place.directory_fd)
+        return place
+
+    def _begin(self, stack: ExitStack, source: Source, place: Place) -> Slot:
+        """Wait for the slot, and look at source and destination again. Raises CopyFailed."""
+        stack.enter_context(self._using_slot)
+        slot = self._using_slot.enter_context(self._run.slot(place.directory))
+        self._using_slot.enter_context(self._run.window.room_for(source.size_bytes))
         self._wait(slot)  # can take hours, in which source and destination may change
+
         self._found = os.fstat(source.fd)
         source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         place.recheck(source)
+        return slot
 
-        same_fd = self._same(stack, slot, source, place)
-        if same_fd is not None:
-            self.outcome.notes.append("the destination was already identical")
-            self._in_place = True
-            self._keep_permissions(source, place, same_fd)
-            return same_fd
-        fd = write(stack, slot, source, place)
-        self.outcome.unsupervised = slot.reason
+    def _keep_identical(
+        self, stack: ExitStack, slot: Slot, source: Source, place: Target
+    ) -> int | None:
+        """Take an identical destination as the copy; return its descriptor. Raises CopyFailed."""
+        fd = self._same(stack, slot, source, place)
+        if fd is None:
+            return None
+
+        self.outcome.notes.append("the destination was already identical")
+        self._in_place = True
+        self._keep_permissions(source, place, fd)
+        self._examine(fd)
+        self._using_slot.close()
         return fd
+
+    def _examine(self, fd: int) -> None:
+        with copy_errors("examine the copy"):
+            self._status = os.fstat(fd)
 
     def _wait(self, slot: Slot) -> None:
         """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
+        check_cancelled()
+        if now_s() >= self._run.end_s or not slot.is_valid():
+            with self._run.queueing:
+                self._queue_for(slot)
+        if slot.silent:
+            self._run.fault = slot.reason
 
+    def _queue_for(self, slot: Slot) -> None:
         def show() -> None:
             self._progress.waiting_for = slot.file_server or "the file server"
-            self._run.on_progress(self._progress)
+            self._run.show(self._progress)
 
         check_cancelled()
         while not slot.wait(show, min(self._run.end_s, now_s() + POLL_S)):
@@ -192,27 +232,28 @@ class FileCopy:
                 continue
             server = self._progress.waiting_for
             others = f": all slots of {server} are taken" if server else ""
-            raise CopyFailed(f"not done within {self._run.timeout_s:g} s{others}")
-        if slot.silent:
-            self._run.fault = slot.reason
+            raise self._run.timeout_error(others)
         self._progress.waiting_for = ""
 
     def _show(self, done_bytes: int) -> None:
         self._progress.done_bytes = done_bytes
-        self._run.on_progress(self._progress)
+        self._run.show(self._progress)
 
     # --- writing --------------------------------------------------------------------------------
 
     def _write_and_rename(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
         """Write a temporary file, rename it over the destination, and return its descriptor."""
-        with copy_errors("create a temporary file in the destination directory"):
+        with copy_errors(_CREATING):
             fd, name = make_beside(place.directory_fd)
         stack.callback(open_files.close, open_files.track(fd))
         self._temporary = name
         try:
-            if place.listable:
-                self._remove_abandoned(place, fd)
+            if place.listable and self._run.is_first_in(place.directory, name):
+                self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
             self._write(slot, source, place, fd)
+
+            self._wait_for_turn(source)
+            self._settle(slot, source, place, fd)
             self._renaming = True
             check_cancelled()
             with copy_errors("rename the copy to the destination"):
@@ -225,38 +266,88 @@ class FileCopy:
             raise
 
         self._in_place, self._temporary = True, ""
+        self._turn.passed(Step.RENAMED)
         try:
             sync_directory(place.directory_fd)
         except OSError as error:
             self.outcome.notes.append(f"the directory could not be synced: {error.strerror}")
         return fd
 
-    def _write(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
-        self._copy_bytes(slot, source, fd)
-        self._finish(slot, source, place, fd)
-        self._settle(source, place, fd, wait=self._run.register and not slot.reason)
+    def _wait_for_turn(self, source: Source) -> None:
+        """Wait until the earlier files have appeared, and are durable if this could be a marker.
 
-    def _settle(self, source: Source, place: Target, fd: int, *, wait: bool) -> None:
-        """Ensure an mtime that no earlier or later file at the destination shares.
-
-        With ``wait`` this sleeps up to 2 s, but only for a freshly written source on a file system
-        with whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the
-        copy.
+        As in ``publication.py``, that is a small file after data, or the last file at any size.
+        Raises CopyFailed after the deadline, at which an earlier file may have been given up.
         """
+        self._turn.wait_for(Step.RENAMED)
+        if self._turn.is_last:
+            self._turn.wait_for(Step.SYNCED)
+        elif source.size_bytes <= MARKER_MAX_BYTES:
+            self._turn.wait_for(Step.DATA_SYNCED)
+            self._turn.passed(Step.DATA_SYNCED)
+
+        if self._turn.index and now_s() >= self._run.end_s:
+            raise self._run.timeout_error()
+
+    def _write_staged(
+        self, stack: ExitStack, slot: Slot, source: Source, place: Place, staged: bytes
+    ) -> None:
+        with copy_errors(_CREATING):
+            fd = os.open(staged, CREATE, 0o600)
+        stack.callback(open_files.close, open_files.track(fd))
+
+        try:
+            self._write(slot, source, place, fd)
+            self._settle(slot, source, place, fd)
+        except CopyFailed:
+            with suppress(OSError):  # others may need the space
+                os.unlink(staged)
+            raise
+        self.outcome.unsupervised = slot.reason
+
+    def _write(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
+        self._copy_bytes(slot, source, fd, self._writeback(source, place))
+        self._finish(slot, source, place, fd)
+        self._using_slot.close()  # before any wait for an earlier copy, which may need the slot
+        self._wait_for_tick(slot)
+
+    def _writeback(self, source: Source, place: Place) -> Writeback:
+        device = self._run.device_of(place.directory)
+        if self._turn.is_alone:
+            return self._run.writeback_for(device)
+        has_become_large = source.size_bytes > TINY_FILE_MAX_BYTES
+        return writeback_for(device, commits=has_become_large)
+
+    def _settle(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
+        """Ensure an mtime that no earlier file at the destination shares."""
         while True:
-            mtime_ns = os.fstat(fd).st_mtime_ns
-            wait_s = FileVersion(b"", 0, mtime_ns).settled_in_s(time.time_ns())
-            if wait and wait_s > 0 and mtime_ns % 10**9 == 0:
-                self._run.close()  # release the slot before sleeping
-                time.sleep(wait_s)
+            mtime_ns = self._status.st_mtime_ns
             place.recheck(source)  # another writer may have waited for the same tick
             if not place.predecessors.may_share(mtime_ns):
                 return
-            self._set_time(source, place, fd)
-            if os.fstat(fd).st_mtime_ns == mtime_ns:
-                return  # the file system does not let us set times
 
-    def _set_time(self, source: Source, place: Target, fd: int) -> None:
+            self._set_time(source, place, fd)
+            self._examine(fd)
+            if self._status.st_mtime_ns == mtime_ns:
+                return  # the file system does not let us set times
+            self._wait_for_tick(slot)
+
+    def _wait_for_tick(self, slot: Slot) -> None:
+        """If the copy will be cached, wait until a later write would get another mtime.
+
+        This sleeps up to 2 s, but only for a freshly written source on a file system with
+        whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the copy.
+        """
+        if not self._run.register or slot.reason:
+            return
+
+        mtime_ns = self._status.st_mtime_ns
+        wait_s = FileVersion(b"", 0, mtime_ns).settled_in_s(time.time_ns())
+        if wait_s > 0 and mtime_ns % 10**9 == 0:
+            self._run.release_slot()
+            time.sleep(wait_s)
+
+    def _set_time(self, source: Source, place: Place, fd: int) -> None:
         """Set the source's mtime or, if that clashes, one that no earlier destination had."""
         status = os.fstat(source.fd)
         mtime_ns = status.st_mtime_ns
@@ -275,12 +366,11 @@ class FileCopy:
         except OSError as error:
             self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
 
-    def _copy_bytes(self, slot: Slot, source: Source, fd: int) -> None:
+    def _copy_bytes(self, slot: Slot, source: Source, fd: int, writeback: Writeback) -> None:
         """Copy and hash the source block by block, preserving holes. Raises CopyFailed."""
         sparse = self._found.st_blocks * 512 < source.size_bytes
-        buffer = memoryview(bytearray(PIECE_BYTES))
+        buffer = memoryview(bytearray(min(PIECE_BYTES, source.size_bytes)))
         offset = last_bytes = 0
-        writeback = self._run.writeback_for(os.fstat(fd).st_dev)
         writeback.begin_file()
         while True:
             with copy_errors("read the source"):
@@ -342,7 +432,7 @@ class FileCopy:
             return False
         return is_written
 
-    def _finish(self, slot: Slot, source: Source, place: Target, fd: int) -> None:
+    def _finish(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(source)
         self._keep_permissions(source, place, fd, self._keep_group(place, fd))
@@ -350,7 +440,9 @@ class FileCopy:
         self._wait(slot)
         with copy_errors("write the copy"):
             os.fsync(fd)
-            size_bytes = os.fstat(fd).st_size
+            self._status = os.fstat(fd)
+
+        size_bytes = self._status.st_size
         if size_bytes != source.size_bytes:
             raise CopyFailed(f"the copy has {size_bytes} bytes instead of {source.size_bytes}")
         for offset, written in self._ends.items():
@@ -362,13 +454,17 @@ class FileCopy:
                         "the data read back from the file server differs from the source"
                     )
 
-    def _keep_group(self, place: Target, fd: int) -> int:
+    def _keep_group(self, place: Place, fd: int) -> int:
         """Keep the group of a replaced file that the user owns, so that its readers keep access.
 
         Returns the mode bits that the copy may have.
         """
-        former, status = place.former, os.fstat(fd)
-        if former is None or former.st_uid != status.st_uid:
+        former = place.former
+        if former is None:
+            return 0o777
+
+        status = os.fstat(fd)
+        if former.st_uid != status.st_uid:
             return 0o777
         if former.st_gid != status.st_gid:
             try:
@@ -379,7 +475,7 @@ class FileCopy:
         return 0o777
 
     def _keep_permissions(
-        self, source: Source, place: Target, fd: int, allowed: int = 0o777
+        self, source: Source, place: Place, fd: int, allowed: int = 0o777
     ) -> None:
         """Apply the source's mode and then the ACL of the replaced file, if the user owns that.
 
@@ -412,13 +508,6 @@ class FileCopy:
                 os.fchmod(fd, mode)
             except OSError as error:
                 self.outcome.notes.append(f"the mode could not be kept: {error.strerror}")
-
-    def _remove_abandoned(self, place: Target, fd: int) -> None:
-        """Remove this user's abandoned temporary files from the directory, once per run."""
-        directory = os.fstat(place.directory_fd)
-        if (directory.st_dev, directory.st_ino) not in self._run.cleaned:
-            self._run.cleaned.add((directory.st_dev, directory.st_ino))
-            self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
 
     def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
         """Return a descriptor of the destination if it already has the source's content.

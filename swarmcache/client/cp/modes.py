@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import threading
 from contextlib import suppress
 
 from swarmcache.base.copies import is_user_directory
@@ -35,6 +36,7 @@ class Modes:
     def __init__(self) -> None:
         self._tops = {b"/": b""}  # the results of ``_top``
         self._readers: dict[bytes, RecordReader] = {}  # by the results of ``_top``
+        self._reading = threading.Lock()  # a reader serves one thread at a time
         self._mounted = own_points()  # the original's mode for each mount point of ``run --mount``
 
     def of(self, real_path: bytes, status: os.stat_result) -> tuple[int, str]:
@@ -83,7 +85,7 @@ class Modes:
         with IMPORTING:
             from swarmcache.records.reader import RecordReader
 
-        with suppress(OSError):
+        with self._reading, suppress(OSError):
             if top not in self._readers:
                 self._readers[top] = RecordReader(top)
             return not self._readers[top].is_of_job(path, status)

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from swarmcache.client.calls.names import Names
+from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import Predecessors
 from swarmcache.client.cp.temp_files import open_directory, sync_directory
@@ -45,13 +47,14 @@ class Publication:
         self._unsynced: dict[bytes, None] = {}  # directories
         self._has_unsynced_data = False
 
-    def publish(self, staged: bytes, target: bytes, *, is_newest: bool = False) -> None:
-        """Rename a staged file, link or directory to ``target``.
+    def publish(
+        self, staged: bytes, target: bytes, ours: os.stat_result, *, is_newest: bool = False
+    ) -> None:
+        """Rename a staged file, link or directory, whose status is ``ours``, to ``target``.
 
         A link or small file could be a marker, so the data before it is made durable first. The
         file that ``is_newest`` could be one at any size, and follows all earlier renames.
         """
-        ours = os.lstat(staged)
         if stat.S_ISDIR(ours.st_mode):
             self._publish_directory(staged, target, ours)
             return
@@ -65,10 +68,13 @@ class Publication:
 
     def sync(self) -> None:
         """Make the renames so far durable."""
-        while self._unsynced:
-            sync(self._unsynced.popitem()[0])
-            self._on_progress()
+        for_each(self._sync_directory, list(self._unsynced))
         self._has_unsynced_data = False
+
+    def _sync_directory(self, directory: bytes) -> None:
+        del self._unsynced[directory]
+        sync(directory)
+        self._on_progress()
 
     def _note(self, target: bytes, *, is_data: bool) -> None:
         """Record a new name, whose directory must be synced."""
@@ -95,16 +101,25 @@ class Publication:
         self._note(target, is_data=True)
 
         Names().enter(target)
-        keys = {}
-        with os.scandir(staged) as entries:
-            for entry in entries:
-                keys[entry.name] = publication_key(entry.stat(follow_symlinks=False))
-                self._on_progress()
+        statuses = self._statuses_in(staged)
+        keys = {name: publication_key(status) for name, status in statuses.items()}
         newest = newest_file(keys)
         for name in sorted(keys, key=keys.__getitem__):
             paths = os.path.join(staged, name), os.path.join(target, name)
-            self.publish(*paths, is_newest=name == newest)
+            self.publish(*paths, statuses[name], is_newest=name == newest)
         self._has_unsynced_data = True
+
+    def _statuses_in(self, directory: bytes) -> dict[bytes, os.stat_result]:
+        def examine(name: bytes) -> tuple[bytes, os.stat_result]:
+            self._on_progress()
+            return name, os.lstat(os.path.join(directory, name))
+
+        names = []
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                names.append(entry.name)
+                self._on_progress()
+        return dict(side_by_side(examine, names))
 
 
 def newest_file(keys: dict[bytes, tuple[int, int, int]]) -> bytes | None:

@@ -48,7 +48,7 @@ class Written:
 def offer(run: Run, outcome: CopyOutcome, digest: Digest, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in ``outcome``."""
     if outcome.size_bytes > TINY_FILE_MAX_BYTES:
-        run.close()  # building a replica is slow and needs no slot
+        run.release_slot()  # building a replica is slow and needs no slot
     if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
         outcome.not_registered = run.fault or _CHANGED
         return

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 import os
-from collections import deque
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 
 from swarmcache.base.clock import now_s
+from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.modes import Modes
-from swarmcache.client.cp.writeback import Writeback, writeback_for
+from swarmcache.client.cp.temp_files import LIST
+from swarmcache.client.cp.writeback import SharedWindow, Writeback, writeback_for
 from swarmcache.client.daemon_client import Client
 from swarmcache.errors import (
     CopyFailed,
@@ -68,54 +70,111 @@ def _show_nothing(_: CopyProgress) -> None:
 
 
 class Run:
-    """The state that consecutive copies share.
+    """The state that the copies of one call share, in any of its threads.
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
-    daemon costs one timeout in all. ``cleaned``: the directories already cleared of abandoned
-    temporary files. ``register``: the copies become replicas. ``abandoned``: gives the remaining
-    outcomes if the work in progress is stuck, for a reason. The caller's thread calls it.
+    daemon costs one timeout in all. ``register``: the copies become replicas. ``abandoned``: gives
+    the remaining outcomes if the work in progress is stuck, for a reason. The caller's thread calls
+    it. ``queueing``: held by the one copy that waits for the slot and reports so.
     """
 
-    def __init__(
-        self, client: Client, sources: list[bytes], timeout_s: float | None, *, register: bool
-    ) -> None:
+    def __init__(self, client: Client, timeout_s: float | None, *, register: bool) -> None:
         self.client = client
-        self.unfinished = deque(sources)
         self.register = register
-        self.abandoned: Callable[[str], list[CopyOutcome]] | None = None
+        self.abandoned: Callable[[str], list[CopyOutcome]] = lambda _: []
         self.on_progress: Callable[[CopyProgress], None] = _show_nothing
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.end_s = now_s() + self.timeout_s
         self.fault = ""
-        self.cleaned: set[tuple[int, int]] = set()
         self.modes = Modes()
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
+        self.window = SharedWindow()
+        self.queueing = threading.Lock()
+
+        self._showing = threading.Lock()
+        self._devices: dict[bytes, int] = {}  # by directory
+        self._first_names: dict[bytes, str] = {}  # of the temporary files, by directory
+
+        self._slot_lock = threading.RLock()
+        self._slot_unused = threading.Condition(self._slot_lock)
         self._slots = ExitStack()
         self._slot: Slot | None = None
+        self._slot_users = 0
         self._device = 0
 
-    def slot(self, directory_fd: int) -> Slot:
-        """Return a slot of the directory's file server. Raises CopyFailed.
+    def show(self, progress: CopyProgress) -> None:
+        """Report progress to the caller, which takes one report at a time."""
+        with self._showing:
+            self.on_progress(progress)
+
+    def timeout_error(self, detail: str = "") -> CopyFailed:
+        return CopyFailed(f"not done within {self.timeout_s:g} s{detail}")
+
+    def is_first_in(self, directory: bytes, temporary_name: str) -> bool:
+        """Whether a temporary file is this run's first in its directory."""
+        return self._first_names.setdefault(directory, temporary_name) == temporary_name
+
+    def device_of(self, directory: bytes) -> int:
+        """The device of a destination directory. Raises CopyFailed."""
+        if directory not in self._devices:
+            with copy_errors("use the destination"):
+                self._devices[directory] = os.stat(directory).st_dev
+        return self._devices[directory]
+
+    @contextmanager
+    def slot(self, directory: bytes) -> Iterator[Slot]:
+        """Use a slot of the directory's file server during the block. Raises CopyFailed.
 
         Small files share a slot while its turn lasts, so that a thousand of them do not queue a
-        thousand times.
+        thousand times. A run has one slot at most, so a copy to another device waits.
         """
-        device = os.fstat(directory_fd).st_dev
-        if self._slot is None or self._slot.reason or self._device != device:
-            self.close()
-            with copy_errors("ask for a slot"):
-                kept_fd = os.dup(directory_fd)
-            self._slots.callback(os.close, kept_fd)
-            self._slot = Slot(self.client.connections, kept_fd, self.fault)
-            self._slots.callback(self._slot.close)
-            self._slot.begin()
-            self._device = device
+        device = self.device_of(directory)
+        with self._slot_lock:
+            while self._slot_users and self._device != device:
+                check_cancelled()
+                self._slot_unused.wait(POLL_S)
+
+            slot = self._slot
+            if slot is None or slot.reason or self._device != device:
+                slot = self._ask_for_slot(directory)
+                self._device = device
+            self._slot_users += 1
+
+        try:
+            yield slot
+        finally:
+            with self._slot_lock:
+                self._slot_users -= 1
+                if not self._slot_users:
+                    self._slot_unused.notify_all()
+
+    def _ask_for_slot(self, directory: bytes) -> Slot:
+        if self._slot is not None and self._slot.silent:
+            self.fault = self._slot.reason
+        self._close_slot()
+
+        with copy_errors("ask for a slot"):
+            directory_fd = os.open(directory, LIST | os.O_PATH)  # needs no round trip
+        self._slots.callback(os.close, directory_fd)
+
+        self._slot = Slot(self.client.connections, directory_fd, self.fault)
+        self._slots.callback(self._slot.close)
+        self._slot.begin()
         return self._slot
 
-    def close(self) -> None:
-        """Release the slot, if there is one, and all else that the run has open."""
+    def release_slot(self) -> None:
+        """Release the slot, unless a copy is using it."""
+        with self._slot_lock:
+            if not self._slot_users:
+                self._close_slot()
+
+    def _close_slot(self) -> None:
         self._slot = None
         self._slots.close()
+
+    def close(self) -> None:
+        """Release the slot and all else that the run has open. No copy may be running."""
+        self._close_slot()
         self.modes.close()
 
 

@@ -56,22 +56,40 @@ class Predecessors:
         return max(time.time_ns(), TIME_STEP_NS_MAX + max(mtime_ns, self.latest_ns))
 
 
-class Target:
-    """The target of a copy: a name in an open directory.
+class Place:
+    """The path of a copy. A plain ``Place`` is in a staged directory, which has no other writer.
+
+    ``former``: the status of the last file seen there.
+    """
+
+    def __init__(self, path: bytes) -> None:
+        self.path = path
+        self.predecessors = Predecessors()
+        self.former: os.stat_result | None = None
+
+    @property
+    def directory(self) -> bytes:
+        return os.path.dirname(self.path) or b"."
+
+    def recheck(self, source: Source) -> None:
+        """Look for a file that another writer has put there. Raises CopyFailed."""
+
+
+class Target(Place):
+    """A place that other writers can reach: a name in an existing directory, which is kept open.
 
     With ``follow``, a symbolic link stays and its target is replaced, as with /bin/cp. Otherwise
     the link itself is replaced.
-
-    ``former``: the status of the last file seen there. ``is_staged``: the name is in a staged
-    directory, where the copy itself has it.
     """
 
     def __init__(self, destination: bytes, source: Source, *, follow: bool) -> None:
         """Open the destination's directory. Raises CopyFailed if no file can be created there."""
-        self.predecessors = Predecessors()
-        self.is_staged = False
-        self.former: os.stat_result | None = None
-        current_names().revalidate(destination)
+        super().__init__(destination)
+        if follow:
+            current_names().revalidate(destination)
+        else:
+            current_names().enter(self.directory)
+
         with copy_errors("use the destination"):
             try:
                 there = os.stat(destination, follow_symlinks=follow)
@@ -82,14 +100,13 @@ class Target:
                 self._look_at(there, os.fstat(source.fd))
 
             self.path = link_target_of(destination) if follow else destination
-            directory, name = os.path.split(self.path)
-            directory, self.name = directory or b".", os.fsdecode(name)
+            self.name = os.fsdecode(os.path.basename(self.path))
             self.listable = True
             try:
-                self.directory_fd = os.open(directory, LIST)
+                self.directory_fd = os.open(self.directory, LIST)
             except PermissionError:  # the directory may be writable but not listable
                 self.listable = False
-                self.directory_fd = os.open(directory, LIST | os.O_PATH)
+                self.directory_fd = os.open(self.directory, LIST | os.O_PATH)
 
     def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
         """Record the existing destination. Raises CopyFailed if it must not be replaced."""
@@ -116,10 +133,6 @@ class Target:
             raise CopyFailed("the destination directory is not writable")
 
     def recheck(self, source: Source) -> None:
-        """Check the destination again, since other writers may have changed it. Raises
-        CopyFailed."""
-        if self.is_staged:
-            return
         with copy_errors("use the destination"), suppress(FileNotFoundError):
             there = os.stat(self.name, dir_fd=self.directory_fd, follow_symlinks=False)
             self._compare(there, os.fstat(source.fd))

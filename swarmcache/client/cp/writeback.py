@@ -9,6 +9,8 @@ file again). There the flush is ``sync_file_range``, which sends the page cache 
 
 NFS gets each window in one direct write instead. Nothing ends a wait for the page cache's
 writeback, not even SIGKILL, so a process with dirty pages on a hung mount could not exit.
+
+Small files that are written side by side share one window.
 """
 
 from __future__ import annotations
@@ -17,11 +19,14 @@ import ctypes
 import errno
 import fcntl
 import os
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 from swarmcache.base.libc import libc
 from swarmcache.client.calls.names import nfs_options
+from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.fs.disk_calls import write_all
 
 WINDOW_S = 0.25  # half of a lease's safety margin, because a server may slow down
@@ -34,8 +39,45 @@ DIRECT_WINDOW_MAX_S = 2.0
 _WRITE_AND_WAIT = 1 | 2 | 4  # linux/fs.h: SYNC_FILE_RANGE_WRITE_AND_WAIT
 
 
-def writeback_for(device: int) -> Writeback:
-    return Writeback() if nfs_options(device) is None else DirectWriteback()
+def writeback_for(device: int, *, commits: bool = True) -> Writeback:
+    """A new ``Writeback``. A small file needs no ``commits``, because its fsync follows at once."""
+    return Writeback(commits=commits) if nfs_options(device) is None else DirectWriteback()
+
+
+def _next_window_bytes(sent_bytes: int, began_s: float, window_s: float) -> int:
+    """The amount that takes ``window_s`` at the throughput of a transfer that has just ended."""
+    elapsed_s = max(time.monotonic() - began_s, 1e-9)
+    fitting_bytes = sent_bytes * window_s / elapsed_s
+    return int(min(max(fitting_bytes, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES))
+
+
+class SharedWindow:
+    """Limits the total size of the files that are being transferred. One file always fits."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._window_bytes = WINDOW_MIN_BYTES
+        self._used_bytes = 0
+
+    @contextmanager
+    def room_for(self, size_bytes: int) -> Iterator[None]:
+        """Wait until a file fits, and count it during the block. Raises Cancelled."""
+        with self._lock:
+            while self._used_bytes and self._used_bytes + size_bytes > self._window_bytes:
+                check_cancelled()
+                self._changed.wait(POLL_S)
+            self._used_bytes += size_bytes
+            sent_bytes = self._used_bytes  # the files ahead of this one are sent in its time too
+
+        began_s = time.monotonic()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._used_bytes -= size_bytes
+                self._window_bytes = _next_window_bytes(sent_bytes, began_s, WINDOW_S)
+                self._changed.notify_all()
 
 
 class Writeback:
@@ -45,8 +87,8 @@ class Writeback:
     from a slow link. There is at most one probe per file.
     """
 
-    def __init__(self) -> None:
-        self._slow_commit = False
+    def __init__(self, *, commits: bool = True) -> None:
+        self._slow_commit = not commits
         self._probed = False
         self._window_s = WINDOW_S
         self._window_bytes = WINDOW_MIN_BYTES
@@ -77,9 +119,7 @@ class Writeback:
         sent_bytes = self._dirty_bytes
         self.flush(fd)
 
-        elapsed_s = max(time.monotonic() - self._began_s, 1e-9)
-        fitting_bytes = sent_bytes * self._window_s / elapsed_s
-        self._window_bytes = int(min(max(fitting_bytes, WINDOW_MIN_BYTES), WINDOW_MAX_BYTES))
+        self._window_bytes = _next_window_bytes(sent_bytes, self._began_s, self._window_s)
         return True
 
     def flush(self, fd: int) -> None:

@@ -90,7 +90,14 @@ def remote(tmp_path):
     return tmp_path / "server" / "run"
 
 
+@pytest.fixture
+def one_at_a_time(monkeypatch):
+    """For a test that acts between the reads of two files."""
+    monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
+
+
 @pytest.mark.parametrize("by_pattern", [False, True])
+@pytest.mark.usefixtures("overlapping")
 def test_the_destination_is_resumable_around_every_rename(local, remote, monkeypatch, by_pattern):
     rename, published = os.rename, []
 
@@ -110,6 +117,7 @@ def test_the_destination_is_resumable_around_every_rename(local, remote, monkeyp
 
 
 @pytest.mark.parametrize("seed", range(25))
+@pytest.mark.usefixtures("overlapping")
 def test_a_failure_of_any_call_leaves_a_resumable_destination(local, remote, monkeypatch, seed):
     chance = random.Random(seed)
     name = chance.choice(["mkdir", "fsync", "rename", "symlink", "open", "pwrite", "scandir"])
@@ -131,6 +139,7 @@ def test_a_failure_of_any_call_leaves_a_resumable_destination(local, remote, mon
     assert visible(local).items() <= visible(remote).items()
 
 
+@pytest.mark.usefixtures("overlapping")
 def test_files_in_an_existing_directory_are_published_oldest_first(tmp_path, monkeypatch):
     (tmp_path / "local" / "sub").mkdir(parents=True)
     (tmp_path / "remote" / "sub").mkdir(parents=True)
@@ -187,6 +196,7 @@ def test_a_named_link_is_followed_with_a_notice(local, tmp_path, capsys, names):
     assert (notice in capsys.readouterr().err) == ("best" in names)
 
 
+@pytest.mark.usefixtures("overlapping")
 def test_an_interruption_changes_nothing(local, remote):
     before = visible(remote.parent)
 
@@ -206,6 +216,7 @@ def once_at(suffix, action):
     return lambda progress: progress.source.endswith(suffix) and pending and pending.pop()()
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, remote):
     rotate = once_at(b"step3/.metadata", lambda: shutil.rmtree(local / "step2"))
 
@@ -218,6 +229,7 @@ def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, rem
     assert_resumable(remote)
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_after_a_failure_only_older_new_directories_appear(local, remote):
     (local / "meta").mkdir()
     (local / "meta" / "newest").write_text("step3")
@@ -231,6 +243,7 @@ def test_after_a_failure_only_older_new_directories_appear(local, remote):
     assert_resumable(remote)
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_checkpoint_that_is_saved_during_the_copy_comes_with_its_marker(local, remote):
     (local / "args").write_text("copied before the marker")
 
@@ -241,12 +254,25 @@ def test_a_checkpoint_that_is_saved_during_the_copy_comes_with_its_marker(local,
     assert_resumable(remote)
 
 
+@pytest.mark.usefixtures("overlapping")
+@pytest.mark.parametrize("trigger", [b"latest", b"2/.metadata", b"2/shards/0", b"3/shards/1"])
+def test_a_save_during_overlapping_reads_leaves_a_resumable_destination(local, remote, trigger):
+    def save_another():
+        shutil.copytree(local / "step3", local / "step4")
+        replace(local / "latest", b"step4")
+
+    cp(local, remote.parent, on_progress=once_at(trigger, save_another))
+
+    assert_resumable(remote)
+
+
 def replace(path, content):
     path.with_name("temporary").write_bytes(content)
     path.with_name("temporary").rename(path)
 
 
 @pytest.mark.parametrize("size_bytes", [1, SHARD_BYTES])
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, remote, size_bytes):
     def save_again(content):
         for name in "012":
@@ -263,6 +289,7 @@ def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, rem
     assert_resumable(remote)
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_growing_log_and_a_moved_marker_withhold_nothing(local, remote):
     (local / "step3" / "train.log").write_bytes(bytes(SHARD_BYTES))
 
@@ -295,6 +322,7 @@ LOGS = {
 
 @pytest.mark.parametrize("name", LOGS)
 @pytest.mark.parametrize("while_read", [True, False])
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_growing_log_is_copied_up_to_the_length_that_it_had(local, tmp_path, name, while_read):
     (log := local / name).write_bytes(LOGS[name])
     before, trigger = visible(local), name.encode() if while_read else b"3/shards/1"
@@ -362,6 +390,7 @@ def test_a_log_that_is_rewritten_while_it_is_read_fails(local, remote, content):
 @pytest.mark.parametrize(
     "start", [b"", b"PK\3\4", b"\0 \0\0\0\0\0\0{" + b" " * SHARD_BYTES], ids=len
 )
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigger, start):
     (model := local / "step3" / "model").write_bytes(start)
 
@@ -390,6 +419,7 @@ def growing_at(trigger, file):
 @pytest.mark.parametrize("trigger", [b"md.traj", b"3/shards/1"])
 @pytest.mark.parametrize("name", ["md.traj", "frames/md.traj"])
 @pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.usefixtures("one_at_a_time")
 def test_finished_results_arrive_beside_a_growing_file(local, tmp_path, trigger, name, exists):
     put_results(local, "energies.h5")
     finished = visible(local)
@@ -461,6 +491,7 @@ def test_the_mark_of_another_user_does_not_redirect_a_copy(local, tmp_path):
     assert visible(target / "run") == visible(local)
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_what_may_belong_to_a_growing_file_is_withheld(local, remote):
     put_results(local, "part1.dat", "parts.index", "state.h5", "later/a", "17/a.dat")
     os.utime(local / "later/a", (3000, 3000))
@@ -476,6 +507,7 @@ def test_what_may_belong_to_a_growing_file_is_withheld(local, remote):
 
 
 @pytest.mark.parametrize(("source", "target"), [("step3/.", "out"), (".", "checkpoint-9")])
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_directory_that_is_named_as_a_checkpoint_is_never_divided(local, remote, source, target):
     grow = growing_at(b"shards/1", local / source / "state.bin")
 
@@ -485,6 +517,7 @@ def test_a_directory_that_is_named_as_a_checkpoint_is_never_divided(local, remot
     assert not (remote / target).exists()
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_a_large_marker_comes_with_what_it_points_to(local, remote):
     (local / "z").mkdir()
     replace(local / "z" / "index", b"old".ljust(SHARD_BYTES))
@@ -548,6 +581,7 @@ def test_a_full_disk_is_recognised_by_its_errno(local, remote, monkeypatch):
     assert copy.value.__cause__.errno == write.value.errno == errno.ENOSPC
 
 
+@pytest.mark.usefixtures("one_at_a_time")
 def test_more_directories_than_locks_are_staged(tmp_path, monkeypatch):
     monkeypatch.setattr(staging, "LOCKED_MAX", 2)
     for name in "abcde":

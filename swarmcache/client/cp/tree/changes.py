@@ -9,7 +9,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
@@ -37,10 +39,8 @@ def check_sources(ledger: Ledger) -> Iterator[CopyOutcome]:
     files = [(file, unit) for unit in ledger.units for file in unit.files]
     wait_for_writers((file.outcome.source, file.source_status) for file, _ in files)
 
-    histories = []
-    for file, unit in files:
-        history = _history_of(ledger, file)
-        histories.append(history)
+    histories = side_by_side(partial(_history_of, ledger), [file for file, _ in files])
+    for (file, unit), history in zip(files, histories, strict=True):
         if not has_grown(history.read, history.last):
             continue
 
@@ -76,7 +76,7 @@ def withhold_unfinished(ledger: Ledger) -> Iterator[CopyOutcome]:
             ledger.fail(leaf.source, leaf.target, GROWING, leaf.unit)
         return
 
-    entries = {real: _entry_of(leaf) for real, leaf in ledger.leaves.items()}
+    entries = dict(zip(ledger.leaves, side_by_side(_entry_of, ledger.leaves.values()), strict=True))
     new_directories = {real for real, directory in ledger.directories.items() if directory.unit}
     withheld = finished_results.withheld(entries, new_directories, growing.keys())
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.deferred_signals import deferred_signals
+from swarmcache.client.cp.pipeline import Pipeline, Turn
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.staging import Staging
@@ -70,10 +71,16 @@ class TreeCopy:
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
 
-        while self._unregistered:
-            if run.register:
-                offer_published(run, self._unregistered[0])
-            yield self._unregistered.popleft().outcome
+        with closing(Pipeline(self._register, published).results()) as outcomes:
+            for outcome in outcomes:
+                self._unregistered.popleft()
+                yield outcome
+
+    def _register(self, file: Written, turn: Turn) -> CopyOutcome:
+        if self._run.register:
+            turn.admit(file.outcome.size_bytes)
+            offer_published(self._run, file)
+        return file.outcome
 
     def _abandoned(self, reason: str) -> list[CopyOutcome]:
         """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""

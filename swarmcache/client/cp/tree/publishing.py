@@ -13,31 +13,40 @@ from contextlib import suppress
 
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.publication import Publication, newest_file, sync
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.target import LATER_MTIME
-from swarmcache.client.cp.tree.ledger import Ledger, withheld_outcome
+from swarmcache.client.cp.tree.ledger import Directory, Ledger, withheld_outcome
 
 
 def seal(ledger: Ledger) -> list[CopyOutcome]:
     """Give the new directories the mtimes of their sources, and sync them."""
+    new = [each for each in ledger.directories.values() if each.unit and not each.unit.lacks]
+    errors = for_each(_seal_directory, new)
+
     failures = []
-    for directory in ledger.directories.values():
+    for directory, error in zip(new, errors, strict=True):
         unit = directory.unit
-        if unit is None or unit.lacks:
-            continue
-        check_cancelled()
-
-        status = directory.status
-        with suppress(OSError):  # the files have a note if times cannot be set
-            os.utime(directory.path, ns=(status.st_atime_ns, status.st_mtime_ns))
-
-        try:
-            sync(directory.path)
-        except OSError as error:
-            reason = reason_of(error)
-            failures.append(ledger.fail(directory.source, directory.target, reason, unit))
+        assert unit is not None
+        if error and not unit.lacks:
+            failures.append(ledger.fail(directory.source, directory.target, error, unit))
     return failures
+
+
+def _seal_directory(directory: Directory) -> str:
+    """Seal one directory, and return the error, if any."""
+    check_cancelled()
+
+    status = directory.status
+    with suppress(OSError):  # the files have a note if times cannot be set
+        os.utime(directory.path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    try:
+        sync(directory.path)
+    except OSError as error:
+        return reason_of(error)
+    return ""
 
 
 def publish(ledger: Ledger, on_progress: Callable[[], None]) -> list[CopyOutcome]:
@@ -61,7 +70,9 @@ def publish(ledger: Ledger, on_progress: Callable[[], None]) -> list[CopyOutcome
 
         try:
             if unit.staged:
-                publication.publish(unit.staged, unit.path, is_newest=unit.staged == newest)
+                file = files.get(unit.staged)
+                status = file.status if file else os.lstat(unit.staged)
+                publication.publish(unit.staged, unit.path, status, is_newest=unit.staged == newest)
             unit.published = True
         except OSError as error:
             reason = f"cannot rename the copy to the destination: {reason_of(error)}"

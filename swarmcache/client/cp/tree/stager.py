@@ -1,7 +1,10 @@
-"""Walks the sources of a recursive copy, and writes them under temporary names.
+"""Writes the sources of a recursive copy under temporary names.
 
 A *leaf* is a file or link. A *unit* is what one rename will publish: a new directory, or a leaf in
 an existing one. A *marker* is a small leaf that may declare other files complete.
+
+Small leaves are written side by side. Entries are admitted to the ledger one at a time, and their
+results are recorded in the same order. So a failure withholds the same whichever write ends first.
 """
 
 from __future__ import annotations
@@ -10,38 +13,21 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from typing import NamedTuple
+from contextlib import closing
 
-from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.calls.threads import current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.pipeline import Pipeline, Step, Turn
 from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, is_log, is_rewritten
 from swarmcache.client.cp.staging import Staging
-from swarmcache.client.cp.target import TAKEN, real_place
+from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
-from swarmcache.client.files.source import is_directory, lexists, real_path_of
-from swarmcache.client.files.transient import is_transient
-
-
-class _Paths(NamedTuple):
-    """A source and its target, as the user would name them and as real paths."""
-
-    source: bytes
-    target: bytes
-    real_source: bytes
-    real_target: bytes
-
-    def below(self, name: bytes) -> _Paths:
-        """The paths of an entry of this directory."""
-        return _Paths(
-            os.path.join(self.source, name),
-            os.path.join(self.target, name),
-            os.path.join(self.real_source, name),
-            os.path.join(self.real_target, name),
-        )
+from swarmcache.client.cp.tree.listing import Entry, Paths, list_sources
+from swarmcache.client.files.source import is_directory, lexists
 
 
 class Stager:
@@ -52,6 +38,7 @@ class Stager:
         self._ledger = ledger
         self._staging = staging
         self._listed_first: set[bytes] = set()
+        self._entered: dict[Paths, Directory] = {}  # by the current listing
         self._files = 0
 
     def stage(self) -> Iterator[CopyOutcome]:
@@ -70,8 +57,13 @@ class Stager:
             yield from self._list_and_stage(markers_only=False)
 
     def _list_and_stage(self, *, markers_only: bool) -> Iterator[CopyOutcome]:
-        for source, target in self._ledger.pairs:
-            yield from self._stage_source(source, target, markers_only=markers_only)
+        def stage(entry: Entry, turn: Turn) -> list[CopyOutcome]:
+            return list(self._stage_entry(entry, turn, markers_only=markers_only))
+
+        self._entered.clear()
+        with closing(Pipeline(stage, list_sources(self._ledger)).results()) as results:
+            for failures in results:
+                yield from failures
 
     def _is_late(self, file: Written) -> bool:
         """Whether a source has appeared or was rewritten since the first listing."""
@@ -79,60 +71,40 @@ class Stager:
         is_new = source not in self._listed_first
         return is_new or is_rewritten(self._ledger.listed[source], file.source_status)
 
-    def _stage_source(
-        self, source: bytes, target: bytes, *, markers_only: bool
+    def _stage_entry(
+        self, entry: Entry, turn: Turn, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
-        """Stage what is not yet staged of a source that the user has named."""
-        if (source, target) in self._ledger.done:
+        turn.wait_for(Step.ADMITTED)
+        if (entry.paths.source, entry.paths.target) in self._ledger.done:
+            return
+        if entry.parent and entry.parent not in self._entered:  # that directory has failed
             return
 
-        if not is_directory(source):
-            paths = _Paths(source, target, real_path_of(source), real_path_of(target))
-            yield from self._stage_leaf(paths, None, markers_only=markers_only)
-            return
+        parent = self._entered[entry.parent] if entry.parent else None
+        if entry.is_directory:
+            yield from self._stage_directory(entry, parent, turn)
+        else:
+            yield from self._stage_leaf(entry.paths, parent, turn, markers_only=markers_only)
 
-        real_source = real_path_of(source)
-        if os.path.commonpath([real_path_of(target), real_source]) == real_source:
-            yield self._ledger.fail(
-                source, target, "a directory cannot be copied into itself", None
-            )
-            return
-
-        real_target = real_place(
-            target.rstrip(b"/") or target, follow=target == self._ledger.destination
-        )
-        top = _Paths(source, target, real_source, real_target)
-        yield from self._stage_tree(top, markers_only=markers_only)
-
-    def _stage_tree(self, top: _Paths, *, markers_only: bool) -> Iterator[CopyOutcome]:
-        """Stage a directory and all below it, depth first and in the order of the names."""
-        waiting: list[tuple[_Paths, Directory | None]] = [(top, None)]
-        while waiting:
-            paths, parent = waiting.pop()
+    def _stage_directory(
+        self, entry: Entry, parent: Directory | None, turn: Turn
+    ) -> Iterator[CopyOutcome]:
+        paths = entry.paths
+        reason = entry.error
+        if not reason:
             try:
-                entries = _sorted_entries(paths.source)
-                directory = self._directory(paths, parent)
+                self._entered[paths] = self._directory(paths, parent)
+                return
             except OSError as error:
-                # An earlier listing may have staged the directory.
-                holder = self._ledger.directories.get(paths.real_target, parent)
-                unit = holder.unit if holder else None
-                yield self._ledger.fail(paths.source, paths.target, reason_of(error), unit)
-                continue
+                reason = reason_of(error)
 
-            subdirectories = []
-            for name, is_subdirectory in entries:
-                check_cancelled()
-                child = paths.below(name)
-                if is_transient(name) or (child.source, child.target) in self._ledger.done:
-                    continue
+        # An earlier listing may have staged the directory.
+        holder = self._ledger.directories.get(paths.real_target, parent)
+        unit = holder.unit if holder else None
+        turn.wait_for(Step.ENDED)
+        yield self._ledger.fail(paths.source, paths.target, reason, unit)
 
-                if is_subdirectory:
-                    subdirectories.append((child, directory))
-                else:
-                    yield from self._stage_leaf(child, directory, markers_only=markers_only)
-            waiting += reversed(subdirectories)
-
-    def _directory(self, paths: _Paths, parent: Directory | None) -> Directory:
+    def _directory(self, paths: Paths, parent: Directory | None) -> Directory:
         """Find a directory of the destination, or stage a new one. Raises OSError."""
         source, target, real_source, real_target = paths
         if real_target in self._ledger.directories:
@@ -168,7 +140,7 @@ class Stager:
         return is_directory(path) if follow else is_real_directory(path, current_names())
 
     def _stage_leaf(
-        self, paths: _Paths, parent: Directory | None, *, markers_only: bool
+        self, paths: Paths, parent: Directory | None, turn: Turn, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
         """Stage a file or link. Without a ``parent``, the user has named it."""
         source, target, real_source, real_target = paths
@@ -178,6 +150,7 @@ class Stager:
         try:
             status = os.stat(source, follow_symlinks=is_named)
         except (OSError, ValueError) as error:
+            turn.wait_for(Step.ENDED)
             if is_named and isinstance(error, FileNotFoundError | ValueError):
                 self._ledger.missing = self._ledger.missing or source
                 yield self._ledger.skip(source, target, reason_of(error))
@@ -200,11 +173,11 @@ class Stager:
         elif earlier is None:
             leaf = self._add_leaf(paths, status, parent)
             if is_file:
-                yield from self._stage_file(leaf, follow=is_named)
+                yield from self._stage_file(leaf, turn, follow=is_named)
             else:
-                yield from self._stage_link(leaf)
+                yield from self._stage_link(leaf, turn)
 
-    def _add_leaf(self, paths: _Paths, status: os.stat_result, parent: Directory | None) -> Leaf:
+    def _add_leaf(self, paths: Paths, status: os.stat_result, parent: Directory | None) -> Leaf:
         """Record a file or link. Outside a new directory, it is a unit of its own."""
         source, target, real_source, real_target = paths
         self._ledger.done.add((source, target))
@@ -222,19 +195,24 @@ class Stager:
         self._ledger.leaves[real_target] = leaf
         return leaf
 
-    def _stage_file(self, leaf: Leaf, *, follow: bool) -> Iterator[CopyOutcome]:
+    def _stage_file(self, leaf: Leaf, turn: Turn, *, follow: bool) -> Iterator[CopyOutcome]:
         unit = leaf.unit
-        cause = self._ledger.withheld_by(unit)
+        copy = FileCopy(self._run, turn, self._files, leaf.source, leaf.target, follow=follow)
+        self._files += 1
+
+        turn.admit(leaf.status.st_size)
+        if self._ledger.withheld_by(unit):
+            written = None
+        elif unit.is_directory:  # the directory has a temporary name, so the file needs none
+            written = copy.stage_at(leaf.path)
+        else:
+            written = copy.stage(leaf.path, self._staging.path_for)
+
+        turn.wait_for(Step.ENDED)
+        cause = self._ledger.withheld_by(unit)  # an earlier file may have failed meanwhile
         if cause:
             unit.lacks = cause
             return
-
-        copy = FileCopy(self._run, self._files, leaf.source, leaf.target, follow=follow)
-        self._files += 1
-        if unit.is_directory:  # the directory has a temporary name, so the file needs none
-            written = copy.stage(leaf.path, lambda _: leaf.path)
-        else:
-            written = copy.stage(leaf.path, self._staging.path_for)
 
         if written is None:
             if copy.source_grew and not is_log(leaf.source):
@@ -245,15 +223,14 @@ class Stager:
             return
 
         unit.files.append(written)
-        if unit.is_directory:
-            written.path = leaf.target
-        else:
+        if not unit.is_directory:
             unit.path = written.path
             unit.staged = written.staged
 
-    def _stage_link(self, leaf: Leaf) -> Iterator[CopyOutcome]:
+    def _stage_link(self, leaf: Leaf, turn: Turn) -> Iterator[CopyOutcome]:
         unit = leaf.unit
         target = leaf.target
+        turn.admit(leaf.status.st_size)
         try:
             text = os.readlink(leaf.source)
             if unit.is_directory:
@@ -265,13 +242,8 @@ class Stager:
                 unit.path = target
                 os.symlink(text, unit.staged)
         except OSError as error:
+            turn.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, target, reason_of(error), unit)
-
-
-def _sorted_entries(directory: bytes) -> list[tuple[bytes, bool]]:
-    """The names in a directory, each with whether it is a real directory. Raises OSError."""
-    with os.scandir(directory) as listing:
-        return sorted((entry.name, entry.is_dir(follow_symlinks=False)) for entry in listing)
 
 
 def _add_permissions(path: bytes, wanted: int) -> int:

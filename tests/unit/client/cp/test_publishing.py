@@ -79,8 +79,15 @@ def test_a_marker_waits_for_the_sync_of_data_or_of_the_newest_file(
     synced, publication = [], Publication(print, print)
     monkeypatch.setattr(os, "fsync", lambda _: synced.append(os.listdir(remote)))
 
-    publication.publish(bytes(local / "first"), bytes(remote / "first"), is_newest=is_newest)
-    publication.publish(bytes(local / "marker"), bytes(remote / "marker"))
+    publication.publish(
+        bytes(local / "first"),
+        bytes(remote / "first"),
+        os.lstat(local / "first"),
+        is_newest=is_newest,
+    )
+    publication.publish(
+        bytes(local / "marker"), bytes(remote / "marker"), os.lstat(local / "marker")
+    )
 
     assert synced == [["first"]]
 
@@ -92,6 +99,6 @@ def test_a_link_that_replaces_a_look_alike_file_leaves_its_target_alone(local, r
     for path in (link, replaced):
         os.utime(path, ns=(0, MTIME_NS), follow_symlinks=False)
 
-    Publication(print, print).publish(bytes(link), bytes(replaced))
+    Publication(print, print).publish(bytes(link), bytes(replaced), os.lstat(link))
 
     assert (local / "a/file").stat().st_mtime_ns == MTIME_NS

@@ -1,0 +1,92 @@
+"""``cp`` without a directory among its sources: each file is published as soon as it is written.
+
+Small files are written side by side. They appear in the order of the sources, and the outcomes are
+those of copying one after another.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.pipeline import Pipeline, Step, Turn
+from swarmcache.client.cp.run import CopyOutcome, Run
+from swarmcache.client.cp.target import TAKEN, real_place
+
+
+class ListCopy:
+    """The copy of a list of files.
+
+    ``pairs``: each source with its target. ``destination``: the path that the user named.
+    """
+
+    def __init__(self, run: Run, pairs: Sequence[tuple[bytes, bytes]], destination: bytes) -> None:
+        self._run = run
+        self._pairs = pairs
+        self._destination = destination
+
+        self._reported_count = 0
+        self._unreported: dict[int, FileCopy] = {}  # those that have begun, by index
+        self._outcomes: dict[bytes, CopyOutcome] = {}  # by target
+        self._real_targets: set[bytes] = set()  # of the copies that have begun
+        self._copied: dict[bytes, bytes] = {}  # the real path of the source, by that of the target
+
+    def copy(self) -> Iterator[CopyOutcome]:
+        """Yield the outcome of each source, in order."""
+        self._run.abandoned = self._abandoned
+        with closing(Pipeline(self._copy_file, self._pairs).results()) as outcomes:
+            for index, outcome in enumerate(outcomes):
+                self._reported_count += 1
+                del self._unreported[index]
+                yield outcome
+
+    def _copy_file(self, pair: tuple[bytes, bytes], turn: Turn) -> CopyOutcome:
+        source, target = pair
+        copy = FileCopy(self._run, turn, turn.index, source, target, follow=True)
+        self._unreported[turn.index] = copy
+
+        real_source = real_place(source, follow=True)
+        real_target = real_place(target, follow=True)
+        size_bytes = _size_of(source)
+
+        turn.wait_for(Step.ADMITTED)
+        depends_on_earlier = not self._real_targets.isdisjoint([real_source, real_target])
+        self._real_targets.add(real_target)
+        if depends_on_earlier:
+            turn.wait_for(Step.ENDED)
+        else:
+            turn.admit(size_bytes)
+
+        earlier = self._outcomes.get(target)
+        if earlier is not None and earlier.source == source:  # bundles may repeat a line
+            return earlier
+        if self._copied.get(real_target, real_source) != real_source:
+            copy.outcome.error = TAKEN
+            return copy.outcome
+
+        copy.copy()
+        self._outcomes[target] = copy.outcome
+        if not copy.outcome.error:
+            self._copied[real_target] = real_source
+        return copy.outcome
+
+    def _abandoned(self, reason: str) -> list[CopyOutcome]:
+        """The remaining outcomes if a copy is stuck now. Called in the caller's thread."""
+        copies = self._unreported.copy()
+        outcomes = []
+        for index in range(self._reported_count, len(self._pairs)):
+            if index in copies:
+                outcomes.append(copies[index].abandoned(reason))
+            else:
+                source, _ = self._pairs[index]
+                outcomes.append(CopyOutcome(source, self._destination, error=reason))
+        return outcomes
+
+
+def _size_of(source: bytes) -> int:
+    try:
+        return os.stat(source).st_size
+    except (OSError, ValueError):  # the copy reports it
+        return 0

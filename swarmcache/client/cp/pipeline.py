@@ -1,0 +1,204 @@
+"""Runs the items of one ``cp`` side by side, while chosen steps keep the order of the items.
+
+``side_by_side`` begins the items in order, and an item waits only for earlier ones. So there is no
+deadlock, with any number of threads.
+
+Invariant: no item is running when the iterator of the results has ended or is closed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import resource
+import threading
+from collections.abc import Callable, Generator, Sequence
+from enum import IntEnum, auto
+from queue import SimpleQueue
+from typing import Generic, TypeVar
+
+from swarmcache.base.side_by_side import HELPERS_MAX
+from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import (
+    Call,
+    Cancelled,
+    Wakeup,
+    check_cancelled,
+    note_exit,
+    start_thread,
+)
+from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
+
+# A thread has up to five open, and the sixth allows for the locks of the staging directories.
+SPARE_DESCRIPTORS_MIN = 6 * HELPERS_MAX
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+class Step(IntEnum):
+    """A point in an item's work for which later items can wait. An item's end passes them all."""
+
+    ADMITTED = auto()  # the next item may begin
+    RENAMED = auto()
+    DATA_SYNCED = auto()  # as ``SYNCED``, but a file as small as a marker passes it earlier
+    SYNCED = auto()  # its name is durable
+    ENDED = auto()
+
+
+class _Sequencer:
+    """Tracks which items have passed one step. ``count``: how many have, from the first on."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.waiters: dict[int, Wakeup] = {}  # by index
+        self._ahead: set[int] = set()
+        self._lock = threading.Lock()
+
+    def add(self, index: int) -> None:
+        with self._lock:
+            if index < self.count:
+                return
+
+            self._ahead.add(index)
+            while self.count in self._ahead:
+                self._ahead.remove(self.count)
+                self.count += 1
+                if waiter := self.waiters.get(self.count):
+                    waiter.set()
+
+
+class _Order:
+    """The progress of all items. Those after the index ``last`` are cancelled."""
+
+    def __init__(self) -> None:
+        self.steps = {step: _Sequencer() for step in Step}
+        self.last = math.inf
+
+
+class Turn:
+    """The position of one item in the order."""
+
+    def __init__(self, order: _Order, index: int, *, is_last: bool) -> None:
+        self._order = order
+        self.index = index
+        self.is_last = is_last
+        self.is_alone = True  # no other item is writing
+
+    def wait_for(self, step: Step) -> None:
+        """Block until all earlier items have passed a step. Raises Cancelled."""
+        sequencer = self._order.steps[step]
+        wakeup = sequencer.waiters[self.index] = Wakeup()
+        try:
+            while sequencer.count < self.index:
+                self.check_cancelled()
+                wakeup.wait(math.inf)
+        finally:
+            del sequencer.waiters[self.index]
+
+    def passed(self, *steps: Step) -> None:
+        for step in steps:
+            self._order.steps[step].add(self.index)
+
+    def admit(self, size_bytes: int) -> None:
+        """Let the next item begin beside a small file, or wait until a large one is alone.
+
+        A large file fills the link by itself. Raises Cancelled.
+        """
+        self.wait_for(Step.ADMITTED)
+        if size_bytes > TINY_FILE_MAX_BYTES:
+            self.wait_for(Step.ENDED)
+        else:
+            self.is_alone = False
+            self.passed(Step.ADMITTED)
+
+    def check_cancelled(self) -> None:
+        """Raise Cancelled if the caller has left, or an earlier item has raised an exception."""
+        check_cancelled()
+        if self.index > self._order.last:
+            raise Cancelled
+
+
+class Pipeline(Generic[Item, Result]):
+    """The calls of ``function(item, turn)`` for some items."""
+
+    def __init__(self, function: Callable[[Item, Turn], Result], items: Sequence[Item]) -> None:
+        self._function = function
+        self._items = items
+        self._order = _Order()
+        self._arrivals: SimpleQueue[tuple[int, Result] | None] = SimpleQueue()  # None is the end
+        self._ended = threading.Event()
+        self._error: BaseException | None = None
+
+    def results(self) -> Generator[Result, None, None]:
+        """Yield the results in order, each as soon as it and those before it are known."""
+        indexes = range(len(self._items))
+        call = Call.for_branches(supervises=False)
+        is_started = _can_overlap(indexes) and start_thread(call.run_here, self._run_all)
+        if not is_started:
+            yield from map(self._run, indexes)
+            return
+
+        try:
+            yield from self._receive()
+        finally:
+            call.cancel()
+            self._ended.wait()
+        if self._error is not None:
+            raise self._error
+
+    def _receive(self) -> Generator[Result, None, None]:
+        early: dict[int, Result] = {}
+        expected = 0
+        while arrival := self._arrivals.get():
+            index, result = arrival
+            early[index] = result
+            while expected in early:
+                yield early.pop(expected)
+                expected += 1
+
+    def _run_all(self) -> None:
+        """Run the loop. It has its own thread, so that the results need not wait for its end."""
+
+        def run(index: int) -> None:
+            self._arrivals.put((index, self._run(index)))
+
+        try:
+            side_by_side(run, range(len(self._items)))
+        except BaseException as error:
+            self._error = error
+        note_exit()
+        self._ended.set()
+        self._arrivals.put(None)
+
+    def _run(self, index: int) -> Result:
+        turn = Turn(self._order, index, is_last=index == len(self._items) - 1)
+        try:
+            turn.check_cancelled()
+            result = self._function(self._items[index], turn)
+        except BaseException:
+            self._order.last = min(self._order.last, index)
+            raise
+
+        turn.passed(*Step)
+        return result
+
+
+def for_each(function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    """``side_by_side`` for a function that opens files."""
+    if _can_overlap(items):
+        return side_by_side(function, items)
+    return list(map(function, items))
+
+
+def _can_overlap(items: Sequence[object]) -> bool:
+    """Whether there are several items, and enough free descriptors for all threads."""
+    if len(items) <= 1:
+        return False
+
+    try:
+        used = len(os.listdir("/proc/self/fd"))
+    except OSError:  # no /proc, or no descriptor
+        return False
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return limit - used >= SPARE_DESCRIPTORS_MIN
