@@ -21,7 +21,6 @@ import stat
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import groupby
 
 import swarmcache.base.locks  # the client imports these three only when it needs them
 import swarmcache.base.path_expansion
@@ -29,7 +28,8 @@ import swarmcache.config.loading  # noqa: F401
 from swarmcache.api import Client
 from swarmcache.base.copies import is_alike
 from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
-from swarmcache.client.cp.copy import copy_files
+from swarmcache.client.cp.copy import CopyProgress, copy_pairs
+from swarmcache.client.cp.pipeline import Pipeline, Turn, for_each
 from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
@@ -115,6 +115,7 @@ class _Saver:
         self._plan = plan
         self._on_progress = on_progress
         self._sizes: dict[bytes, int] = {}
+        self._done_bytes: dict[bytes, int] = {}  # of each file that is saved or being saved
         self._saved_bytes = self._total_bytes = 0
         self._error = ""
 
@@ -146,16 +147,17 @@ class _Saver:
 
     def _measure_results(self, files: Sequence[AddedFile]) -> list[AddedFile]:
         """Return the files that are worth saving, sorted by directory, and note their sizes."""
-        results = []
-        for file in sorted(files, key=lambda file: os.path.split(file.path)):
-            with suppress(FileNotFoundError):
-                if _is_result(file):
-                    self._sizes[file.path] = os.lstat(file.path).st_size
-                    results.append(file)
-            self._on_progress(0, 0)
+        ordered = sorted(files, key=lambda file: os.path.split(file.path))
+        for_each(self._measure, ordered)
 
         self._total_bytes = sum(self._sizes.values())
-        return results
+        return [file for file in ordered if file.path in self._sizes]
+
+    def _measure(self, file: AddedFile) -> None:
+        with suppress(FileNotFoundError):
+            if _is_result(file):
+                self._sizes[file.path] = os.lstat(file.path).st_size
+        self._on_progress(0, 0)
 
     def _places(self) -> Iterator[bytes]:
         """The job's working directory and the home, if they outlast it. Then this node's disk."""
@@ -176,43 +178,54 @@ class _Saver:
                 raise
 
         node = os.path.join(top, os.fsencode(socket.gethostname()))
-        for parent, group in groupby(files, lambda file: os.path.dirname(file.saved_as)):
-            target = os.path.join(node, parent)
-            os.makedirs(target, exist_ok=True)
-            yield from self._copy_into([file.path for file in group], target)
+        directories = {
+            file.path: os.path.join(node, os.path.dirname(file.saved_as)) for file in files
+        }
+        for_each(self._make_directory, list(dict.fromkeys(directories.values())))
 
-    def _copy_into(self, paths: Sequence[bytes], target: bytes) -> Iterator[bytes]:
-        """Copy files as ``cp`` does, and so within the file server's slot limit."""
-        regular = []
-        for path in paths:
+        links, regular = [], []
+        for path, directory in directories.items():
+            pair = path, os.path.join(directory, os.path.basename(path))
             if os.path.islink(path):
-                os.symlink(os.readlink(path), os.path.join(target, os.path.basename(path)))
-                yield self._count(path)
+                links.append(pair)
             else:
-                regular.append(path)
+                regular.append(pair)
+
+        yield from self._copy_files(regular, node)
+        for path in Pipeline(_copy_link, links).results():
+            self._count(path, self._sizes[path])
+            yield path
+
+    def _make_directory(self, path: bytes) -> None:
+        os.makedirs(path, exist_ok=True)
+        self._on_progress(self._saved_bytes, self._total_bytes)
+
+    def _copy_files(self, pairs: Sequence[tuple[bytes, bytes]], node: bytes) -> Iterator[bytes]:
+        """Copy files as ``cp`` does, and so within the file server's slot limit."""
+
+        def show(progress: CopyProgress) -> None:
+            self._count(progress.source, progress.done_bytes)
 
         with closing(Client()) as client:
-            for outcome in copy_files(
-                client,
-                regular,
-                target,
-                bundle=False,
-                register=False,
-                on_progress=lambda progress: self._show(progress.done_bytes),
-            ):
+            for outcome in copy_pairs(client, pairs, node, register=False, on_progress=show):
                 if outcome.error:
                     self._error = f"{os.fsdecode(outcome.destination)}: {outcome.error}"
+                    self._count(outcome.source, 0)
                 else:
-                    yield self._count(outcome.source)
+                    yield outcome.source
 
-    def _count(self, path: bytes) -> bytes:
-        """Add a saved file to the progress, and return its path."""
-        self._saved_bytes += self._sizes[path]
-        self._show(0)
-        return path
+    def _count(self, path: bytes, done_bytes: int) -> None:
+        """Note how much of a file is saved, and report the sum for all files."""
+        self._saved_bytes += done_bytes - self._done_bytes.get(path, 0)
+        self._done_bytes[path] = done_bytes
+        self._on_progress(self._saved_bytes, self._total_bytes)
 
-    def _show(self, more_bytes: int) -> None:
-        self._on_progress(self._saved_bytes + more_bytes, self._total_bytes)
+
+def _copy_link(pair: tuple[bytes, bytes], _: Turn) -> bytes:
+    """Copy a symbolic link to its target path, and return its own. Raises OSError."""
+    path, target = pair
+    os.symlink(os.readlink(path), target)
+    return path
 
 
 def _is_result(file: AddedFile) -> bool:

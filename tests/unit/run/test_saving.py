@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import socket
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -87,6 +88,23 @@ def test_all_files_and_links_are_saved_privately_in_the_first_place(job, capfd):
     assert f"saved in {job.first / TOP}" in capfd.readouterr().out
 
 
+@pytest.mark.usefixtures("overlapping")
+def test_files_of_different_directories_are_written_at_once(job, monkeypatch):
+    names = ["a/1", "a/2", "b/3", "c/4"]
+    for name in names:
+        job.write(name)
+    pwrite, barrier = os.pwrite, threading.Barrier(len(names), timeout=30)
+
+    def write_together(*arguments):
+        barrier.wait()
+        return pwrite(*arguments)
+
+    monkeypatch.setattr(os, "pwrite", write_together)
+
+    assert job.save()
+    assert contents_in(job.first) == names
+
+
 @pytest.mark.parametrize("refused", ["a", "b", "c"])
 def test_a_file_that_one_place_refuses_goes_to_the_next(job, refused):
     for name in "abc":
@@ -113,7 +131,7 @@ def test_a_file_that_no_place_takes_fails_the_save(job, capfd):
 
 def test_a_crash_fails_the_save(job, monkeypatch, capfd):
     job.write("a")
-    monkeypatch.setattr(saving, "copy_files", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(saving, "copy_pairs", lambda *_, **__: 1 / 0)
 
     assert not job.save()
 
@@ -160,14 +178,14 @@ def test_a_strangers_directory_in_a_public_place_gets_nothing(
 
 
 def test_files_are_saved_through_the_nodes_daemon_and_not_cached(job, monkeypatch):
-    copy_files = saving.copy_files
+    copy_pairs = saving.copy_pairs
 
     def checked(*arguments, **options):
         assert os.environ["SWARMCACHE_SOCKET"].endswith("absent.sock")
         assert not options["register"]
-        return copy_files(*arguments, **options)
+        return copy_pairs(*arguments, **options)
 
-    monkeypatch.setattr(saving, "copy_files", checked)
+    monkeypatch.setattr(saving, "copy_pairs", checked)
     job.write("a")
     before = open_descriptors()
 
