@@ -1,4 +1,4 @@
-"""Smoke tests of the benchmarks. The measured values are not checked."""
+"""Smoke tests of the benchmarks. The measured times are not checked."""
 
 from __future__ import annotations
 
@@ -68,6 +68,20 @@ def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> 
     assert (result["skipped"], result["failed"]) == ({}, [])
     assert len(result["figures"]) == count
     assert all(figure["value"]["median"] > 0 for figure in result["figures"])
+
+
+@pytest.mark.box
+@pytest.mark.slow
+def test_no_pass_over_a_list_waits_for_each_file_in_turn() -> None:
+    ways = ["mount_list", "mount_bundle", "prefetch_list", "get_bundle"]
+    options = ["--files", "300", "--round-trip-ms", "50", "--cases", "cold", *ways]
+
+    done = run_benchmarks("round_trips", "--json", *options)
+
+    figures = json.loads(done.stdout)["figures"]
+    trips = [each["value"]["median"] for each in figures if "round trips" in each["what"]]
+    assert len(trips) == len(ways), done.stderr
+    assert max(trips) < 1, done.stderr  # A single serial pass takes one per file.
 
 
 @pytest.mark.box

@@ -300,7 +300,7 @@ class Exchanges:
             for (index, asked), source in zip(batch, outcomes, strict=True)
             if isinstance(source, Source)
         ]
-        frees_fds = bool(opened or self._in_flight or self._look_ups)
+        frees_fds = bool(opened or self._unanswered())
 
         postponed: list[tuple[int, bytes]] = []  # until other sources are closed
         denied: list[bytes] = []
@@ -319,7 +319,7 @@ class Exchanges:
         any_failed = len(opened) + len(postponed) < len(batch)
 
         self._backlog.paths += reversed(postponed)
-        if postponed and len(opened) > SPARE_FDS:
+        if postponed and (len(opened) > SPARE_FDS or self._unanswered()):
             self._put_back(opened[-SPARE_FDS:])
             del opened[-SPARE_FDS:]
         if denied and not self._fault:
@@ -629,6 +629,8 @@ class Exchanges:
         if answer.cached and exchange.asked not in self._trees:
             answer = keep_requested_name(answer, source)
         self._answered.append(source)
+        if answer.cached and answer.reason:  # its alias may have lacked a descriptor
+            self._close_answered()
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
         if answer.cached and is_new:
