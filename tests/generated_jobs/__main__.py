@@ -29,7 +29,7 @@ _worker = {}
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.generated_jobs", description=__doc__)
     add = parser.add_argument
-    add("--count", type=int, default=200, help="how many jobs to run (default: %(default)s)")
+    add("--count", type=int, default=2000, help="how many jobs to run (default: %(default)s)")
     add("--first", type=int, default=FIRST_SEED, help="the first seed (default: %(default)s)")
     add("--fresh", action="store_true", help="take the first seed from the clock")
     add("--seed", type=int, nargs="+", help="run only these seeds")
@@ -44,7 +44,7 @@ def parse_arguments():
     add(
         "--compared",
         type=int,
-        default=20,
+        default=560,
         help="how many of the jobs also run on the releases (default: %(default)s)",
     )
     add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
