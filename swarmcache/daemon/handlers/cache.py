@@ -19,7 +19,7 @@ from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.handlers.read_access import DENIED, ReadAccess
+from swarmcache.daemon.handlers.read_access import DENIED, OPENS_MAX, ReadAccess
 from swarmcache.daemon.handlers.views import change_view
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
@@ -77,13 +77,40 @@ class CacheHandler:
         self._requests[uid] += 1
         try:
             async with limiter.admit(uid):
-                for path in request.paths or [b"/"]:
+                async for path in self._paths(request, connection.user, access):
                     found = await self._apply(connection, request, path, access)
                     # After ``verify``, a corrupt file is already being fetched again.
                     if request.paths and not (found and isinstance(request, Verify)):
                         connection.send(*self._not_cached(path, connection.user, found=found))
         finally:
             self._requests[uid] -= 1
+
+    async def _paths(
+        self, request: AboutCache, user: User, access: ReadAccess
+    ) -> AsyncIterator[bytes]:
+        """Yield the paths of a request. The access checks of consecutive pins overlap."""
+        paths = request.paths or [b"/"]
+        needs_access = isinstance(request, Pin) and user.uid != 0
+
+        for start in range(0, len(paths), OPENS_MAX):
+            batch = paths[start : start + OPENS_MAX]
+            if needs_access and len(batch) > 1:
+                await access.check_ahead(await self._first_sources(request, user, batch))
+
+            for path in batch:
+                yield path
+
+    async def _first_sources(
+        self, request: AboutCache, user: User, paths: Sequence[bytes]
+    ) -> list[bytes]:
+        """The sources on the first page of each path, which for a file is the only one."""
+        sources = []
+        for path in paths:
+            selection = Selection(self._context, self._verifier, user, request, behind_view(path))
+            page = await anext(selection.pages(), None)
+            if page is not None:
+                sources += [source for item in page.items for source in item.sources]
+        return sources
 
     async def _apply(
         self, connection: LocalConnection, request: AboutCache, path: bytes, access: ReadAccess

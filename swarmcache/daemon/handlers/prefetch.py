@@ -69,6 +69,7 @@ log = logging.getLogger(__name__)
 
 # Concurrent RPCs per request. Further nodes wait until one has finished.
 CALLS_MAX = 256
+EXAMINED_AT_ONCE_MAX = 4  # per request, because ``get`` needs the same threads
 # A target reports its progress every second.
 SILENCE_MAX_S = 30.0
 PROGRESS_S = 0.5
@@ -130,15 +131,29 @@ class PrefetchHandler:
         self, connection: LocalConnection, files: Sequence[ClientFile]
     ) -> list[WantedFile]:
         """The files that can be prefetched. The client gets the reason for each of the others."""
+        threads = asyncio.Semaphore(EXAMINED_AT_ONCE_MAX)
+
+        async def source_or_reason(file: ClientFile) -> SourceFile | str:
+            try:
+                async with threads:
+                    source = await self._context.examine(connection, file.fd)
+            except SwarmcacheError as error:
+                return str(error)
+
+            if not source.version.shared:
+                return "it is on a file system that only this machine sees"
+            return source
+
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(source_or_reason(file)) for file in files]
+
         wanted: dict[VersionId, WantedFile] = {}
         for number, file in enumerate(files):
-            try:
-                source = await self._context.examine(connection, file.fd)
-                if not source.version.shared:
-                    raise LocalError("it is on a file system that only this machine sees")
-            except SwarmcacheError as error:
-                connection.send(Placed(number, reason=str(error)))
+            source = tasks[number].result()
+            if isinstance(source, str):
+                connection.send(Placed(number, reason=source))
                 continue
+
             size_bytes = source.version.size_bytes
             chunk_size_bytes = self._context.chunk_size_bytes(size_bytes)
             wanted.setdefault(

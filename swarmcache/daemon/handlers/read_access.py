@@ -29,6 +29,13 @@ class ReadAccess:
         self._context = context
         self._credentials = connection.credentials
         self._hung: set[bytes | None] = set()  # mount points
+        self._ahead: dict[bytes, bool] = {}  # whether each path of ``check_ahead`` is denied
+
+    async def check_ahead(self, paths: Sequence[bytes]) -> None:
+        """Check paths together that ``denied`` is about to get one by one. Raises NoThread."""
+        self._ahead = {}
+        denied = await self.denied(paths)
+        self._ahead = {path: path in denied for path in paths}
 
     async def denied(self, paths: Sequence[bytes]) -> set[bytes]:
         """The real paths among these that the user may not read. Raises NoThread."""
@@ -44,6 +51,9 @@ class ReadAccess:
 
     async def _is_denied(self, path: bytes) -> bool:
         """Try to open one path. A mount that times out is not tried again."""
+        if path in self._ahead:
+            return self._ahead.pop(path)
+
         mount, credentials = self._context.examiner.mount_point(path), self._credentials
         if mount in self._hung:
             return False

@@ -46,3 +46,29 @@ def test_only_a_denial_is_lost_access(monkeypatch: pytest.MonkeyPatch) -> None:
     finally:
         responds.set()
         threads.close()
+
+
+def test_checks_ahead_overlap_and_count_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    paths = [b"/allowed", b"/denied"]
+    together = threading.Barrier(len(paths), timeout=60)
+    threads = BulkheadPool("examine", 16, 8)
+    context = SimpleNamespace(
+        threads=SimpleNamespace(examine=threads),
+        examiner=SimpleNamespace(mount_point=lambda path: b"/"),
+    )
+    access = ReadAccess(context, SimpleNamespace(credentials=Credentials(6001, 6001)))
+
+    def refuses(path: bytes, _: Credentials) -> bool:
+        together.wait()
+        return path == b"/denied"
+
+    try:
+        monkeypatch.setattr(read_access, "OPEN_MAX_S", 60.0)
+        monkeypatch.setattr(read_access, "_refuses", refuses)
+        asyncio.run(access.check_ahead(paths))
+
+        monkeypatch.setattr(read_access, "_refuses", lambda *_: True)
+        assert asyncio.run(access.denied(paths)) == {b"/denied"}
+        assert asyncio.run(access.denied(paths)) == set(paths)
+    finally:
+        threads.close()
