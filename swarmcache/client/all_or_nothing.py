@@ -9,21 +9,21 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from functools import cache
-from itertools import chain, islice
+from itertools import chain
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Answer, NewCopy
+from swarmcache.client.batches import batches, looking_ahead, opened_sources
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories.get import DirectoryAnswer
-from swarmcache.client.files.source import open_source
 from swarmcache.client.holds import Holder
 from swarmcache.client.listing import Listing
-from swarmcache.client.locate import files_of, local_path, room_for
+from swarmcache.client.locate import files_of, local_path, members_by_path, room_for
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 from swarmcache.protocol.local import LOCATIONS_FILES_MAX, CachedFile, Ls, Rm
 
@@ -38,23 +38,21 @@ def find_obstacle(connections: Connections, members: list[bytes]) -> tuple[str, 
     def note(path: bytes, reason: str) -> None:
         errors.append(f"{os.fsdecode(path)!r} in it: {reason}")
 
-    files = [file for member in members for file in files_of(member, False, note)]
+    files = list(files_of(chain.from_iterable(members_by_path(members, False)), note))
     if errors:
         return errors[0], ReasonCode.UNCACHEABLE
 
-    rest = iter(dict.fromkeys(files))
     needed_bytes = room_bytes = 0
-    while batch := list(islice(rest, LOCATIONS_FILES_MAX)):
-        with ExitStack() as stack:
-            sources = []
-            for path in batch:
-                try:
-                    sources.append(open_source(path))
-                except SourceUnreadable as error:
-                    return f"{os.fsdecode(path)!r} in it: {error}", error.reason_code
-                stack.callback(sources[-1].close)
+    for batch in batches(dict.fromkeys(files), LOCATIONS_FILES_MAX):
+        with opened_sources(batch) as opened:
+            fds = []
+            for path, source in zip(batch, opened, strict=True):
+                if isinstance(source, SourceUnreadable):
+                    return f"{os.fsdecode(path)!r} in it: {source}", source.reason_code
+                fds.append(source.fd)
+
             try:
-                room = room_for(connections, [source.fd for source in sources])
+                room = room_for(connections, fds)
             except SwarmcacheError as error:
                 return str(error), error.reason_code
         needed_bytes += room.needed_bytes
@@ -81,13 +79,21 @@ class Rollback:
 
         with closing(Holder(connections)) as holder:
             is_cached = cache(lambda path: bool(holder.take_unit(Answer(path, path))))
-            for member in members:
+            for member, place in looking_ahead(self._with_place, members):
+                if place is None:
+                    continue
                 with suppress(SwarmcacheError):  # its request reports the cause
-                    self._note(member, is_cached)
+                    self._note(member, place, is_cached)
 
-    def _note(self, member: bytes, is_cached: Callable[[bytes], bool]) -> None:
+    def _with_place(self, member: bytes) -> tuple[bytes, bytes | None]:
+        """A member, and where its copy would be."""
+        try:
+            return member, local_path(self._connections, member)
+        except SwarmcacheError:  # its request reports the cause
+            return member, None
+
+    def _note(self, member: bytes, place: bytes, is_cached: Callable[[bytes], bool]) -> None:
         """Note where a member may add paths. A cached directory needs all that an update adds."""
-        place = local_path(self._connections, member)
         if any(map(is_cached, filter(os.path.isdir, with_ancestors(place)))):
             return
         if not os.path.lexists(place):

@@ -13,16 +13,16 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from pathlib import Path
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import default_cache_dir
 from swarmcache.base.path_expansion import user_name
+from swarmcache.client.batches import batches, looking_ahead, opened_sources
 from swarmcache.client.bundles import NoBundle, read_if_bundle
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.directories.get import snapshot_of
 from swarmcache.client.directories.root import Root
@@ -117,8 +117,22 @@ def locate(
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
     ask_packs = partial(_locate_packs, connections, limit, on_notice)
-    files = (file for path in paths for file in _targets(connections, path, bundle, ask_packs))
-    while batch := list(islice(files, LOCATIONS_FILES_MAX)):
+    targets = (
+        target
+        for members in members_by_path(paths, bundle)
+        for target in _targets(connections, members, ask_packs)
+    )
+    return locate_files(connections, targets, limit, on_notice)
+
+
+def locate_files(
+    connections: Connections,
+    files: Iterable[_Target],
+    limit: int | None = None,
+    on_notice: Callable[[str], None] = ignore,
+) -> Iterator[FileLocations]:
+    """Like ``locate``, but nothing is expanded, so each file has exactly one result."""
+    for batch in batches(files, LOCATIONS_FILES_MAX):
         yield from _locate_batch(connections, batch, limit, on_notice)
 
 
@@ -228,36 +242,55 @@ class Tree:
     snapshot: Snapshot
 
 
-def files_of(
-    path: bytes, bundle: bool | None, on_fault: Callable[[bytes, str], None]
-) -> Iterator[bytes]:
-    """Expand a bundle or a directory to its files; any other path yields itself.
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A path that the user has named, directly or in a bundle.
 
-    ``on_fault`` is called with the path and the cause for what is left out of a directory, and for
-    a declared bundle that is not one.
+    ``fault``: why it is no bundle, although it was declared one.
     """
-    for member in _members(path, bundle, on_fault):
-        yield from _listed_files(member, on_fault) if is_directory(member) else [member]
+
+    path: bytes
+    is_directory: bool = False
+    fault: str = ""
 
 
-def _members(
-    path: bytes, bundle: bool | None, on_fault: Callable[[bytes, str], None]
-) -> Iterable[bytes]:
-    """The paths that a bundle lists, or the path itself if it is no bundle."""
+def members_by_path(paths: Iterable[bytes], bundle: bool | None) -> Iterator[Iterable[Member]]:
+    """Yield for each path what it lists as a bundle, or else the path itself."""
+    return looking_ahead(partial(_members, bundle=bundle), paths)
+
+
+def _members(path: bytes, bundle: bool | None) -> Iterable[Member]:
     try:
         lines = read_if_bundle(path, bundle)
     except SourceUnreadable:
         lines = None  # the caller gets the same error when it opens the file
     except NoBundle as error:
-        on_fault(real_path_of(path), str(error))
-        return []
-    return [path] if lines is None else lines
+        return [Member(path, fault=str(error))]
+    return [_member(path)] if lines is None else looking_ahead(_member, lines)
+
+
+def _member(path: bytes) -> Member:
+    return Member(path, is_directory(path))
+
+
+def files_of(members: Iterable[Member], on_fault: Callable[[bytes, str], None]) -> Iterator[bytes]:
+    """Yield the members' paths, with each directory replaced by its files.
+
+    ``on_fault`` is called with the path and the cause for what is left out of a directory, and for
+    a declared bundle that is not one.
+    """
+    for member in members:
+        if member.fault:
+            on_fault(real_path_of(member.path), member.fault)
+        elif member.is_directory:
+            yield from _listed_files(member.path, on_fault)
+        else:
+            yield member.path
 
 
 def expand(
     connections: Connections,
-    path: bytes,
-    bundle: bool | None,
+    members: Iterable[Member],
     on_fault: Callable[[bytes, str], None],
     *,
     copy: bool,
@@ -266,18 +299,20 @@ def expand(
 
     ``copy``: cache such a directory too.
     """
-    for member in _members(path, bundle, on_fault):
-        if not is_directory(member):
-            yield member
+    for member in members:
+        if not member.is_directory:
+            yield from files_of([member], on_fault)
             continue
+
         try:
-            root = Root(member)
+            root = Root(member.path)
         except SourceUnreadable as error:
-            on_fault(real_path_of(member), str(error))
+            on_fault(real_path_of(member.path), str(error))
             continue
         if (snapshot := snapshot_of(connections, root, copy=copy)) is None:
-            yield from _listed_files(member, on_fault)
+            yield from _listed_files(member.path, on_fault)
             continue
+
         for entry in snapshot.originals:
             original = entry.real_path(root.path)
             if os.path.isfile(original) or os.path.isdir(original):  # not a FIFO or a device
@@ -313,12 +348,12 @@ _AskPacks = Callable[[Root, Sequence[Segment]], list[Locations]]
 
 
 def _targets(
-    connections: Connections, path: bytes, bundle: bool | None, ask_packs: _AskPacks
+    connections: Connections, members: Iterable[Member], ask_packs: _AskPacks
 ) -> Iterator[_Target]:
     """Yield the files of ``expand``, then an entry for each failure."""
     faults: list[FileLocations] = []
     for item in expand(
-        connections, path, bundle, lambda *fault: faults.append(_unreadable(*fault)), copy=False
+        connections, members, lambda *fault: faults.append(_unreadable(*fault)), copy=False
     ):
         yield from _tree_targets(item, ask_packs) if isinstance(item, Tree) else [item]
     yield from faults
@@ -326,9 +361,9 @@ def _targets(
 
 def _tree_targets(tree: Tree, ask_packs: _AskPacks) -> Iterator[_Target]:
     """Yield a target for each file of a directory. Small files are located by their packs."""
-    root, segments = tree.root.path, iter(tree.snapshot.segments)
+    root = tree.root.path
     opens_small_files = tree.snapshot.files <= OPENED_FILES_MAX
-    while batch := list(islice(segments, LOCATIONS_FILES_MAX)):
+    for batch in batches(tree.snapshot.segments, LOCATIONS_FILES_MAX):
         for segment, pack in zip(batch, ask_packs(tree.root, batch), strict=True):
             for entry in segment.entries():
                 if entry.large:
@@ -382,21 +417,28 @@ def _locate_batch(
 ) -> Iterator[FileLocations]:
     """Locate one batch. Entries that are ``FileLocations`` already are passed through."""
     found: dict[int, FileLocations] = {}
+    to_open: dict[int, bytes] = {}
+    for number, target in enumerate(paths):
+        if isinstance(target, FileLocations):
+            found[number] = target
+        else:
+            to_open[number] = target.found.path if isinstance(target, _Packed) else target
+
     asked: dict[int, Source] = {}
-    with ExitStack() as stack:
-        for number, target in enumerate(paths):
-            if isinstance(target, FileLocations):
-                found[number] = target
-                continue
-            path = target.found.path if isinstance(target, _Packed) else target
-            try:
-                asked[number] = open_source(path)
-            except SourceUnreadable as error:
-                found[number] = _unreadable(real_path_of(path), str(error))
+    reasons: dict[int, str] = {}
+    with opened_sources(list(to_open.values())) as opened:
+        for number, source in zip(to_open, opened, strict=True):
+            if isinstance(source, Source):
+                asked[number] = source
             else:
-                stack.callback(asked[number].close)
+                reasons[number] = str(source)
+
         fds = [source.fd for source in asked.values()]
         answers = _ask(connections, LocationsOf(len(fds), limit), fds) if fds else []
+
+    real_paths = side_by_side(real_path_of, [to_open[number] for number in reasons])
+    for (number, reason), real_path in zip(reasons.items(), real_paths, strict=True):
+        found[number] = _unreadable(real_path, reason)
 
     locations = _locations(answers, len(asked), on_notice)
     for (number, source), reply in zip(asked.items(), locations, strict=True):

@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Any, Self
 
 from swarmcache.client.answers import Answer
+from swarmcache.client.batches import opened_sources
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, deadline_s, time_left_s
 from swarmcache.client.connection.local_socket import (
@@ -168,12 +169,20 @@ class FileStream:
         return answer
 
     def _request_coming(self) -> None:
-        """Request each coming file that has no request, or whose request was released for space."""
+        """Request each coming file that has no request, or whose request was released for space.
+
+        A failure is reported when the file's turn comes.
+        """
         check_cancelled()
-        for index, (name, request) in enumerate(list(self._coming)):
-            if request is None:
-                with suppress(*_FAILURES):  # reported when the file's turn comes
-                    early = self._request_early(name)
+        names = {index: name for index, (name, early) in enumerate(list(self._coming)) if not early}
+
+        with opened_sources(list(names.values())) as opened:
+            # In order, so that the files get their space in order.
+            for (index, name), source in zip(names.items(), opened, strict=True):
+                if isinstance(source, SourceUnreadable):
+                    continue
+                with suppress(*_FAILURES):
+                    early = _Request(self._client, source, None, progress=False)
                     check_cancelled()  # an unused request closes itself
                     self._coming[index] = (name, early)
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from swarmcache.base.console import BadOption
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.files.source import real_path_of
 from swarmcache.commands.fast_parser import parse_timeout
 
@@ -91,7 +92,7 @@ def real_paths(names: list[str] | None) -> list[bytes]:
     """Resolve PATH arguments to the absolute real paths that the daemon uses."""
     from swarmcache.protocol.local import PATH_MAX_BYTES
 
-    paths = [real_path_of(os.fsencode(name)) for name in names or []]
+    paths = side_by_side(real_path_of, map(os.fsencode, names or []))
     if not all(names or []):
         raise typer.BadParameter("is empty", param_hint="PATH")
     if any(len(path) > PATH_MAX_BYTES for path in paths):

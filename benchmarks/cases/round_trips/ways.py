@@ -79,6 +79,7 @@ WAYS = {
     "get_list": Way(_GET_LIST, round_trips_max=0.3, operations_max=5),
     "get_bundle": Way("swarmcache get --strict $D.bundle", round_trips_max=0.3, operations_max=5),
     "cf_bundle": Way("swarmcache cf $D.bundle"),
+    "cf_conjunct": Way("swarmcache cf --conjunct $D.bundle", (COLD,)),
     "get_many": Way(_python("swarmcache.get_many(paths, strict=True)")),
     "iter_files": Way(_python("list(swarmcache.iter_files(paths, strict=True))"), serial=True),
     "fsspec_cat": Way(_fsspec("fs.cat(paths)")),

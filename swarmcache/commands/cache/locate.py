@@ -6,15 +6,23 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from swarmcache.base.console import report
-from swarmcache.client.bundles import NoBundle, read_if_bundle
+from swarmcache.client.batches import looking_ahead
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.locate import FileLocations, local_path, locate, rank_hosts
+from swarmcache.client.locate import (
+    FileLocations,
+    Member,
+    local_path,
+    locate,
+    members_by_path,
+    rank_hosts,
+)
 from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
@@ -166,21 +174,24 @@ def show_paths(
     config_file: Path | None,
 ) -> int:
     """Print the local path of each copy and return the exit code."""
+
+    def with_copy(member: Member) -> tuple[Member, bytes | str]:
+        """A member, and the path of its copy or else the text of an error."""
+        if member.fault:
+            return member, member.fault
+        try:
+            return member, local_path(client.connections, member.path, config_file)
+        except (SourceUnreadable, DaemonRefused, DirectoryUnusable) as error:
+            return member, str(error)
+
     errors = _Errors()
+    members = chain.from_iterable(members_by_path(paths, bundle))
     with printing():
-        for path in paths:
-            try:
-                members = _members(path, bundle)
-            except NoBundle as error:
-                errors.fail(str(error), path)
-                continue
-            for each in members:
-                try:
-                    copy = local_path(client.connections, each, config_file)
-                except (SourceUnreadable, DaemonRefused, DirectoryUnusable) as error:
-                    errors.fail(str(error), each)
-                else:
-                    sys.stdout.buffer.write(copy + end)
+        for member, copy in looking_ahead(with_copy, members):
+            if isinstance(copy, bytes):
+                sys.stdout.buffer.write(copy + end)
+            else:
+                errors.fail(copy, member.path)
         sys.stdout.buffer.flush()
     return errors.code
 
@@ -205,18 +216,6 @@ class _Errors(ExitStatus):
                 nodes = "1 more node is" if file.more == 1 else f"{file.more} more nodes are"
                 report(f"{os.fsdecode(file.path)!r}: {nodes} reported to hold it")
             yield file
-
-
-def _members(path: bytes, bundle: bool | None) -> list[bytes]:
-    """Return a bundle's members, or ``[path]`` if it is unreadable or not a bundle.
-
-    Raises NoBundle.
-    """
-    try:
-        lines = read_if_bundle(path, bundle)
-    except SourceUnreadable:
-        return [path]
-    return [path] if lines is None else lines
 
 
 def _fields(file: FileLocations) -> dict[str, Any]:

@@ -16,11 +16,12 @@ import typer
 from swarmcache.base.console import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Progress
+from swarmcache.client.batches import batches, opened_sources
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.source import Source, open_source
-from swarmcache.client.locate import Tree, expand
+from swarmcache.client.files.source import Source
+from swarmcache.client.locate import Tree, expand, members_by_path
 from swarmcache.commands.cache.head_advice import referring_to_nodes
 from swarmcache.commands.options import (
     BundleOption,
@@ -208,32 +209,24 @@ class _Run:
     def run(self, paths: Sequence[bytes], bundle: bool | None) -> None:
         """Open the selected files and send them in batches that fit into one request."""
         seen: set[bytes] = set()
-        batch: list[Source] = []
-        try:
-            for path in self._files(paths, bundle):
-                try:
-                    source = open_source(path)
-                except SourceUnreadable as error:
-                    self._cannot_read(path, str(error))
-                    continue
-                batch.append(source)
-                if source.real_path in seen:
-                    batch.pop().close()
-                seen.add(source.real_path)
-                if len(batch) == PREFETCH_FILES_MAX:
-                    self._send_files(batch)
-            if batch:
-                self._send_files(batch)
-        finally:
-            _close(batch)
+        for batch in batches(self._files(paths, bundle), PREFETCH_FILES_MAX):
+            with opened_sources(batch) as opened:
+                sources = []
+                for path, source in zip(batch, opened, strict=True):
+                    if isinstance(source, SourceUnreadable):
+                        self._cannot_read(path, str(source))
+                    elif source.real_path not in seen:
+                        seen.add(source.real_path)
+                        sources.append(source)
+
+                if sources:
+                    self._send_files(sources)
 
     def _files(self, paths: Sequence[bytes], bundle: bool | None) -> Iterator[bytes]:
         """Send the small files of each directory, and yield the files that travel singly."""
         directories: set[bytes] = set()
-        for path in self._resolved(paths):
-            for each in expand(
-                self._client.connections, path, bundle, self._cannot_read, copy=True
-            ):
+        for members in members_by_path(self._resolved(paths), bundle):
+            for each in expand(self._client.connections, members, self._cannot_read, copy=True):
                 if isinstance(each, bytes):
                     yield each
                 elif each.root.path not in directories:
@@ -288,7 +281,6 @@ class _Run:
         self._count += len(batch)
         files = [File(source.real_path, source.size_bytes) for source in batch]
         self._record(self._ask([source.fd for source in batch]), files, None)
-        _close(batch)
 
     def _ask(self, fds: list[int], *, directories: bool = False) -> Iterator[Placed | NodeSilent]:
         """Send one request, show its progress and yield its results."""
@@ -410,8 +402,3 @@ class _Run:
         if self._unreadable:
             return EXIT_FAILED
         return EXIT_NOT_CACHED if missing else 0
-
-
-def _close(batch: list[Source]) -> None:
-    while batch:
-        batch.pop().close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from swarmcache.base.console import (
@@ -15,11 +15,13 @@ from swarmcache.base.locations import OUTPUTS_DIRECTORY, default_output_dir
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.bundle_get import BundleAnswer
 from swarmcache.client.bundles import NoBundle
+from swarmcache.client.calls.names import may_be_bundle
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import real_path_of
-from swarmcache.client.locate import FileLocations, locate, own_path, path_by_settings
+from swarmcache.client.locate import FileLocations, locate, locate_files, own_path, path_by_settings
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.commands.cf.config import CfConfig
@@ -42,23 +44,27 @@ def show_locations(
 
     Raises OSError if stdout cannot be written.
     """
+    resolved = side_by_side(_resolve, asked)
+    plain = [path for path, is_file in resolved if is_file and not may_be_bundle(path, bundle)]
+    of_plain = locate_files(client.connections, plain, limit, _warn)
+
+    def locate_next(real_path: bytes) -> Iterable[FileLocations]:
+        """Plain files share their requests, until an error ends ``of_plain``."""
+        file = None if may_be_bundle(real_path, bundle) else next(of_plain, None)
+        if file is None:
+            return locate(client.connections, [real_path], limit, _warn, bundle)
+        return [file]
+
     found = 0
     complete = True
-    for name in asked:
-        real_path = real_path_of(name)
+    for real_path, is_file in resolved:
         print_stderr(f"LOG: request: {os.fsdecode(real_path)}")
-        if not os.path.isfile(real_path):
+        if not is_file:
             print_stderr(f"ERROR: file not found '{os.fsdecode(real_path)}'")
             complete = False
             continue
         try:
-            for file in locate(
-                client.connections,
-                [real_path],
-                limit,
-                lambda text: print_stderr(f"WARN: {text}"),
-                bundle,
-            ):
+            for file in locate_next(real_path):
                 complete &= _show_replicas(file)
                 found += len(file.replicas)
         except DaemonUnavailable as error:
@@ -70,6 +76,16 @@ def show_locations(
             complete = False
     print_stderr(f"LOG: {found} locations found")
     return 0 if complete else EXIT_FAILED
+
+
+def _resolve(name: bytes) -> tuple[bytes, bool]:
+    """The real path of a name, and whether it is a regular file."""
+    real_path = real_path_of(name)
+    return real_path, os.path.isfile(real_path)
+
+
+def _warn(text: str) -> None:
+    print_stderr(f"WARN: {text}")
 
 
 def _show_replicas(file: FileLocations) -> bool:

@@ -32,9 +32,11 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib.resources import files as resources
+from itertools import compress
 from pathlib import Path
 from threading import Thread
 
+from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.calls.threads import call
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
 
@@ -126,7 +128,8 @@ class DryRun:
             if not moved:
                 break
         paths = list(found)[:FILES_MAX]
-        return call(lambda _: list(filter(os.path.exists, paths)), paths)
+        exist = call(lambda _: side_by_side(os.path.exists, paths), paths)
+        return list(compress(paths, exist))
 
     def _environment(self, variables: Mapping[str, str], cds_done: int) -> dict[str, str]:
         own = {

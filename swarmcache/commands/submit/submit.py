@@ -17,7 +17,7 @@ from pathlib import Path
 from swarmcache.base.console import report
 from swarmcache.client.calls.threads import call
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.locate import NodeBytes, files_of, locate, rank_hosts
+from swarmcache.client.locate import NodeBytes, files_of, locate_files, members_by_path, rank_hosts
 from swarmcache.commands.submit.grid_engine import GridEngine
 from swarmcache.commands.submit.job_files import DRY_RUN_MAX_S, DryRun
 from swarmcache.commands.submit.job_script import (
@@ -139,17 +139,20 @@ def _report_unreadable(path: bytes, reason: str) -> None:
     report(f"{os.fsdecode(path)!r}: {reason}")
 
 
+def _files_by_path(paths: list[bytes]) -> dict[bytes, list[bytes]]:
+    return {
+        path: list(files_of(members, _report_unreadable))
+        for path, members in zip(paths, members_by_path(paths, None), strict=True)
+    }
+
+
 def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Rankings:
     """Rank nodes by their cached bytes. Raises NoPreference and the errors of ``locate``."""
     paths = {path: None for files in wanted.values() for path in files}  # an ordered set
     # Expand directories and bundles into their files, and locate each file once.
-    members = call(
-        lambda _: {path: list(files_of(path, None, _report_unreadable)) for path in paths}, ()
-    )
+    members = call(lambda _: _files_by_path(list(paths)), ())
     files = list(dict.fromkeys(file for expanded in members.values() for file in expanded))
-    located = call(
-        lambda _: list(locate(client.connections, files, on_notice=report, bundle=False)), ()
-    )
+    located = call(lambda _: list(locate_files(client.connections, files, on_notice=report)), ())
     found = dict(zip(files, located, strict=True))
     nodes = scheduler.nodes()
 

@@ -152,7 +152,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Files:
     files.add("a", 10, "n1.cluster")
     files.add("b", 20, "n2", "n3", "n4", "n5")
     files.add("c", 30)
-    monkeypatch.setattr(submit, "locate", files.locate)
+    monkeypatch.setattr(submit, "locate_files", files.locate)
     return files
 
 
@@ -669,7 +669,7 @@ def test_after_any_error_the_job_is_submitted_unchanged(
     def fail(client: Client, paths: list[bytes], **_: object) -> Iterator[FileLocations]:
         raise fault
 
-    monkeypatch.setattr(submit, "locate", fail)
+    monkeypatch.setattr(submit, "locate_files", fail)
 
     assert run("sbatch", script("cf b")) == 0
 
