@@ -15,7 +15,7 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -31,12 +31,14 @@ from fsspec.utils import isfilelike, stringify_path
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
+from swarmcache.client.batches import LOOK_AHEAD_MAX, batches
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import HUB_NAME_REFUSED, is_directory
 from swarmcache.client.request import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers
+from swarmcache.filesystem.overlapping import list_details, map_steps, small_files_among
 from swarmcache.filesystem.source_files import STEP_BYTES, Reader, TimedFile, open_raw
 
 _LOCAL = LocalFileSystem()
@@ -143,7 +145,14 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self.transaction.files.append(file)
         return layer
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> Any:
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        autocommit: bool = True,
+        _copy: str | None = None,
+        **_: Any,
+    ) -> Any:
         """Open a file in a binary mode.
 
         A write goes to a local *spool* file, which is published when it is closed or committed.
@@ -153,7 +162,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if sorted(mode.replace("+", "", 1)) not in (sorted(f"{kind}b") for kind in "rwxa"):
             raise ValueError(f"invalid mode: {mode!r}")
         if "r" in mode and "+" not in mode:
-            return self._read(path)
+            return self._read(path, _copy)
 
         if self.auto_mkdir and "r" not in mode:
             self.makedirs(self._parent(path), exist_ok=True)
@@ -174,8 +183,41 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         raw, size_bytes = self._in_time(open_raw, path, mode, self._timeout_s)
         return writers.open_append(raw, self, path, size_bytes)
 
-    def _read(self, path: str) -> Reader:
-        """Open the cached copy of a file, or its original after a fallback."""
+    def _cache_small_files(self, paths: Iterable[str]) -> dict[str, str]:
+        """Cache the small files among these paths with one request, and return their copies.
+
+        A path that fails is left out, so that its own read reports the cause or falls back.
+        """
+        absolute = {}
+        for path in paths:
+            with suppress(ValueError):  # an hf:// name
+                absolute[self._strip_protocol(path)] = path
+        if len(absolute) <= 1:
+            return {}
+
+        small = small_files_among(list(absolute), self._timeout_s)
+        answers = zip(small, self.client.get_many(small, self._timeout_s), strict=True)
+        return {absolute[path]: answer.path for path, answer in answers if answer.cached}
+
+    def _read_many(self, paths: list[str], read: Callable[[int, str | None], Any]) -> list[Any]:
+        """Call ``read`` side by side with the index of each path, and its copy if that is known."""
+        results = []
+        for indexes in batches(range(len(paths)), LOOK_AHEAD_MAX):
+            copies = self._cache_small_files(paths[index] for index in indexes)
+            arguments = [(index, copies.get(paths[index])) for index in indexes]
+            results += map_steps(lambda each: read(*each), arguments)
+        return results
+
+    def _read(self, path: str, copy: str | None = None) -> Reader:
+        """Open the cached copy of a file, or its original after a fallback.
+
+        ``copy``: the one that the current operation has got already.
+        """
+        if copy is not None:
+            with suppress(FileNotFoundError):  # evicted since
+                raw, size_bytes = open_raw(copy, "rb", None)
+                return Reader(raw, self, path, size_bytes)
+
         asked = os.fsencode(path)
 
         def get(_: object) -> Answer:
@@ -232,23 +274,40 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if exclusive:
             self._on_both(destinations.rename_to_new, target, path)
 
+    def cat_ranges(self, paths: Any, starts: Any, ends: Any, *args: Any, **options: Any) -> Any:
+        inherited = super().cat_ranges
+        if not isinstance(paths, list):
+            return inherited(paths, starts, ends, *args, **options)
+
+        starts = starts if isinstance(starts, list) else [starts] * len(paths)
+        ends = ends if isinstance(ends, list) else [ends] * len(paths)
+        ranges = list(zip(paths, starts, ends, strict=True))
+
+        def read_range(index: int, copy: str | None) -> Any:
+            path, start, end = ranges[index]
+            return inherited([path], [start], [end], *args, _copy=copy, **options)[0]
+
+        return self._read_many(paths, read_range)
+
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
         with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
             file.write(value)
 
     # --- copies of one file -----------------------------------------------------------------------
 
-    def get_file(self, rpath: str, lpath: Any = None, outfile: Any = None, **_: Any) -> None:
+    def get_file(
+        self, rpath: str, lpath: Any = None, outfile: Any = None, _copy: str | None = None, **_: Any
+    ) -> None:
         rpath = self._strip_protocol(rpath)
         if outfile is not None or isfilelike(lpath):
             with self._read(rpath) as source:
                 shutil.copyfileobj(source, lpath if outfile is None else outfile)
             return
         lpath = _LOCAL._strip_protocol(lpath)
-        if self._in_time(os.path.isdir, rpath):
+        if _copy is None and self._in_time(os.path.isdir, rpath):
             os.makedirs(lpath, exist_ok=True)
             return
-        with self._read(rpath) as source:
+        with self._read(rpath, _copy) as source:
             os.makedirs(os.path.dirname(lpath), exist_ok=True)
             if os.path.exists(lpath):
                 self._on_both(destinations.check_distinct, rpath, lpath)
@@ -301,7 +360,26 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> list[str]:
         return patterns.expand(self, path, recursive, maxdepth, literal=assume_literal)
 
-    # Given two lists, the inherited versions of these three expand nothing.
+    def cat(
+        self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any
+    ) -> Any:
+        paths = self.expand_path(path, recursive, **options)
+        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+            return self.cat_file(paths[0], **options)
+
+        def content_or_error(index: int, copy: str | None) -> Any:
+            try:
+                return self.cat_file(paths[index], _copy=copy, **options)
+            except Exception as error:
+                if on_error == "raise":
+                    raise
+                return error
+
+        results = dict(zip(paths, self._read_many(paths, content_or_error), strict=True))
+        if on_error == "return":
+            return results
+        return {name: each for name, each in results.items() if not isinstance(each, Exception)}
+
     def get(
         self,
         rpath: Any,
@@ -311,9 +389,31 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        paths = patterns.pair(self, rpath, lpath, recursive, maxdepth)
-        super().get(*paths, callback=callback, **options)
+        sources, targets = patterns.pair(self, rpath, lpath, recursive, maxdepth)
+        callback.set_size(len(targets))
 
+        for source, target, copy in callback.wrap(self._with_copies(sources, targets)):
+            with callback.branched(source, target) as child:
+                self.get_file(source, target, callback=child, _copy=copy, **options)
+
+    def _with_copies(
+        self, sources: list[str], targets: list[Any]
+    ) -> Iterator[tuple[str, Any, str | None]]:
+        """Yield each source of a ``get``, its target, and its copy if it was cached ahead.
+
+        A source that is also a target is read only when its turn comes.
+        """
+        written = {
+            _LOCAL._strip_protocol(each) for each in targets if each and not isfilelike(each)
+        }
+
+        for batch in batches(zip(sources, targets, strict=False), LOOK_AHEAD_MAX):
+            unchanged = (each for each, _ in batch if self._strip_protocol(each) not in written)
+            copies = self._cache_small_files(unchanged)
+            for source, target in batch:
+                yield source, target, copies.get(source)
+
+    # Given two lists, the inherited versions of these two expand nothing.
     def put(
         self,
         lpath: Any,
@@ -374,7 +474,10 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     # --- metadata ---------------------------------------------------------------------------------
 
     def ls(self, path: str, detail: bool = False, **_: Any) -> Any:
-        return self._in_time(_LOCAL.ls, path, detail)
+        return self._in_time(list_details if detail else _LOCAL.ls, path)
+
+    def sizes(self, paths: Any) -> list[int]:
+        return map_steps(self.size, list(paths))
 
     def info(self, path: str, **_: Any) -> Any:
         return self._in_time(_LOCAL.info, path)

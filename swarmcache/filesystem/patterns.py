@@ -5,9 +5,13 @@ from __future__ import annotations
 
 import glob
 import os
+from functools import partial
+from itertools import compress
 from typing import Any
 
 from fsspec.utils import other_paths, stringify_path
+
+from swarmcache.filesystem.overlapping import map_steps
 
 
 def literal_part(fs: Any, path: str) -> str:
@@ -46,8 +50,9 @@ def expand(
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
     paths = fs._strip_protocol([paths] if isinstance(paths, str | os.PathLike) else list(paths))
-    found: set[str] = set()
-    for path in paths:
+
+    def expand_one(path: str) -> set[str]:
+        found: set[str] = set()
         if not literal and is_pattern(fs, path, removing=removing):
             names = fs.glob(path, maxdepth=maxdepth)
             found.update(names)
@@ -57,8 +62,11 @@ def expand(
             if not recursive or fs.exists(path):
                 found.add(path)
         if recursive and depth != 0:
-            for name in names:
-                found.update(fs.find(name, maxdepth=depth, withdirs=True))
+            find = partial(fs.find, maxdepth=depth, withdirs=True)
+            found.update(*map_steps(find, names))
+        return found
+
+    found = set[str]().union(*map_steps(expand_one, paths))
     if not found:
         raise FileNotFoundError(paths)
     return sorted(found)
@@ -73,7 +81,8 @@ def pair(
     sources = expand(fs, source, recursive, maxdepth)
     single = isinstance(source, str)
     if single and (not recursive or maxdepth is not None):
-        sources = [each for each in sources if not fs.isdir(each)]
+        directories = set(compress(sources, map_steps(fs.isdir, sources)))
+        sources = [each for each in sources if each not in directories]
     if not sources:
         return [], []
 

@@ -131,6 +131,8 @@ FSSPEC_CALLS = {
     "mv": lambda files, path: files.mv(path, f"{path}2"),
     "append": lambda files, path: files.open(path, "ab"),
     "pattern": lambda files, path: files.cat(f"{path}*"),
+    "cat of many": lambda files, path: files.cat([path, f"{path}2"]),
+    "get of many": lambda files, path: files.get([path, path], [io.BytesIO(), io.BytesIO()]),
     "cp_file": lambda files, path: files.cp_file(path, f"{path}2"),
     "get_file": lambda files, path: files.get_file(path, io.BytesIO()),
     "put_file": lambda files, path: files.put_file(__file__, path),
