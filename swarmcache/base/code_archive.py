@@ -18,6 +18,7 @@ import marshal
 import os
 import select
 import sys
+import time
 import zlib
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 
@@ -30,6 +31,8 @@ if TYPE_CHECKING:
     # By name: a module's file, and its compressed bytecode or machine code. An extension module
     # that works only at its own path has none.
     Modules = dict[str, tuple[str, bytes | None]]
+
+IMPORTED_S = time.monotonic()  # before any wait for the archive
 
 # The parts, by their number in the file. A process reads all up to the last one that it needs.
 TASK, CLIENT, DAEMON = 1, 2, 3

@@ -367,11 +367,13 @@ class Timed(Message):
     """How long the node's phases have taken, which may overlap. None: it has not had that one.
 
     A fetcher sends it before ``Ready``. It may send it again after late copies, with new totals.
+    ``busy_s`` is the time with at least one phase running.
     """
 
     scan_s: float | None = None
     copy_s: float | None = None
     mount_s: float | None = None
+    busy_s: float = 0.0
 
 
 class Ready(Message):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from swarmcache.base.console import BadOption
-from swarmcache.commands.run import BEGAN_S
+from swarmcache.commands.run import LOADED_S
 from swarmcache.protocol.run import Input, Options
 from swarmcache.run.coordinator.closing import is_observed
 from swarmcache.run.coordinator.main import run_command, start_swarm, stop_swarm, working_directory
@@ -63,7 +63,7 @@ def prepare_run(
             options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
 
     return lambda: run_command(
-        command, hosts, options, start_timeout, began_s=BEGAN_S, verbose=verbose
+        command, hosts, options, start_timeout, loaded_s=LOADED_S, verbose=verbose
     )
 
 

@@ -273,6 +273,10 @@ class Coordinator:
             elif node.failure or not node.ready:
                 silence = f"no response in {self._silence_max_s:g} s (--start-timeout)"
                 self._problems.add(node.name, f"{_NO_DAEMON}: {node.failure or silence}")
+
+        if self._times and not all(node.ready for node in self._nodes):
+            self._times.note_stall(now_s)
+
         self.phase, self._phase_ends_s = Phase.RUNNING, math.inf
         is_early = not hopeless and not all(node.ready or node.exited for node in self._nodes)
         orders = self._to_all(messages.Started()) if is_early else []
@@ -416,6 +420,8 @@ class Coordinator:
             self._times.note_start(node.name, now_s)
         elif isinstance(message, messages.Timed):
             self._times.note(node.name, message)
+        elif isinstance(message, messages.Ready):
+            self._times.note_ready(node.name, now_s)
 
     def _on_line(
         self, launcher: _Launcher, node: _Node, message: messages.Report | str, now_s: float

@@ -24,15 +24,21 @@ class Stopwatch:
         self._intervals[phase].append((began_s, ended_s))
 
     def report(self) -> Timed:
-        return Timed(*map(self._total_s, (Phase.SCAN, Phase.COPY, Phase.MOUNT)))
+        return Timed(
+            scan_s=self._total_s(Phase.SCAN),
+            copy_s=self._total_s(Phase.COPY),
+            mount_s=self._total_s(Phase.MOUNT),
+            busy_s=self._total_s(*Phase) or 0.0,
+        )
 
-    def _total_s(self, phase: Phase) -> float | None:
-        if not self._intervals[phase]:
+    def _total_s(self, *phases: Phase) -> float | None:
+        intervals = sorted(each for phase in phases for each in self._intervals[phase])
+        if not intervals:
             return None
 
         total_s = 0.0
         counted_until_s = -math.inf
-        for began_s, ended_s in sorted(self._intervals[phase]):
+        for began_s, ended_s in intervals:
             total_s += max(0.0, ended_s - max(began_s, counted_until_s))
             counted_until_s = max(counted_until_s, ended_s)
         return total_s

@@ -35,6 +35,7 @@ from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.resolving import recent_work, resolved
 from swarmcache.run.coordinator.share import advice_to_array, shared
 from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.coordinator.wait import Wait
 from swarmcache.run.inputs import bypassed
 from swarmcache.run.job_processes import SWARM_VARIABLE, users_of_swarm
 from swarmcache.run.processes import HELPER_VARIABLE, allow_descriptors
@@ -44,7 +45,7 @@ from swarmcache.run.running_daemon import (
     refusal_to_encrypt,
     settings_require_encryption,
 )
-from swarmcache.run.task.given import take_given
+from swarmcache.run.task.given import Given, take_given
 from swarmcache.run.workspace.link_directories import (
     has_agents_links,
     make_links_for_command,
@@ -64,17 +65,22 @@ def run_command(
     options: Options,
     start_timeout_s: float,
     *,
-    began_s: float,
+    loaded_s: float,
     verbose: bool,
 ) -> int:
     """Start the swarm, run the command, stop the swarm, and return the exit code.
 
-    ``began_s``: when the user began to wait, on the monotonic clock.
+    ``loaded_s``: when the phase ``load`` ended, on the monotonic clock.
     """
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
-    context = _callers_context()
+
+    given = take_given()
+    wait = Wait(given.start_ticks, verbose=verbose)
+    wait.end_phase("load", loaded_s)
+
+    context = _callers_context(given)
     plan, launchers = _prepare(hosts, options)
     # The closing report is not worth a step or a login on each node.
     if not launchers and options.observe:
@@ -83,34 +89,23 @@ def run_command(
     if not _encrypts_if_asked(plan):
         return EXIT_FAILED
 
-    # Warn of options that may not do what the user expects.
-    for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
-        report(line)
-    has_data = any(each.name and each.kind is Kind.DATA for each in options.inputs)
-    if options.no_wait and has_data and not plan.daemons:
-        report(
-            "--no-wait: with a permanent daemon, what this job writes into a --data input can"
-            " replace your other jobs' unsaved files of that name: use --mount if they write there"
-        )
-    edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
-    if options.writable and edited and not plan.daemons:
-        report(
-            "--writable: with a permanent daemon your jobs on a node share these files, and one"
-            " without this option discards the changes"
-        )
+    _warn_of_options(command, options, plan)
 
-    times = PhaseTimes(began_s) if verbose else None
+    wait.end_phase("prepare", time.monotonic())
+    times = PhaseTimes(wait.phase_began_s) if verbose else None
     swarm = Swarm(_coordinator(plan, start_timeout_s, times), launchers)
-    closing = Closing(plan, swarm, began_s)
+    closing = Closing(plan, swarm, wait.began_s)
     ending = job.Ending(EXIT_FAILED)
     with ExitStack() as stack:
         try:
             launched_s = time.time()
             swarm.start()
+            wait.phase_began_s = time.monotonic()  # the swarm has reported the nodes' phases
             if _may_start(plan.options.inputs, swarm.state.inputs, "the command was not started"):
                 own = _own_variables(plan, launchers, launched_s)
                 words, context = _hand_over(command, plan, swarm, context, own, stack)
                 closing.begin(command, context.environ)
+                wait.end_phase("launch", time.monotonic())
                 ending = job.run_job(words, context, swarm.served_in_thread)
                 if ending.status > 0 and not ending.terminated and swarm.state.has_mounts:
                     report(_READ_ONLY_HINT)
@@ -129,9 +124,26 @@ def run_command(
     return ending.status or (EXIT_FAILED if swarm.state.lost_files else 0)
 
 
-def _callers_context() -> job.Context:
+def _warn_of_options(command: list[str], options: Options, plan: Plan) -> None:
+    """Warn of options that may not do what the user expects."""
+    for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
+        report(line)
+    has_data = any(each.name and each.kind is Kind.DATA for each in options.inputs)
+    if options.no_wait and has_data and not plan.daemons:
+        report(
+            "--no-wait: with a permanent daemon, what this job writes into a --data input can"
+            " replace your other jobs' unsaved files of that name: use --mount if they write there"
+        )
+    edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
+    if options.writable and edited and not plan.daemons:
+        report(
+            "--writable: with a permanent daemon your jobs on a node share these files, and one"
+            " without this option discards the changes"
+        )
+
+
+def _callers_context(given: Given) -> job.Context:
     """What the command would inherit without ``run``. This process then raises its own limit."""
-    given = take_given()
     _drop_other_jobs_socket(given.variables)
     limits = {resource.RLIMIT_NOFILE: allow_descriptors()}
     return job.Context(given.variables, limits, ignored_signals=given.ignored_signals)

@@ -19,14 +19,24 @@ _VARIABLE = "_SWARMCACHE_GIVEN"
 # SIGPIPE and SIGXFSZ. Importing ``signal`` would take a third of a task's start.
 IGNORED_BY_PYTHON = (13, 25)
 _IGNORED_FIELD = 30  # "sigignore" of proc(5), counted from the field after the program's name
+_START_FIELD = 19  # "starttime"
 
 
 class Given:
-    """``ignored_signals``: those of ``IGNORED_BY_PYTHON`` that the caller has ignored too."""
+    """``ignored_signals``: those of ``IGNORED_BY_PYTHON`` that the caller has ignored too.
 
-    def __init__(self, variables: dict[str, str], ignored_signals: tuple[int, ...]) -> None:
+    ``start_ticks``: when the launcher began, in clock ticks since boot; None without a launcher.
+    """
+
+    def __init__(
+        self,
+        variables: dict[str, str],
+        ignored_signals: tuple[int, ...],
+        start_ticks: int | None = None,
+    ) -> None:
         self.variables = variables
         self.ignored_signals = ignored_signals
+        self.start_ticks = start_ticks
 
 
 def take_given() -> Given:
@@ -45,8 +55,10 @@ def take_given() -> Given:
         if name:
             variables.setdefault(name, value)
 
-    mask = int(status.rpartition(")")[2].split()[_IGNORED_FIELD])
-    return Given(variables, tuple(each for each in IGNORED_BY_PYTHON if mask >> (each - 1) & 1))
+    fields = status.rpartition(")")[2].split()
+    mask = int(fields[_IGNORED_FIELD])
+    ignored = tuple(each for each in IGNORED_BY_PYTHON if mask >> (each - 1) & 1)
+    return Given(variables, ignored, int(fields[_START_FIELD]))
 
 
 def _take_record() -> bytes:

@@ -39,7 +39,8 @@ def test_small_inputs_come_first_and_a_kept_portion_is_used_again(tmp_path):
     assert lines_about_mounts(said) == [
         f"--mount: {nfs}/data: cached {cached_mib:.1f} MiB of 30.0 MiB; the rest does not fit"
     ]
-    assert re.findall(r"(\w+) took", said) == ["start", "scan", "copy", "mount"]
+    phases = " ".join(re.findall(r"(\w+) took", said))
+    assert phases == "load prepare start scan copy mount check launch"
     assert "got 0 B from the file server" in said_again
 
 
