@@ -38,9 +38,16 @@ def _ways_by_size(options: Options) -> dict[int, list[str]]:
     return {FEW_FILES: names, MANY_FILES: [name for name in names if not WAYS[name].serial]}
 
 
+def _states(way: Way, files: int, options: Options) -> list[str]:
+    """The selected states of a way. By default, many files have only the first, to save time."""
+    if files >= MANY_FILES and set(STATES).isdisjoint(options.cases):
+        return [way.states[0]]
+    return [state for state in options.choose_cases(STATES) if state in way.states]
+
+
 def _measure_way(site: Site, label: str, way: Way, files: int, options: Options) -> list[Figure]:
     """The counts at the highest latency. A lower one adds the round trips that the times imply."""
-    states = [state for state in options.choose_cases(STATES) if state in way.states]
+    states = _states(way, files, options)
     latencies_ms = options.round_trips_ms or [LATENCY_MS]
     low_ms, high_ms = min(latencies_ms), max(latencies_ms)
 
