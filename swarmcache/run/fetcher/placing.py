@@ -63,7 +63,7 @@ def has_neighbours(job_input: JobInput) -> bool:
 def _is_plain(job_input: JobInput) -> bool:
     """Whether an input may be in a view. Bundles, Hub caches and environments store paths."""
     given = job_input.given
-    is_bundle = may_be_bundle(given.path, None) and not job_input.is_directory()
+    is_bundle = may_be_bundle(given.path, None) and not job_input.directory_mode
     return bool(given.name) and not (given.pinned or given.is_environment or is_bundle)
 
 
