@@ -42,7 +42,6 @@ from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
 from swarmcache.client.cp.target import LATER_MTIME, Place, Target
 from swarmcache.client.cp.temp_files import (
-    CREATE,
     make_beside,
     remove_own_left_over,
     sync_directory,
@@ -243,9 +242,10 @@ class FileCopy:
 
     def _write_and_rename(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int:
         """Write a temporary file, rename it over the destination, and return its descriptor."""
+        new_files = self._run.new_files(place.directory)
         with copy_errors(_CREATING):
-            fd, name = make_beside(place.directory_fd)
-        stack.callback(open_files.close, open_files.track(fd))
+            fd, name = make_beside(place.directory_fd, new_files.create)
+        stack.callback(open_files.close, fd)
         self._temporary = name
         try:
             if place.listable and self._run.is_first_in(place.directory, name):
@@ -292,16 +292,17 @@ class FileCopy:
     def _write_staged(
         self, stack: ExitStack, slot: Slot, source: Source, place: Place, staged: bytes
     ) -> None:
+        new_files = self._run.new_files(os.path.dirname(staged))
         with copy_errors(_CREATING):
-            fd = os.open(staged, CREATE, 0o600)
-        stack.callback(open_files.close, open_files.track(fd))
+            fd = new_files.create_staged(staged)
+        stack.callback(open_files.close, fd)
 
         try:
             self._write(slot, source, place, fd)
             self._settle(slot, source, place, fd)
         except CopyFailed:
             with suppress(OSError):  # others may need the space
-                os.unlink(staged)
+                new_files.remove_staged(staged)
             raise
         self.outcome.unsupervised = slot.reason
 

@@ -15,6 +15,7 @@ from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.modes import Modes
+from swarmcache.client.cp.new_files import NewFiles
 from swarmcache.client.cp.temp_files import LIST
 from swarmcache.client.cp.writeback import SharedWindow, Writeback, writeback_for
 from swarmcache.client.daemon_client import Client
@@ -93,6 +94,7 @@ class Run:
 
         self._showing = threading.Lock()
         self._devices: dict[bytes, int] = {}  # by directory
+        self._new_files: dict[bytes, NewFiles] = {}  # by directory
         self._first_names: dict[bytes, str] = {}  # of the temporary files, by directory
 
         self._slot_lock = threading.RLock()
@@ -120,6 +122,12 @@ class Run:
             with copy_errors("use the destination"):
                 self._devices[directory] = os.stat(directory).st_dev
         return self._devices[directory]
+
+    def new_files(self, directory: bytes) -> NewFiles:
+        """What creates this run's files in a directory. Raises CopyFailed."""
+        if directory not in self._new_files:
+            self._new_files.setdefault(directory, NewFiles(self.device_of(directory)))
+        return self._new_files[directory]
 
     @contextmanager
     def slot(self, directory: bytes) -> Iterator[Slot]:

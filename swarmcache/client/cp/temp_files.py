@@ -27,6 +27,7 @@ from itertools import islice
 
 from blake3 import blake3
 
+from swarmcache.base import open_files
 from swarmcache.base.clock import boot_uuid
 from swarmcache.base.confined import open_within, status_within
 from swarmcache.base.locations import COPY_PREFIX
@@ -70,12 +71,16 @@ def new_name() -> str:
     return f"{COPY_PREFIX}{machine_tag()}-{secrets.token_hex(8)}"
 
 
-def make_beside(directory_fd: int) -> tuple[int, str]:
+def _create(name: str, directory_fd: int) -> int:
+    return os.open(name, CREATE, 0o600, dir_fd=directory_fd)
+
+
+def make_beside(directory_fd: int, create: Callable[[str, int], int] = _create) -> tuple[int, str]:
     """Create and lock an empty private file; return its descriptor and name. Raises OSError."""
     while True:
         name = new_name()
         try:
-            fd = os.open(name, CREATE, 0o600, dir_fd=directory_fd)
+            fd = create(name, directory_fd)
         except OSError:
             raise
         except BaseException:  # a signal handler ran just after the file was created
@@ -86,10 +91,11 @@ def make_beside(directory_fd: int) -> tuple[int, str]:
             if _is_entry_for(name, directory_fd, fd):
                 return fd, name
         except BaseException:
-            os.close(fd)
+            open_files.close(open_files.track(fd))
             os.unlink(name, dir_fd=directory_fd)
             raise
-        os.close(fd)  # another process removed it as abandoned before it was locked
+        # Another process has removed it as abandoned before it was locked.
+        open_files.close(open_files.track(fd))
 
 
 def make_staging(directory: bytes, *, locked: bool) -> tuple[int, bytes]:
