@@ -20,7 +20,7 @@ from tests.support.watched_disk import watched
 
 DATA = {name: name.encode() * (MARKER_MAX_BYTES + 1) for name in "abc"}
 # In the order of writing. The last is a marker by its position, and "done" by its size.
-FILES = {**DATA, "done": b"3 shards", "index": b"i" * (MARKER_MAX_BYTES + 1)}
+FILES = {**DATA, "done": b"d" * MARKER_MAX_BYTES, "index": b"i" * (MARKER_MAX_BYTES + 1)}
 MARKERS = ["done", "index"]
 
 

@@ -248,8 +248,8 @@ class FileCopy:
         stack.callback(open_files.close, fd)
         self._temporary = name
         try:
-            if place.listable and self._run.is_first_in(place.directory, name):
-                self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
+            if place.listable:
+                self._remove_abandoned(place, fd)
             self._write(slot, source, place, fd)
 
             self._wait_for_turn(source)
@@ -509,6 +509,11 @@ class FileCopy:
                 os.fchmod(fd, mode)
             except OSError as error:
                 self.outcome.notes.append(f"the mode could not be kept: {error.strerror}")
+
+    def _remove_abandoned(self, place: Target, fd: int) -> None:
+        """Remove this user's abandoned temporary files from the directory, once per run."""
+        if self._run.is_first_in(place.directory, self._temporary):
+            self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
 
     def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
         """Return a descriptor of the destination if it already has the source's content.

@@ -220,6 +220,21 @@ def test_comparing_files_counts_as_progress(job):
     assert signs == [(0, 0)] * 2
 
 
+def test_the_progress_counts_the_saved_files_and_links(job, monkeypatch):
+    job.write("file")
+    for link in map(job.write, "ab"):
+        link.unlink()
+        link.symlink_to("file")
+    monkeypatch.setenv("SWARMCACHE_SOCKET", str(job.directory / "absent.sock"))
+    signs = []
+
+    saver = saving._Saver(SimpleNamespace(name="7"), lambda *counts: signs.append(counts))
+
+    assert saver.run(job.files, print, print)
+    assert signs[-1] == (12, 12)
+    assert os.listdir(job.second) == []
+
+
 def test_the_kernel_would_kill_the_saver_with_its_agent(job, monkeypatch):
     def would_be_killed(*_):
         number = ctypes.c_int()

@@ -53,6 +53,14 @@ def test_a_directory_that_cannot_be_finished_is_reported_and_shows_no_file(
     assert not any(visible(remote).values())
 
 
+@pytest.mark.parametrize("name", DIRECTORIES)
+def test_any_directory_that_cannot_be_synced_withholds_its_tree(local, remote, monkeypatch, name):
+    monkeypatch.setattr(publishing, "sync", lambda path: path.endswith(name.encode()) and fail())
+
+    assert errors(cp(local, remote)).keys() == {os.path.basename(name), "local"}
+    assert visible(remote) == {}
+
+
 def test_each_file_whose_twin_appears_meanwhile_gets_a_later_mtime(local, remote, monkeypatch):
     def write_twins(*arguments):
         for name in DIRECTORIES:

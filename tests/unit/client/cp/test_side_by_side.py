@@ -167,7 +167,16 @@ def test_two_file_servers_are_not_written_at_once(files, remote, monkeypatch):
     assert overlap.most == 1
 
 
+def test_a_file_appears_without_waiting_for_the_sync_of_a_small_one(files, remote, monkeypatch):
+    calls = meeting(monkeypatch, file, "sync_directory")
+
+    cp([*files, remote / "the last, which is missing"], remote)
+
+    assert len(calls) == COUNT
+
+
 def test_a_list_appears_in_order_although_later_files_are_faster(files, remote, monkeypatch):
+    monkeypatch.setattr(file, "MARKER_MAX_BYTES", 0)
     renamed = []
     before(monkeypatch, os, "pwrite", lambda _, data, __: time.sleep((COUNT - int(data)) / 100))
     before(monkeypatch, os, "rename", lambda _, name: renamed.append(name))
