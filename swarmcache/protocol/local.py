@@ -35,6 +35,8 @@ PATH_MAX_BYTES = 4096
 # Nodes and paths per request about other nodes' caches.
 NODES_MAX = 64
 PATHS_MAX = 8
+# Files per ``OfferReplicas``: one for each thread of a ``cp``.
+OFFERS_MAX = 32
 # Files per ``LocationsOf``.
 LOCATIONS_FILES_MAX = 16
 # Files and nodes per ``PrefetchTo``. The request must fit into LINE_MAX_BYTES.
@@ -320,6 +322,20 @@ class OfferReplica(Request, tag="offer_replica"):
     @property
     def descriptor_count(self) -> int:
         return 2
+
+
+class OfferReplicas(Request, tag="offer_replicas"):
+    """``OfferReplica`` for several tiny files, each with its two descriptors.
+
+    ``files``: the digest and the mtime in nanoseconds of each, as it was written. Replies: ``Kept``
+    at most once, then ``End``; or ``Failed``. Daemons up to 0.7.0 refuse it.
+    """
+
+    files: Annotated[list[tuple[Digest, int]], Meta(min_length=1, max_length=OFFERS_MAX)]
+
+    @property
+    def descriptor_count(self) -> int:
+        return 2 * len(self.files)
 
 
 class PrefetchTo(Request, tag="prefetch"):
@@ -627,6 +643,12 @@ class Notice(Struct, tag_field="answer", tag="notice"):
     text: str
 
 
+class Kept(Struct, tag_field="answer", tag="kept"):
+    """Not final: the positions of the offered files that are replicas now."""
+
+    indexes: list[int]
+
+
 class CopyPath(Struct, tag_field="answer", tag="copy_path"):
     """Final: where the copy is or would be."""
 
@@ -697,7 +719,7 @@ AboutViews = ResetView | LinkIntoView
 AboutCache = Ls | Rm | Pin | Unpin | Verify | AboutViews
 AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | StatusOf
 AboutPlaces = LocationsOf | PackLocationsOf | CopyPathOf | DirectoryPathOf | RoomFor
-AboutWriting = WriteSlot | SlotHeard | OfferReplica
+AboutWriting = WriteSlot | SlotHeard | OfferReplica | OfferReplicas
 AboutNodes = ReplicasOn | ForgetOn
 AboutExtraction = OpenExtraction | GrowExtraction | CommitExtraction
 AboutDirectories = GetTree | AboutExtraction
@@ -713,7 +735,8 @@ AnyRequest = (
 )
 OfFiles = Cached | Found | Original | Progress | NodeStatus
 OfPlaces = Notice | Locations | CopyPath | Room | Space | Working | End | Failed
-OfWriting = Slot | NoSlot | Working | End | Failed
+OfOffers = Kept | Working | End | Failed
+OfWriting = Slot | NoSlot | OfOffers
 OfNodes = NodeReplicas | NodeForgot | NodeSilent | Working | End | Failed
 OfPrefetch = Placed | NodeSilent | Notice | Transferred | Working | End | Failed
 OfExtraction = ExtractionAt | Working | Failed
@@ -729,6 +752,7 @@ _place_answers: msgspec.json.Decoder[OfPlaces] = msgspec.json.Decoder(OfPlaces)
 _node_answers: msgspec.json.Decoder[OfNodes] = msgspec.json.Decoder(OfNodes)
 _prefetch_answers: msgspec.json.Decoder[OfPrefetch] = msgspec.json.Decoder(OfPrefetch)
 _extraction_answers: msgspec.json.Decoder[OfExtraction] = msgspec.json.Decoder(OfExtraction)
+_offer_answers: msgspec.json.Decoder[OfOffers] = msgspec.json.Decoder(OfOffers)
 _encoder = msgspec.json.Encoder()
 
 
@@ -762,6 +786,11 @@ def decode_extraction_answer(line: bytes) -> OfExtraction:
     return _decode(_extraction_answers, line, "an answer")
 
 
+def decode_offer_answer(line: bytes) -> OfOffers:
+    """Decode a reply to ``OfferReplicas``. Raises BadMessage."""
+    return _decode(_offer_answers, line, "an answer")
+
+
 def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> Decoded:
     try:
         return decoder.decode(line)
@@ -775,6 +804,7 @@ def encode_request(
     | AboutPlaces
     | AboutNodes
     | OfferReplica
+    | OfferReplicas
     | PrefetchTo
     | SlotHeard
     | SpaceAt,

@@ -123,7 +123,7 @@ class FileCopy:
 
             self._turn.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
             if self._run.register:
-                offer(self._run, self.outcome, Digest(self._digest.digest()), fd, source.fd)
+                offer(self._run, self._written(place.path, b""), fd, source.fd)
                 self._is_offered = True
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:

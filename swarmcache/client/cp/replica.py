@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from swarmcache.base import open_files
@@ -12,6 +12,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
+from swarmcache.client.cp.offers import Offer
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import open_source
@@ -26,6 +27,7 @@ from swarmcache.protocol.local import OfferReplica, decode_cache_answer, encode_
 
 _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHANGED = "the source has changed since"
+_COPY_CHANGED = "another process has changed the copy"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
 
 
@@ -45,13 +47,23 @@ class Written:
     digest: Digest
 
 
-def offer(run: Run, outcome: CopyOutcome, digest: Digest, file_fd: int, source_fd: int) -> None:
-    """Ask the daemon to make a replica of an open copy. Record a failure in ``outcome``."""
+def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:
+    """Ask the daemon to make a replica of an open copy. Record a failure in its outcome."""
+    outcome, digest = written.outcome, written.digest
     if outcome.size_bytes > TINY_FILE_MAX_BYTES:
         run.release_slot()  # building a replica is slow and needs no slot
     if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
         outcome.not_registered = run.fault or _CHANGED
         return
+
+    if 0 < outcome.size_bytes <= TINY_FILE_MAX_BYTES:
+        if run.offers.make(Offer(digest, written.status.st_mtime_ns, file_fd, source_fd)):
+            return
+        with suppress(OSError):  # the daemon reports it
+            if _has_changed(file_fd, written.status):
+                outcome.not_registered = _COPY_CHANGED
+                return
+
     try:
         answers = reply_stream.ask(
             run.client.connections,
@@ -76,7 +88,7 @@ def offer_published(run: Run, written: Written) -> None:
             stack.callback(source.close)
             if _has_changed(source.fd, written.source_status):
                 raise CopyFailed(_CHANGED)
-            offer(run, outcome, written.digest, _reopen(stack, written), source.fd)
+            offer(run, written, _reopen(stack, written), source.fd)
     except (SourceUnreadable, CopyFailed) as error:
         outcome.not_registered = str(error)
     except OSError as error:
@@ -95,7 +107,7 @@ def _reopen(stack: ExitStack, written: Written) -> int:
         fd = os.open(written.path, flags | _OPEN)
         stack.callback(open_files.close, open_files.track(fd))
         if _has_changed(fd, written.status):
-            raise CopyFailed("another process has changed the copy")
+            raise CopyFailed(_COPY_CHANGED)
         os.set_blocking(fd, True)
         return fd
 

@@ -15,6 +15,7 @@ from swarmcache.daemon.handlers.locate import LocateHandler
 from swarmcache.daemon.handlers.lookup import Lookup
 from swarmcache.daemon.handlers.mount_probes import MountProbes
 from swarmcache.daemon.handlers.prefetch import PrefetchHandler
+from swarmcache.daemon.handlers.replica_batch import ReplicaBatches
 from swarmcache.daemon.handlers.space import answer_space
 from swarmcache.daemon.handlers.status import StatusHandler
 from swarmcache.daemon.handlers.write import WriteHandler
@@ -49,6 +50,7 @@ def build_dispatcher(
     dispatcher.route(local.WriteSlot, write.request_slot)
     dispatcher.route(local.SlotHeard, write.acknowledge_slot)
     dispatcher.route_async(local.OfferReplica, write.add_replica)
+    dispatcher.route_async(local.OfferReplicas, ReplicaBatches(context, transfers).handle)
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.SpaceAt, partial(answer_space, context))

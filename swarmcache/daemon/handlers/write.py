@@ -46,6 +46,7 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import no_response
+from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits, is_replica
 from swarmcache.disk import User
@@ -185,18 +186,7 @@ class WriteHandler:
             copy.release()
 
     def _examine(self, client: Credentials, file: SharedFile, copy: SharedFile) -> FileVersion:
-        """The version of the written file. Raises SourceUnreadable, SourceFailed."""
-        # O_APPEND proves too little: the writer of an append-only file cannot change its content.
-        if fcntl.fcntl(file.fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND) != os.O_RDWR:
-            raise SourceUnreadable("the file is not open for reading and writing")
-        with suppress(OSError), acting_as(client):  # which ``examine`` reports
-            server_stat(file.fd)  # the rename has changed the ctime on the server
-        version = self._context.examiner.examine(file.fd, client).version
-        with acting_as(client):
-            found = os.fstat(copy.fd)
-        if not stat.S_ISREG(found.st_mode) or found.st_size != version.size_bytes:
-            raise SourceUnreadable("the copy is not a regular file of the same size")
-        return version
+        return written_version(self._context.examiner, client, file.fd, copy.fd)
 
     async def _offer(self, offer: Offer) -> None:
         """Create the replica if the state machine agrees. Raises LocalError."""
@@ -257,6 +247,23 @@ class WriteHandler:
             await making
         finally:
             making.cancel()  # if it is still queued
+
+
+def written_version(
+    examiner: SourceExaminer, client: Credentials, file_fd: int, copy_fd: int
+) -> FileVersion:
+    """The version of an offered file. Raises SourceUnreadable, SourceFailed."""
+    # O_APPEND proves too little: the writer of an append-only file cannot change its content.
+    if fcntl.fcntl(file_fd, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND) != os.O_RDWR:
+        raise SourceUnreadable("the file is not open for reading and writing")
+    with suppress(OSError), acting_as(client):  # which ``examine`` reports
+        server_stat(file_fd)  # the rename has changed the ctime on the server
+    version = examiner.examine(file_fd, client).version
+    with acting_as(client):
+        found = os.fstat(copy_fd)
+    if not stat.S_ISREG(found.st_mode) or found.st_size != version.size_bytes:
+        raise SourceUnreadable("the copy is not a regular file of the same size")
+    return version
 
 
 def _keeping_open(

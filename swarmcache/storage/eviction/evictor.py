@@ -95,17 +95,20 @@ class Evictor:
             return "were given to this job"
         return f"were used within cache.min_age ({self._account.limits.min_age_s:g} s)"
 
-    def admit_unrequested(self, version: FileVersion) -> None:
-        """Check that a file which a job has written may be cached. Raises NoSpace, LocalError.
+    def admit_unrequested(self, *versions: FileVersion) -> None:
+        """Check that files which a job has written may be cached. Raises NoSpace, LocalError.
 
         A job's cache may fill the disk. Such files leave half of that to the job's own output, and
         may be evicted until the job asks for them.
         """
         if self.hooks.job_start_s is None:
             return
-        if self._account.room_bytes() - version.size_bytes < self._account.usage_max_bytes() // 2:
+
+        size_bytes = sum(version.size_bytes for version in versions)
+        if self._account.room_bytes() - size_bytes < self._account.usage_max_bytes() // 2:
             raise NoSpace("the rest of the disk is left to the job")
-        self.hooks.streamed[version.version_id] = time.monotonic()
+        for version in versions:
+            self.hooks.streamed[version.version_id] = time.monotonic()
 
     def _search(
         self, newest_s: float | None = None, measure: Measure = Measure.DISK_BYTES

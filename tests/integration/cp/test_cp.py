@@ -31,7 +31,7 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.errors import UsageError
 from swarmcache.fs.user_tree import acl_for
-from swarmcache.protocol.local import Answer, End, OfferReplica, Slot, WriteSlot
+from swarmcache.protocol.local import Answer, End, OfferReplica, OfferReplicas, Slot, WriteSlot
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.hanging_disks import served_directory
@@ -112,7 +112,7 @@ def slot_after(event: threading.Event) -> Callable[[Asked], Iterator[Answer]]:
             yield Slot(None, "nfs")
             assert event.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica):
+        elif isinstance(asked.request, OfferReplica | OfferReplicas):
             yield End()
 
     return answer
@@ -793,7 +793,7 @@ def test_a_slow_source_disk_causes_no_write_after_the_slot_expires(
             yield Slot(None, "nfs")
             assert granted.wait(PATIENCE_S)
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica):
+        elif isinstance(asked.request, OfferReplica | OfferReplicas):
             yield End()
 
     def answer_late(*arguments: Any) -> int:
@@ -825,7 +825,7 @@ def test_small_files_share_a_slot_and_a_large_one_releases_it(tmp_path: Path) ->
     def answer(asked: Asked) -> Iterator[Answer]:
         if isinstance(asked.request, WriteSlot):
             yield Slot(now_s() + PATIENCE_S, "nfs")
-        elif isinstance(asked.request, OfferReplica):
+        elif isinstance(asked.request, OfferReplica | OfferReplicas):
             yield End()
 
     with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:

@@ -1,0 +1,161 @@
+"""Handles ``offer_replicas``: makes the replicas of tiny files that ``cp`` has written, together.
+
+They share one reservation and the index's transactions, and need no partial files. Each passes the
+checks of a single offer (``write.py``). The client offers singly what is not kept, such as a file
+with an older copy here, and so learns the reason of a failure.
+
+Invariant: the state machine learns the outcome of each replica that it has agreed to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+
+from blake3 import blake3
+
+from swarmcache.base.ids import VersionId
+from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
+from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
+from swarmcache.core.node.events import AddReplica, ReplicaOffered
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.credentials import side_by_side_as
+from swarmcache.daemon.handlers.write import READ_MAX_S, written_version
+from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.transfers.files import FileTransfers
+from swarmcache.disk import User
+from swarmcache.errors import LocalError, NoThread, SwarmcacheError
+from swarmcache.protocol.local import End, Kept, OfferReplicas
+
+log = logging.getLogger(__name__)
+
+BATCHES_MAX = 8  # of one user at a time, since each has its files in memory
+
+
+@dataclass(frozen=True, slots=True)
+class _File:
+    """A written file with its verified content. ``index``: its position in the request."""
+
+    index: int
+    version: FileVersion
+    data: bytes
+
+
+class ReplicaBatches:
+    """The handler of ``OfferReplicas``."""
+
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
+        self._context = context
+        self._transfers = transfers
+        self._running: Counter[int] = Counter()  # by uid
+
+    async def handle(
+        self, connection: LocalConnection, request: OfferReplicas, fds: list[int]
+    ) -> list[Kept | End]:
+        user = connection.user
+        if self._running[user.uid] >= BATCHES_MAX:
+            connection.close_files(fds)
+            return [End()]
+
+        self._running[user.uid] += 1
+        try:
+            files = await self._read_in_time(connection, request, fds)
+            stored = await self._add(files, user)
+        finally:
+            self._running[user.uid] -= 1
+        return [Kept([file.index for file in stored]), End()]
+
+    async def _read_in_time(
+        self, connection: LocalConnection, request: OfferReplicas, fds: list[int]
+    ) -> list[_File]:
+        """The files that pass the checks; none if one of them hangs. Raises NoThread."""
+        uid, mount = connection.user.uid, self._context.examiner.mount_of(fds[0])
+        threads = self._context.threads.examine
+        try:
+            reading = threads.submit(uid, mount, self._read_and_close, connection, request, fds)
+        except NoThread:
+            connection.close_files(fds)
+            raise
+
+        done, _ = await asyncio.wait([asyncio.wrap_future(reading)], timeout=READ_MAX_S)
+        return done.pop().result() if done else []
+
+    def _read_and_close(
+        self, connection: LocalConnection, request: OfferReplicas, fds: list[int]
+    ) -> list[_File]:
+        client = connection.credentials
+
+        def read(index: int) -> _File | None:
+            file_fd, copy_fd = fds[2 * index : 2 * index + 2]
+            digest, mtime_ns = request.files[index]
+            try:
+                version = written_version(self._context.examiner, client, file_fd, copy_fd)
+                if not 0 < version.size_bytes <= TINY_FILE_MAX_BYTES:
+                    return None
+                data = os.pread(copy_fd, version.size_bytes, 0)
+            except (SwarmcacheError, OSError) as error:
+                log.debug("cannot read an offered file: %s", error)
+                return None
+
+            is_as_written = (version.size_bytes, version.mtime_ns) == (len(data), mtime_ns)
+            is_intact = blake3(data).digest() == digest
+            return _File(index, version, data) if is_as_written and is_intact else None
+
+        try:
+            return list(filter(None, side_by_side_as(client, read, range(len(request.files)))))
+        finally:
+            connection.close_files_here(fds)
+
+    async def _add(self, files: Sequence[_File], user: User) -> list[_File]:
+        """Store the files that the state machine agrees to, and return them. Raises LocalError."""
+        agreed = [file for file in files if await self._may_add(file.version.version_id)]
+        stored: set[VersionId] = set()
+
+        async def require_stored(version_id: VersionId) -> None:
+            if version_id not in stored:
+                raise LocalError("it was left out of its batch")
+
+        try:
+            await self._context.on_all_disks(self._store, agreed, user, stored)
+        finally:
+            for file in agreed:
+                version_id = file.version.version_id
+                self._transfers.add_replica(version_id, require_stored(version_id))
+        return [file for file in agreed if file.version.version_id in stored]
+
+    async def _may_add(self, version_id: VersionId) -> bool:
+        submit = self._context.submit
+        reply = await self._context.pending.ask(
+            lambda number: submit(ReplicaOffered(number, version_id))
+        )
+        return isinstance(reply, AddReplica)
+
+    def _store(self, files: Sequence[_File], user: User, stored: set[VersionId]) -> None:
+        """Store those whose paths are new here, and add them to ``stored``. Raises LocalError."""
+        cache = self._context.cache
+        versions = cache.new_among([file.version for file in files])
+        versions = [each for each in versions if not cache.trees.has_other_version(each, user)]
+        if not versions:
+            return
+
+        for directory in cache.all_directories:
+            directory.evictor.admit_unrequested(*versions)
+
+        chunk_size_bytes = self._context.chunk_size_bytes(TINY_FILE_MAX_BYTES)
+        hashed = [_hashed(file, chunk_size_bytes) for file in files]
+        with ExitStack() as stack:
+            batches = cache.begin_batch(versions, chunk_size_bytes, user.name)
+            for batch in batches:
+                stack.enter_context(closing(batch))
+            for batch in batches:
+                stored.update(batch.install(hashed, [user]))
+
+
+def _hashed(file: _File, chunk_size_bytes: int) -> SmallFile:
+    digests = chunk_digests(chunk_size_bytes, memoryview(file.data))
+    return SmallFile(file.version.version_id, digests, file.data)

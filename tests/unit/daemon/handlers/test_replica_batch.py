@@ -1,0 +1,95 @@
+"""Offers of several tiny files, to a real daemon."""
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.client.connection import reply_stream
+from swarmcache.client.cp.copy import copy_files
+from swarmcache.client.daemon_client import Client
+from swarmcache.protocol.local import (
+    LINE_MAX_BYTES,
+    OfferReplicas,
+    decode_offer_answer,
+    decode_request,
+    encode_request,
+)
+from tests.support.local_daemons import LocalDaemons
+from tests.support.overlap import Overlap
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def clients(tmp_path_factory):
+    """Those of the writing node and of a peer."""
+    settings = f'[file_servers.results]\npaths = ["{tmp_path_factory.getbasetemp()}"]\n'
+    with LocalDaemons(tmp_path_factory.mktemp("daemons")) as local, ExitStack() as stack:
+        local.start_tracker()
+        nodes = [local.start_daemon(name, settings) for name in ("writer", "peer")]
+        yield [stack.enter_context(Client(bytes(node.socket))) for node in nodes]
+
+
+def make_files(directory, count):
+    directory.mkdir()
+    files = [directory / str(number) for number in range(count)]
+    for file in files:
+        file.write_text(f"result {file.name}")
+    return files
+
+
+@pytest.mark.parametrize("position", range(3))
+@pytest.mark.parametrize("fault", ["only a reader", "changed source", "changed file"])
+def test_each_file_of_a_batch_is_checked(clients, tmp_path, fault, position):
+    files, sources = make_files(tmp_path / "server", 3), make_files(tmp_path / "local", 3)
+    claims = [(blake3(file.read_bytes()).digest(), file.stat().st_mtime_ns) for file in files]
+    modes = ["r+b"] * 3
+    if fault == "only a reader":
+        modes[position] = "rb"
+    else:
+        changed = (sources if fault == "changed source" else files)[position]
+        changed.write_text("replaced")
+        os.utime(changed, (1, 1))
+
+    with ExitStack() as stack:
+        fds = []
+        for file, mode, source in zip(files, modes, sources, strict=True):
+            fds.append(stack.enter_context(file.open(mode)).fileno())
+            fds.append(stack.enter_context(source.open("rb")).fileno())
+        request = encode_request(OfferReplicas(claims))
+        (kept,) = reply_stream.ask(
+            clients[0].connections, request, decode_offer_answer, LINE_MAX_BYTES, fds
+        )
+
+    answers = clients[0].get_many(files, strict=True)
+    assert kept.indexes == [index for index in range(3) if index != position]
+    assert [answer.hit for answer in answers] == [index != position for index in range(3)]
+    assert [Path(each).read_text() for each in answers] == [file.read_text() for file in files]
+
+
+def test_the_results_of_one_cp_share_requests_and_serve_a_peer(clients, tmp_path, monkeypatch):
+    writer, peer = clients
+    sources = make_files(tmp_path / "local", 60)
+    results = [tmp_path / "server" / source.name for source in sources]
+    requests, ask = [], reply_stream.ask
+
+    def ask_slowly(connections, request, *args, **options):
+        requests.append(type(decode_request(request)))
+        Overlap().round_trip()
+        return ask(connections, request, *args, **options)
+
+    monkeypatch.setattr(reply_stream, "ask", ask_slowly)
+    outcomes = copy_files(
+        writer, [bytes(tmp_path / "local")], bytes(tmp_path / "server"), recursive=True
+    )
+
+    assert [(each.error, each.not_registered) for each in outcomes] == [("", "")] * len(sources)
+    assert set(requests) == {OfferReplicas}
+    assert len(requests) < len(sources)
+    assert all(answer.hit for answer in writer.get_many(results))
+    fetched = peer.get_many(results, strict=True)
+    assert all(answer.from_peers_bytes for answer in fetched)
+    assert [Path(each).read_text() for each in fetched] == [each.read_text() for each in sources]
