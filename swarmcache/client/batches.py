@@ -8,7 +8,7 @@ from itertools import islice
 from typing import TypeVar
 
 from swarmcache.base.side_by_side import CALLS_MAX
-from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
+from swarmcache.client.calls.threads import enter_directories_of, side_by_side
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.errors import SourceUnreadable
 

@@ -16,8 +16,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
-from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
-from swarmcache.client.calls.threads import GRACE_S
+from swarmcache.client.calls.threads import GRACE_S, enter_directories_of, side_by_side
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
 from swarmcache.client.files.source import lexists, real_path_of, requested_path

@@ -21,7 +21,7 @@ from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.text_files import BYTE_ORDER_MARK, to_utf8
 from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.files.source import is_directory, lexists, open_source
 from swarmcache.errors import SourceUnreadable, UsageError
 

@@ -22,7 +22,7 @@ from swarmcache.base.locations import default_cache_dir
 from swarmcache.base.path_expansion import user_name
 from swarmcache.client.batches import batches, looking_ahead, opened_sources
 from swarmcache.client.bundles import NoBundle, read_if_bundle
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.directories.get import snapshot_of
 from swarmcache.client.directories.root import Root

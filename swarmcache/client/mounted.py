@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from swarmcache.base.job_mounts import own_points
 from swarmcache.client.answers import Answer, MountedAnswer
-from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
+from swarmcache.client.calls.threads import enter_directories_of, side_by_side
 from swarmcache.client.files.source import real_path_of, requested_path
 from swarmcache.errors import ReasonCode
 

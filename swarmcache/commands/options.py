@@ -10,7 +10,7 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from swarmcache.base.console import BadOption
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.files.source import real_path_of
 from swarmcache.commands.fast_parser import parse_timeout
 

@@ -10,8 +10,14 @@ from typing import Any, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
-from swarmcache.client.calls.side_by_side import side_by_side
-from swarmcache.client.calls.threads import CLEANUP_S, Call, TimedOut, call, check_cancelled
+from swarmcache.client.calls.threads import (
+    CLEANUP_S,
+    Call,
+    TimedOut,
+    call,
+    check_cancelled,
+    side_by_side,
+)
 
 # Larger files wait for bandwidth rather than round trips, and a batch of them could fill the cache.
 SMALL_FILE_MAX_BYTES = 1 << 20

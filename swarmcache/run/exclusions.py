@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from swarmcache.base.globs import Globs, has_wildcard, literal_start
 from swarmcache.base.paths import with_ancestors
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.run import Options
 
 

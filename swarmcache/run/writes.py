@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.run import system_calls
 
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much

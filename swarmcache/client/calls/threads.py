@@ -19,6 +19,7 @@ import os
 import sys
 import time
 
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.calls.names import Mounts, Names, mount_points_of
 from swarmcache.errors import ReasonCode, SwarmcacheError
 
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
     from select import poll
     from typing import Any, TypeVar
+
+    from swarmcache.base.side_by_side import Item, Work
 
     Result = TypeVar("Result")
     Report = Callable[[Any], None]
@@ -332,6 +335,37 @@ def call(
     return result
 
 
+def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+    """Return ``function(item)`` for each item, in order, from calls that overlap if they wait.
+
+    This is ``base/side_by_side.py``, with threads that are part of the current call.
+    """
+    items = list(items)
+    if len(items) <= 1:
+        return list(map(function, items))
+    with IMPORTING:
+        from swarmcache.base import side_by_side as loops
+
+    caller = _thread.get_ident()
+    own = _running.get(caller) or Call(supervises=True)
+
+    def run(work: Work) -> None:
+        own.run_here(work)
+        if _thread.get_ident() != caller:
+            note_exit()
+
+    return loops.side_by_side(function, items, run)
+
+
+def enter_directories_of(paths: Sequence[bytes], names: Names | None = None) -> None:
+    """Revalidate the directories of paths that are about to be looked up side by side.
+
+    Otherwise each thread would do so for a directory that is new to all of them.
+    """
+    if len(paths) > 1:
+        side_by_side((names or current_names()).enter, dict.fromkeys(map(os.path.dirname, paths)))
+
+
 def _is_nested() -> bool:
     """Whether this thread works for a call already, so that a further call needs no thread."""
     own = _running.get(_thread.get_ident())
@@ -345,10 +379,6 @@ def deadline_s(timeout_s: float | None) -> float | None:
 def time_left_s(end_s: float | None) -> float | None:
     """Return the time until a ``deadline_s``, or None if there is none."""
     return None if end_s is None else max(0.0, end_s - time.monotonic())
-
-
-def current_call() -> Call | None:
-    return _running.get(_thread.get_ident())
 
 
 def current_names() -> Names:

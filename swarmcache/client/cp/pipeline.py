@@ -18,13 +18,13 @@ from queue import SimpleQueue
 from typing import Generic, TypeVar
 
 from swarmcache.base.side_by_side import HELPERS_MAX
-from swarmcache.client.calls.side_by_side import side_by_side
 from swarmcache.client.calls.threads import (
     Call,
     Cancelled,
     Wakeup,
     check_cancelled,
     note_exit,
+    side_by_side,
     start_thread,
 )
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES

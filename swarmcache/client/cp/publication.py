@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from swarmcache.client.calls.names import Names
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import Predecessors

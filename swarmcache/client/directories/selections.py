@@ -16,8 +16,7 @@ from blake3 import blake3
 
 from swarmcache.base.paths import parent_of
 from swarmcache.client.answers import Answer, NewCopy
-from swarmcache.client.calls.side_by_side import side_by_side
-from swarmcache.client.calls.threads import current_names
+from swarmcache.client.calls.threads import current_names, side_by_side
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directory_options import DirectoryOptions

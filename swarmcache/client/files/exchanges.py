@@ -22,14 +22,15 @@ import select
 import time
 
 from swarmcache.client.answers import Answer, NewCopy, Progress
-from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
 from swarmcache.client.calls.threads import (
     GRACE_S,
     AwakeClock,
     await_daemon,
     current_names,
     deadline_s,
+    enter_directories_of,
     is_in_branch,
+    side_by_side,
     time_left_s,
 )
 from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connection, Connections

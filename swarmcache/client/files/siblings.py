@@ -23,8 +23,7 @@ from swarmcache.base.copies import is_alike
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import LINK_PREFIX
 from swarmcache.client.answers import Answer, NewCopy
-from swarmcache.client.calls.side_by_side import side_by_side
-from swarmcache.client.calls.threads import GRACE_S, time_left_s
+from swarmcache.client.calls.threads import GRACE_S, side_by_side, time_left_s
 from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.files.link_names import is_our_link, replace_link

@@ -14,8 +14,12 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
-from swarmcache.client.calls.side_by_side import enter_directories_of, side_by_side
-from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.calls.threads import (
+    check_cancelled,
+    current_names,
+    enter_directories_of,
+    side_by_side,
+)
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 

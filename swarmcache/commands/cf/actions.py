@@ -16,7 +16,7 @@ from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.bundle_get import BundleAnswer
 from swarmcache.client.bundles import NoBundle
 from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client

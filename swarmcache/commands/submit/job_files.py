@@ -36,8 +36,7 @@ from itertools import compress
 from pathlib import Path
 from threading import Thread
 
-from swarmcache.client.calls.side_by_side import side_by_side
-from swarmcache.client.calls.threads import call
+from swarmcache.client.calls.threads import call, side_by_side
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
 
 # Programs that have no option or command for writing.

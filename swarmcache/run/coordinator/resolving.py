@@ -56,8 +56,7 @@ def recent_work(options: Options) -> list[bytes]:
     if not mounts:
         return []
 
-    from swarmcache.client.calls.side_by_side import side_by_side
-    from swarmcache.client.calls.threads import TimedOut, call
+    from swarmcache.client.calls.threads import TimedOut, call, side_by_side
     from swarmcache.run.mounts.recent_work import RecentWork
 
     found: list[bytes] = []

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from swarmcache.base.paths import is_below, is_within
 from swarmcache.client.answers import Answer
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.client.route import DIRECTORIES_IN_FLIGHT
 from swarmcache.core.run import retries, room

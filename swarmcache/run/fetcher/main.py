@@ -15,7 +15,7 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run import rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol.run import Fetch, Ready

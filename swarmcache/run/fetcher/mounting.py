@@ -20,7 +20,7 @@ from swarmcache.base.paths import is_below, is_within
 from swarmcache.base.procfs import read_mountinfo
 from swarmcache.base.quantities import rounded_size
 from swarmcache.client.answers import Answer, MountedAnswer
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.directories.get import DirectoryAnswer
 from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS

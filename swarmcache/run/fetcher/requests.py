@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
-from swarmcache.client.calls.side_by_side import side_by_side
-from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.calls.threads import TimedOut, call, side_by_side
 from swarmcache.client.connection.cache_client import space_at
 from swarmcache.client.directory_options import WRITABLE_MAX, DirectoryOptions
 from swarmcache.client.request import Request, originals

@@ -15,7 +15,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_below
 from swarmcache.base.surroundings import LINKED, WHOLE, Surroundings, first_names
 from swarmcache.base.views import view_of
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.neighbours import Neighbours

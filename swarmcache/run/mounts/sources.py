@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.bundles import read_if_bundle
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.environments.venvs import base_python, is_environment
 
 

@@ -17,7 +17,7 @@ from itertools import chain
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run.observations import InputUse
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.run import Cached, Fetch, Kind, Mount

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterable, Mapping
 
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run.name_watch import Compared, Cover, Examined, Stamp
 from swarmcache.fs.stale_names import listed_inodes
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from swarmcache.base.copies import has_mtime_of
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.run import Fetch, Mount
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
-from swarmcache.client.calls.side_by_side import side_by_side
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
