@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import _thread  # its functions are looked up on each use, because gevent replaces them
 import os
+import resource
 import sys
 import time
 
@@ -29,6 +30,11 @@ if TYPE_CHECKING:
 CALLS_MAX = 32  # in flight for one loop, as for the scan of a directory
 HELPERS_MAX = 2 * CALLS_MAX  # of all loops of a process; further loops go on without
 WAIT_MIN_S = 0.001  # about what it takes to start the helpers
+# Under ``ulimit -v``, helpers leave most address space to the program. glibc gives each a stack of
+# the size of ``ulimit -s``, and a malloc arena that outlasts it.
+ADDRESS_SPACE_SHARE = 1 / 8
+_ARENA_BYTES = 64 << 20
+_USUAL_STACK_BYTES = 8 << 20
 
 _helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until it ends
 os.register_at_fork(after_in_child=_helpers.clear)
@@ -54,6 +60,18 @@ def side_by_side(
     finally:
         loop.stop()
     return loop.results()
+
+
+def _helpers_max() -> int:
+    """How many helpers the process may have."""
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if limit_bytes == resource.RLIM_INFINITY:
+        return HELPERS_MAX
+
+    stack_bytes, _ = resource.getrlimit(resource.RLIMIT_STACK)
+    if stack_bytes == resource.RLIM_INFINITY:
+        stack_bytes = _USUAL_STACK_BYTES
+    return min(HELPERS_MAX, int(ADDRESS_SPACE_SHARE * limit_bytes) // (stack_bytes + _ARENA_BYTES))
 
 
 class _Loop:
@@ -101,8 +119,9 @@ class _Loop:
         if sys.is_finalizing():  # a new thread would never run
             return
 
+        helpers_max = _helpers_max()
         for _ in range(min(len(self._waiting), CALLS_MAX) - 1):
-            if len(_helpers) >= HELPERS_MAX:
+            if len(_helpers) >= helpers_max:
                 return
 
             running = _thread.allocate_lock()

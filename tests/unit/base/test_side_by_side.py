@@ -1,4 +1,5 @@
 import _thread
+import resource
 import threading
 import time
 
@@ -76,3 +77,13 @@ def test_nested_loops_share_the_limit_of_the_process(monkeypatch):
 
     assert overlap.calls.total() == 36
     assert overlap.most <= 2 * (1 + 4)  # Each thread may see the last place free.
+
+
+def test_helpers_take_little_of_a_limited_address_space(monkeypatch):
+    limits = {resource.RLIMIT_AS: 2 << 30, resource.RLIMIT_STACK: 8 << 20}
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits[kind], limits[kind]))
+    overlap = Overlap()
+
+    side_by_side(overlap.round_trip, range(20))
+
+    assert overlap.most <= 4
