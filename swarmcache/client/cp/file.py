@@ -513,7 +513,8 @@ class FileCopy:
     def _remove_abandoned(self, place: Target, fd: int) -> None:
         """Remove this user's abandoned temporary files from the directory, once per run."""
         if self._run.is_first_in(place.directory, self._temporary):
-            self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd))
+            in_use = self._run.new_files(place.directory).random_names
+            self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd), in_use)
 
     def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
         """Return a descriptor of the destination if it already has the source's content.

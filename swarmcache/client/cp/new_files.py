@@ -29,14 +29,17 @@ class NewFiles:
     """
 
     def __init__(self, device: int) -> None:
+        self.random_names: set[str] = set()
+
         options = nfs_options(device) or []
         self._is_exclusive = not any(option.startswith(b"vers=4") for option in options)
         self._lock = threading.Lock()  # the kernel would create one file at a time anyway
         self._first: os.stat_result | None = None
         self._paths: dict[int, bytes] = {}  # of the staged files, by inode
 
-    def create(self, path: str | bytes, directory_fd: int | None = None) -> int:
+    def create(self, path: str, directory_fd: int) -> int:
         """Create a private file whose name is random."""
+        self.random_names.add(path)
         if self._is_exclusive:
             return _open(path, CREATE, directory_fd)
 

@@ -19,10 +19,11 @@ import re
 import secrets
 import socket
 import stat
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 
 from blake3 import blake3
@@ -41,6 +42,7 @@ ABANDONED_AFTER_S = 24 * 3600.0
 # Directory entries scanned before a copy; a million would take seconds. ``swarmcache doctor
 # --clean`` scans them all.
 LISTED_MAX = 20_000
+LOCKING_S = 1.0  # the time that the writer of an empty file is given to lock it
 LOCK_NAME = f"{COPY_PREFIX}lock"
 _STAGING = ".d"
 _NAME = re.compile(re.escape(COPY_PREFIX) + r"[0-9a-f]{12}-[0-9a-f]{16}(\.d)?")
@@ -185,10 +187,13 @@ def sync_directory(fd: int) -> None:
             raise
 
 
-def remove_own_left_over(directory_fd: int, ours: os.stat_result) -> list[str]:
+def remove_own_left_over(
+    directory_fd: int, ours: os.stat_result, in_use: Container[str] = ()
+) -> list[str]:
     """Remove this user's abandoned temporary files from a directory, and return notes for the user.
 
     ``ours``: the status of a file that was just created there. Its mtime is the server's time.
+    ``in_use``: the names that other threads of this copy have made.
     """
     notes: list[str] = []
 
@@ -197,7 +202,7 @@ def remove_own_left_over(directory_fd: int, ours: os.stat_result) -> list[str]:
             notes.append(f"cannot remove {error.filename}: {error.strerror}")
 
     try:
-        names = first_names(directory_fd)
+        names = [name for name in first_names(directory_fd) if name not in in_use]
     except OSError as error:
         return [f"cannot scan for abandoned temporary files: {error.strerror}"]
     removed = remove_left_over(directory_fd, names, ours.st_uid, ours.st_mtime, note)
@@ -228,9 +233,10 @@ def remove_left_over(
     time. ``onerror`` gets the error for a file that cannot be examined or removed, with
     ``filename`` set.
     """
+    remove_file = partial(_remove_if_left, locked_by_s=time.monotonic() + LOCKING_S)
     for name in filter(_NAME.fullmatch, names):
         try:
-            remove = _remove_staging_if_left if name.endswith(_STAGING) else _remove_if_left
+            remove = _remove_staging_if_left if name.endswith(_STAGING) else remove_file
             removed = remove(name, directory_fd, owner_uid, now_s)
         except FileNotFoundError:
             continue  # gone meanwhile
@@ -243,7 +249,7 @@ def remove_left_over(
 
 
 def _remove_if_left(
-    name: str, directory_fd: int, owner_uid: int | None, now_s: float
+    name: str, directory_fd: int, owner_uid: int | None, now_s: float, locked_by_s: float
 ) -> LeftOver | None:
     status = status_within(os.fsencode(name), directory_fd)
     if not stat.S_ISREG(status.st_mode) or owner_uid not in (None, status.st_uid):
@@ -251,12 +257,25 @@ def _remove_if_left(
     fd = open_within(os.fsencode(name), _LOOK, directory_fd)
     try:
         status = os.fstat(fd)
+        if not status.st_size and name.startswith(COPY_PREFIX + machine_tag()):
+            _let_writer_lock(fd, locked_by_s)
         if not _is_abandoned(name, fd, now_s) or not _is_entry_for(name, directory_fd, fd):
             return None
         os.unlink(name, dir_fd=directory_fd)
         return LeftOver(name, status.st_size)
     finally:
         os.close(fd)
+
+
+def _let_writer_lock(fd: int, until_s: float) -> None:
+    """If a file is unlocked, wait for a writer on this host that may be about to lock it.
+
+    Linux's NFSv4 client retries two lock requests forever if one process removes a file that it has
+    locked under a delegation, while the request of another is on its way to the server.
+    """
+    if _is_locked(fd) is False:
+        fcntl.flock(fd, fcntl.LOCK_UN)
+        time.sleep(max(0.0, until_s - time.monotonic()))
 
 
 def _remove_staging_if_left(

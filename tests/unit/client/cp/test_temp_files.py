@@ -17,6 +17,7 @@ from types import FrameType
 import pytest
 
 from swarmcache.base.locations import COPY_PREFIX
+from swarmcache.client.cp import temp_files
 from swarmcache.client.cp.temp_files import (
     ABANDONED_AFTER_S,
     first_names,
@@ -265,3 +266,29 @@ def test_doctor_reports_abandoned_files_that_it_cannot_remove(
     said = capsys.readouterr()
     assert (failed, said.out) == (1, "")
     assert said.err == f"swarmcache: './{name}': cannot be removed: Permission denied\n"
+
+
+def test_a_cleaner_holds_no_lock_while_the_writer_of_an_empty_file_takes_its_own(
+    tmp_path, monkeypatch
+):
+    path = tmp_path / temp_files.new_name()
+    with path.open("w") as writer, temp_files.open_directory(bytes(tmp_path)) as directory_fd:
+        monkeypatch.setattr(
+            time, "sleep", lambda _: fcntl.flock(writer, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        )
+
+        notes = temp_files.remove_own_left_over(directory_fd, path.stat())
+
+    assert notes == []
+    assert path.exists()
+
+
+def test_a_copy_spares_the_unlocked_files_of_its_other_threads(tmp_path):
+    own, left = (tmp_path / temp_files.new_name() for _ in range(2))
+    own.touch()
+    left.write_text("left")
+
+    with temp_files.open_directory(bytes(tmp_path)) as directory_fd:
+        temp_files.remove_own_left_over(directory_fd, own.stat(), {own.name})
+
+    assert list(tmp_path.iterdir()) == [own]
