@@ -30,6 +30,9 @@ class Linking:
         """
         assert job_input.copy is not None, "switching an input without a copy"
         try:
+            # Placing can already replace the links beside another input.
+            if _is_written(job_input):
+                raise NotCached(_WRITTEN)
             self._point_unless_written(job_input, self._placing.place(job_input))
         except NotCached as error:
             self._reporter.warn(job_input, str(error))

@@ -161,3 +161,19 @@ def test_the_summary_counts_the_hits_of_the_job_but_not_the_scan_before_a_switch
     job.ask("swarmcache get model")
 
     assert "105 B from the file server, 0 B from peers and 5 B from the cache" in job.end()
+
+
+def test_a_late_directory_that_stays_the_original_hides_no_write_beside_a_file(start, tmp_path):
+    for name in ("project/data", "other/last"):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "index").write_text("index")
+    inputs = ["--data=F=project/data/index", "--data=D=project/data", "--data=LAST=other/last"]
+
+    with (tmp_path / "project/data/log").open("wb", buffering=0) as log:
+        log.write(b"early")
+        job = start("--no-wait", *inputs)
+        wait_until(lambda: job.ask("[ $LAST -ef other/last ] || echo copy"), 100, "the last switch")
+        log.write(b", late")
+
+    assert job.ask("cat $(dirname $F)/log") == "early, late"
+    job.end()
