@@ -16,10 +16,13 @@ from tests.generated_jobs import releases
 from tests.generated_jobs.campaign import Campaign, has_cached_enough
 from tests.generated_jobs.comparison import COMMAND_FAILS
 from tests.generated_jobs.differences import ROWS
+from tests.generated_jobs.expected_failures import EXPECTED_FAILURES
 from tests.generated_jobs.generator import generate
 from tests.generated_jobs.node import OWN_PROGRAMS
 
 FIRST_SEED = 700_000
+PAIRS = 560  # so many consecutive seeds cover all ordered pairs of ways
+FRESH_JOBS = 2000
 PROGRESS_JOBS = 100
 SEEDS_SHOWN = 12
 
@@ -29,7 +32,7 @@ _worker = {}
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.generated_jobs", description=__doc__)
     add = parser.add_argument
-    add("--count", type=int, default=2000, help="how many jobs to run (default: %(default)s)")
+    add("--count", type=int, help=f"how many jobs (default: {PAIRS}, or {FRESH_JOBS} if fresh)")
     add("--first", type=int, default=FIRST_SEED, help="the first seed (default: %(default)s)")
     add("--fresh", action="store_true", help="take the first seed from the clock")
     add("--seed", type=int, nargs="+", help="run only these seeds")
@@ -44,12 +47,26 @@ def parse_arguments():
     add(
         "--compared",
         type=int,
-        default=560,
+        default=PAIRS,
         help="how many of the jobs also run on the releases (default: %(default)s)",
     )
     add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
     add("--show", action="store_true", help="print the jobs instead of running them")
     return parser.parse_args()
+
+
+def choose_seeds(arguments):
+    """Consecutive seeds. By default, those of the expected failures follow."""
+    if arguments.fresh:
+        first = int(time.time())
+        return range(first, first + (arguments.count or FRESH_JOBS))
+
+    seeds = range(arguments.first, arguments.first + (arguments.count or PAIRS))
+    if arguments.count:
+        return seeds
+
+    expected = {seed for failure in EXPECTED_FAILURES.values() for seed in failure.seeds}
+    return [*seeds, *sorted(expected.difference(seeds))]
 
 
 def start_worker(programs, earlier):
@@ -126,8 +143,7 @@ def print_summary(reports, failures):
 
 def main():
     arguments = parse_arguments()
-    first = int(time.time()) if arguments.fresh else arguments.first
-    seeds = arguments.seed or range(first, first + arguments.count)
+    seeds = arguments.seed or choose_seeds(arguments)
     if arguments.show:
         for seed in seeds:
             print(f"seed {seed}\n{generate(seed)}")

@@ -34,11 +34,14 @@ class Report:
     fallbacks: int = 0
     expected: str = ""
     skipped: bool = False
+    compared_with: tuple[str, ...] = ()
 
     def apply_expectation(self):
         """Excuse the fault that is listed for this seed. Its absence is a fault."""
         failure = expected_of(self.seed)
         if failure is None or self.skipped:
+            return
+        if failure.plain_with.get(self.seed) not in (None, *self.compared_with):
             return
 
         if self.fault is None:
@@ -75,6 +78,7 @@ class Campaign(contextlib.ExitStack):
             report.rows, report.unsaved = {row for row, _ in result.allowed}, result.unsaved
             report.copies, report.fallbacks = result.copies, result.fallbacks
             earlier = self._earlier if with_releases else {}
+            report.compared_with = tuple(earlier)
             report.fault = result.fault or self._regression(report.job, result, earlier)
         except Exception:
             report.fault = Fault("the test itself fails", traceback.format_exc(), 0)

@@ -263,7 +263,12 @@ class Comparison:
             return False
 
         word = f"new-{self._number}"
-        error, real = process.call("change", action, path, word, step.how)
+        # The scan of --no-wait could see a truncated original, which is no state of the model.
+        is_racing = action == "write" and any(
+            way.kind == "no-wait" for way in self._history.job.ways
+        )
+        how = ("never-empty",) if is_racing else step.how
+        error, real = process.call("change", action, path, word, how)
         where = (self._number, action, place or self._server, step.name, "error")
         if error and row_for(refusal := Difference(*where, None, error), self._history):
             self._allow(refusal)

@@ -1,5 +1,6 @@
 """Plain outcomes of a release that cannot be kept, because another promise contradicts them."""
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -11,6 +12,8 @@ LINKS = "Some links differ"
 NEIGHBOURS = "Neighbours are links"
 RESET_EDITS = "A later request resets an edit"
 SURROUNDINGS = "Uncached surroundings are missing"
+UNSEEN_WRITES = ("Writes stay in the copy", "A copy misses later changes")
+READ_ONLY = "Shared copies are read-only"
 
 
 @dataclass(frozen=True)
@@ -30,6 +33,25 @@ def directory_of_all_or_nothing(job, step, difference):
     return _is_below_any(difference.name, _names(step, "all-or-nothing"))
 
 
+def link_of_all_or_nothing(job, step, difference):
+    """By those rules the client made the directory's links, which the job could thus replace."""
+    is_link = any((each.name, each.kind) == (difference.name, "link") for each in job.tree)
+    return is_link and directory_of_all_or_nothing(job, step, difference)
+
+
+def link_target_of_all_or_nothing(job, step, difference):
+    """By those rules a link's target outside the directory got a copy at its own path."""
+    targets = [it for name in _names(step, "all-or-nothing") for it in _link_targets(job, name)]
+    return any(is_within(difference.name, target) for target in targets)
+
+
+def edit_before_all_or_nothing(job, step, difference):
+    """By those rules it kept a job's edit, which any other request for a directory resets."""
+    later = job.steps[job.steps.index(step) : difference.step]
+    is_requested = any(directory_of_all_or_nothing(job, each, difference) for each in later)
+    return is_requested and step.changes(difference.name)
+
+
 def data_file_in_a_lasting_cache(job, step, difference):
     """Its neighbours were among the copies of `get`. 0.6.0 promises to hide them from other jobs.
 
@@ -40,6 +62,34 @@ def data_file_in_a_lasting_cache(job, step, difference):
     if difference.place.way.kind == "data-file":
         return (difference.seen, difference.plain) == ("dangling", "missing")
     return True
+
+
+def request_beside_a_view(job, step, difference):
+    """For the same promise, another request no longer puts its copies among those neighbours."""
+    if not _has_view(job, difference.place.way):
+        return False
+
+    others = [way for way in step.ways if way != difference.place.way]
+    names = [name for way in others for name in ways.requested_names(way)]
+    return any(is_within(difference.name, it) or is_within(it, difference.name) for it in names)
+
+
+def write_across_a_view(job, step, difference):
+    """Nor do those neighbours and the copies of `get` show each other's writes."""
+    reader = difference.place.way
+    writers = [way for way in job.ways if way.place == step.place and way != reader]
+    if not writers or not step.changes(difference.name):
+        return False
+    return any(_has_view(job, way) for way in (reader, *writers))
+
+
+def link_to_an_outdated_copy(job, step, difference):
+    """The job could move root's link only once its target had changed and `get` had replaced it.
+
+    Since 0.7.0 it replaces the outdated target instead, and the link stays as at the source.
+    """
+    targets = _link_targets(job, difference.name)
+    return difference.seen == "EPERM" and step.action.startswith("source-") and step.name in targets
 
 
 def data_file_in_the_jobs_own_cache(job, step, difference):
@@ -76,6 +126,12 @@ EXCUSES = (
         ("0.4.0", "0.5.0", "0.6.0"), (LINKS, NEIGHBOURS, RESET_EDITS), directory_of_all_or_nothing
     ),
     Excuse(("0.4.0", "0.5.0"), (SURROUNDINGS,), data_file_in_a_lasting_cache),
+    Excuse(("0.4.0", "0.5.0"), (NEIGHBOURS, SURROUNDINGS), request_beside_a_view),
+    Excuse(("0.4.0", "0.5.0"), UNSEEN_WRITES, write_across_a_view),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), UNSEEN_WRITES, edit_before_all_or_nothing),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_to_an_outdated_copy),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_of_all_or_nothing),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), (SURROUNDINGS,), link_target_of_all_or_nothing),
     Excuse(("0.6.0",), (NEIGHBOURS,), data_file_in_the_jobs_own_cache),
     Excuse(("0.4.0", "0.5.0"), (LINKS, SURROUNDINGS, "Writes stay in the copy"), private_copy),
     Excuse(("0.6.0",), ("A copy misses later changes",), mount_of_a_package),
@@ -93,6 +149,17 @@ def is_contradicted(release, job, row, difference):
 def _names(step, *kinds):
     """What a step requests in one of these ways."""
     return [name for way in step.ways if way.kind in kinds for name in ways.requested_names(way)]
+
+
+def _link_targets(job, name):
+    """Where the tree's links at or below a name lead."""
+    links = [each for each in job.tree if each.kind == "link" and is_within(each.name, name)]
+    paths = (os.path.join(parent_of(link.name), link.target) for link in links)
+    return [os.path.normpath(path).lstrip("/") for path in paths]
+
+
+def _has_view(job, way):
+    return job.daemon != "own" and way.kind == "data-file"
 
 
 def _is_neighbour(name, step):

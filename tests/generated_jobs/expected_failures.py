@@ -3,7 +3,7 @@
 They are strict: the job, and each seed that is listed with it, must fail in just this way.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tests.generated_jobs.generator import SET, VENV
 from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
@@ -18,12 +18,16 @@ ENVIRONMENT = (Entry(VENV, "venv"), Entry(INDEX, size=30), Entry(LINK, "link", t
 
 @dataclass(frozen=True)
 class ExpectedFailure:
-    """``kind``: that of the job's fault. ``seeds``: the step and kind of each one's fault."""
+    """``kind``: that of the job's fault. ``seeds``: the step and kind of each one's fault.
+
+    ``plain_with``: for a seed whose only fault is that a release did better, that release.
+    """
 
     reason: str
     job: Job
     kind: str
     seeds: dict[int, tuple[int, str]]
+    plain_with: dict[int, str] = field(default_factory=dict)
 
 
 EXPECTED_FAILURES = {
@@ -57,7 +61,12 @@ EXPECTED_FAILURES = {
             ),
         ),
         "content through env-command",
-        {700902: (45, "content through env"), 701325: (56, "content through env-command")},
+        {
+            700443: (31, "plain with 0.4.0: some links differ, through get-copy"),
+            700902: (45, "content through env"),
+            701325: (56, "content through env-command"),
+        },
+        {700443: "0.4.0"},
     ),
     "absolute dangling link": ExpectedFailure(
         "It still leads to the file server, so it and the copy disagree on a target that appears",
@@ -107,7 +116,11 @@ EXPECTED_FAILURES = {
             ),
         ),
         "a lost replace through get-directory",
-        {1798733242: (70, "a lost replace through get-long-list")},
+        {
+            700517: (11, "plain with 0.6.0: a later request resets an edit, through get-list"),
+            1798733242: (70, "a lost replace through get-long-list"),
+        },
+        {700517: "0.6.0"},
     ),
     "write that only a hard link keeps": ExpectedFailure(
         "The copy of a single file has no second name, so replacing it discards an earlier write",

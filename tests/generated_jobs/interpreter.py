@@ -112,6 +112,10 @@ def change(action, path, word, how):
 
 def _change(action, path, line, how):
     match action:
+        case "write" if "never-empty" in how and os.path.isfile(path):
+            with open(os.open(path, os.O_WRONLY), "wb") as file:
+                file.write(line)
+                file.truncate()
         case "write" | "append":
             with open(path, "wb" if action == "write" else "ab") as file:
                 file.write(line)

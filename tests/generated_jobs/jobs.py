@@ -83,6 +83,15 @@ class Step:
     how: tuple[str, ...] = ()
     ways: tuple[Way, ...] = ()
 
+    def changes(self, name):
+        """Whether the job changes this name, or a directory above it."""
+        if self.action not in ("write", "append", "replace", "mkdir", "symlink", "move", "remove"):
+            return False
+
+        moved_to = self.how if self.action == "move" else ()
+        changed = [self.name, *(f"{parent_of(self.name)}/{each}" for each in moved_to)]
+        return any(is_within(name, each) for each in changed)
+
     def __str__(self):
         through = f"through {self.place}" * bool(self.place)
         how = f"({', '.join(self.how)})" * bool(self.how)

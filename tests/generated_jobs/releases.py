@@ -56,17 +56,21 @@ def regression(job, now, then, release):
         end = min(end, then.fault.step - 1)
 
     for row, difference in comparable(job, now):
-        is_lost = difference.step <= end and _was_plain(difference, then)
+        is_lost = difference.step <= end and _was_plain(job, difference, then)
         if is_lost and not is_contradicted(release, job, row, difference):
             kind = f"plain with {release}: {row.lower()}, through {difference.place.way.kind}"
             return Fault(kind, str(difference), difference.step)
     return None
 
 
-def _was_plain(difference, then):
+def _was_plain(job, difference, then):
     """Contents are compared entry by entry, and anything else only if the whole step was plain."""
     # An original is plain, but is no copy.
     if difference.step not in then.done or difference.place.way.place in then.originals:
+        return False
+
+    in_originals = [step for step in job.steps[: difference.step] if step.place in then.originals]
+    if any(step.changes(difference.name) for step in in_originals):
         return False
 
     differed = [each for _, each in then.allowed if each.step == difference.step]
