@@ -12,7 +12,8 @@ LINKS = "Some links differ"
 NEIGHBOURS = "Neighbours are links"
 RESET_EDITS = "A later request resets an edit"
 SURROUNDINGS = "Uncached surroundings are missing"
-UNSEEN_WRITES = ("Writes stay in the copy", "A copy misses later changes")
+MISSED_CHANGES = "A copy misses later changes"
+UNSEEN_WRITES = ("Writes stay in the copy", MISSED_CHANGES)
 READ_ONLY = "Shared copies are read-only"
 
 
@@ -78,7 +79,7 @@ def write_across_a_view(job, step, difference):
     """Nor do those neighbours and the copies of `get` show each other's writes."""
     reader = difference.place.way
     writers = [way for way in job.ways if way.place == step.place and way != reader]
-    if not writers or not step.changes(difference.name):
+    if not writers or not any(map(step.changes, _names_of_file(job, difference.name))):
         return False
     return any(_has_view(job, way) for way in (reader, *writers))
 
@@ -104,6 +105,12 @@ def private_copy(job, step, difference):
     return job.daemon == "shared" and (is_inside or difference.place.way in inputs)
 
 
+def request_of_a_sharing_job(job, step, difference):
+    """0.4.0 gave each job with --share its own cache. 0.5.0 promises one copy for each node."""
+    is_requested = _is_below_any(difference.name, _names(step, *ways.KINDS))
+    return job.daemon == "shared" and step.action == "other-job" and is_requested
+
+
 def mount_of_a_package(job, step, difference):
     """0.6.0 mounted each package whole, so that it took no new files, as it had with 0.5.0."""
     is_mounted = _is_below_any(difference.name, _names(step, *ways.MOUNTS))
@@ -126,16 +133,17 @@ EXCUSES = (
         ("0.4.0", "0.5.0", "0.6.0"), (LINKS, NEIGHBOURS, RESET_EDITS), directory_of_all_or_nothing
     ),
     Excuse(("0.4.0", "0.5.0"), (SURROUNDINGS,), data_file_in_a_lasting_cache),
-    Excuse(("0.4.0", "0.5.0"), (NEIGHBOURS, SURROUNDINGS), request_beside_a_view),
-    Excuse(("0.4.0", "0.5.0"), UNSEEN_WRITES, write_across_a_view),
+    Excuse(("0.4.0", "0.5.0"), (NEIGHBOURS, SURROUNDINGS, MISSED_CHANGES), request_beside_a_view),
+    Excuse(("0.4.0", "0.5.0"), (*UNSEEN_WRITES, "Modes"), write_across_a_view),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), UNSEEN_WRITES, edit_before_all_or_nothing),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_to_an_outdated_copy),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_of_all_or_nothing),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (SURROUNDINGS,), link_target_of_all_or_nothing),
     Excuse(("0.6.0",), (NEIGHBOURS,), data_file_in_the_jobs_own_cache),
     Excuse(("0.4.0", "0.5.0"), (LINKS, SURROUNDINGS, "Writes stay in the copy"), private_copy),
-    Excuse(("0.6.0",), ("A copy misses later changes",), mount_of_a_package),
+    Excuse(("0.6.0",), UNSEEN_WRITES, mount_of_a_package),
     Excuse(("0.4.0", "0.5.0"), ("Mounted files are read-only",), anchor_in_a_package),
+    Excuse(("0.4.0",), (RESET_EDITS,), request_of_a_sharing_job),
     Excuse(("0.4.0",), ("Modes",), daemon_with_writable_copies),
 )
 
@@ -156,6 +164,12 @@ def _link_targets(job, name):
     links = [each for each in job.tree if each.kind == "link" and is_within(each.name, name)]
     paths = (os.path.join(parent_of(link.name), link.target) for link in links)
     return [os.path.normpath(path).lstrip("/") for path in paths]
+
+
+def _names_of_file(job, name):
+    """A name, its target if it is a link, and their hard links."""
+    names = [name, *_link_targets(job, name)]
+    return names + [it.name for it in job.tree if it.kind == "hard-link" and it.target in names]
 
 
 def _has_view(job, way):
