@@ -9,7 +9,8 @@ import pytest
 
 from swarmcache.base.clock import now_s
 from swarmcache.client.calls import threads
-from swarmcache.client.cp import copy, file, replica, writeback
+from swarmcache.client.cp import copy, file, writeback
+from swarmcache.client.cp.offers import Offers
 from swarmcache.client.cp.run import Run
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.daemon_client import Client
@@ -70,7 +71,7 @@ def meeting(monkeypatch, owner, name):
 
 @pytest.mark.parametrize("form", ["list", "new directory", "existing directory"])
 def test_all_small_files_are_written_verified_and_offered_at_once(files, remote, monkeypatch, form):
-    steps = [(os, "pwrite"), (os, "posix_fadvise"), (replica.reply_stream, "ask")]
+    steps = [(os, "pwrite"), (os, "posix_fadvise"), (Offers, "make")]
     calls = [meeting(monkeypatch, *step) for step in steps]
     sources = [files[0].parent] if form == "new directory" else files
 
