@@ -1,7 +1,7 @@
 """A loop over calls to a file server, whose round trips overlap.
 
-The calling thread begins alone, and starts helper threads once it has spent more time waiting than
-computing. Calls that the kernel answers from its caches thus need no threads, which would only
+The calling thread begins alone, and starts helper threads once it has spent most of its time
+waiting. Calls that the kernel answers from its caches thus need no threads, which would only
 contend for the GIL, and a mount that hangs from the start blocks a single thread. A helper does not
 keep the process from exiting.
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 CALLS_MAX = 32  # in flight for one loop, as for the scan of a directory
 HELPERS_MAX = 2 * CALLS_MAX  # of all loops of a process; further loops go on without
 WAIT_MIN_S = 0.001  # about what it takes to start the helpers
+# Of waiting to computing. With one other busy thread, the wait for the GIL alone gives 1.
+WAIT_RATIO = 2
 # Under ``ulimit -v``, helpers leave most address space to the program. glibc gives each a stack of
 # the size of ``ulimit -s``, and a malloc arena that outlasts it.
 ADDRESS_SPACE_SHARE = 1 / 8
@@ -92,14 +94,17 @@ class _Loop:
             self._call_next()
 
     def work_until_slow(self) -> None:
-        """Make calls until this thread has waited for longer than it has computed."""
+        """Make calls until this thread has spent most of its time waiting."""
         began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+        slow_at_s = began_s + WAIT_MIN_S
         while self._waiting:
             self._call_next()
+            if time.perf_counter() < slow_at_s:  # saves the system call for the CPU time
+                continue
 
             computed_s = time.thread_time() - began_cpu_s
-            waited_s = time.perf_counter() - began_s - computed_s
-            if waited_s > max(computed_s, WAIT_MIN_S):
+            slow_at_s = began_s + computed_s + max(WAIT_RATIO * computed_s, WAIT_MIN_S)
+            if time.perf_counter() >= slow_at_s:
                 return
 
     def _call_next(self) -> None:
