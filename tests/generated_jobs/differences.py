@@ -397,6 +397,10 @@ def _has_renewed(place, history):
         if request.step < place.since
         and (request.covers(place.name) or place.directory in map(parent_of, request.reach))
     ]
+    # With --no-wait the earlier copy may have come after the change, so this request was a hit.
+    if earlier and any(way.kind == "no-wait" for way in history.job.steps[earlier[-1].step].ways):
+        return False
+
     return (
         bool(earlier)
         and earlier[-1].covers(place.name)
