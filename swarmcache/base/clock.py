@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import time
 
+from swarmcache.base.linux import CLOCK_BOOTTIME
+
 
 def now_s() -> float:
     """Seconds since boot. Unlike ``time.monotonic`` it includes suspended time, so a lease expires
     even while its holder sleeps. Setting the system time does not affect it."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(CLOCK_BOOTTIME)
 
 
 def booted_ns() -> int:
     """When this machine started, on the wall clock."""
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    return time.time_ns() - time.clock_gettime_ns(CLOCK_BOOTTIME)
 
 
 def boot_uuid() -> str:

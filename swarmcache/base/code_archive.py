@@ -50,6 +50,7 @@ FILE_NAME = f"{zlib.crc32(os.fsencode(INSTALLATION)):08x}.code"
 BLOCK_BYTES = 1 << 18  # read or written between two signs of progress
 _NUMBER_BYTES = 4
 _PREFIX_BYTES = 2 * _NUMBER_BYTES
+_O_TMPFILE = 0o20000000 | os.O_DIRECTORY  # as in linux.py, which this file cannot import
 
 # The usual ones. An installation on another local file system has an archive that it does not need.
 _LOCAL_FILE_SYSTEMS = b"btrfs erofs ext3 ext4 f2fs overlay rootfs squashfs tmpfs xfs zfs".split()
@@ -369,4 +370,4 @@ def _file_in_memory(name: str) -> int:
     memfd_create: Callable[[str], int] | None = getattr(os, "memfd_create", None)
     if memfd_create is not None:  # conda's Python lacks it
         return memfd_create(name)
-    return os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o700)  # noqa: S108
+    return os.open("/dev/shm", _O_TMPFILE | os.O_RDWR, 0o700)  # noqa: S108

@@ -9,6 +9,7 @@ import struct
 from contextlib import ExitStack
 
 from swarmcache.base.libc import libc
+from swarmcache.base.linux import O_PATH
 
 # Errors for an entry that has vanished, or that a user has replaced, mounted on or nested too
 # deeply. The daemon's own directories never give them.
@@ -55,7 +56,7 @@ def _open_by_components(name: bytes, flags: int, dir_fd: int) -> int:
     ``O_NOFOLLOW`` covers only the last component of a path.
     """
     *directories, last = name.split(b"/")
-    passing = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    passing = O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with ExitStack() as stack:
         for directory in directories:
             dir_fd = os.open(directory, passing, dir_fd=dir_fd)
@@ -65,7 +66,7 @@ def _open_by_components(name: bytes, flags: int, dir_fd: int) -> int:
 
 def status_within(name: bytes, dir_fd: int) -> os.stat_result:
     """``lstat`` with the restrictions of ``open_within``. Raises OSError."""
-    fd = open_within(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd)
+    fd = open_within(name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd)
     try:
         return os.fstat(fd)
     finally:

@@ -13,6 +13,8 @@ import _thread
 import os
 import time
 
+from swarmcache.base.linux import O_PATH
+
 CLOSING_MAX_S = 1.0  # for the threads to begin their system calls
 
 _open: set[int] = set()
@@ -43,7 +45,7 @@ def close_before_exit() -> None:
     closing = []
     end_s = time.monotonic() + CLOSING_MAX_S
     try:
-        useless = os.open(os.devnull, os.O_PATH | os.O_CLOEXEC)
+        useless = os.open(os.devnull, O_PATH | os.O_CLOEXEC)
         while _open:
             closing.append(_open.pop())
             _thread.start_new_thread(os.dup2, (useless, closing[-1], False))

@@ -29,6 +29,7 @@ from functools import partial
 from typing import Protocol
 
 from swarmcache.base.ids import VersionId
+from swarmcache.base.linux import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
 from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
@@ -91,8 +92,6 @@ OUT_OF_DESCRIPTORS_S = 1.0
 # The kernel sizes the send buffer for the path. This limits only its unsent part, so that an upload
 # keeps its slot until nearly all of the chunk is on the wire.
 UNSENT_MAX_BYTES = 128 * 1024
-# From linux/tcp.h. A Python that was built against old C headers, as conda's is, lacks the name.
-_TCP_NOTSENT_LOWAT = 25
 
 _log = logging.getLogger(__name__)
 
@@ -148,8 +147,8 @@ class _Inbound:
         # The socket blocks only in an upload thread, where blocking sendfile is fastest. The event
         # loop and all reads use MSG_DONTWAIT.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * ACK_TIMEOUT_S))
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_MAX_BYTES)
+        sock.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, int(1000 * ACK_TIMEOUT_S))
         set_timeout(sock, socket.SO_SNDTIMEO, SEND_STALL_S)
         self.sock = sock
         self.acceptor = acceptor

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 
 from swarmcache.base.ids import Digest, VersionId
+from swarmcache.base.linux import O_PATH
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
 from swarmcache.core.copy_modes import CopyModes, source_mode
 from swarmcache.errors import LocalError
@@ -28,7 +29,7 @@ from swarmcache.records.manifest_files import SUFFIX, decode_manifest, manifest_
 # Counted against ``max_usage`` for each copy: the file, its manifest and one directory.
 INODES_PER_COPY = 3
 VERSION_ID_NAME = re.compile("[0-9a-f]{64}")
-_KEEP = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_KEEP = O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def object_name(version_id: VersionId) -> str:

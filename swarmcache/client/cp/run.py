@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import cache
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.linux import O_PATH
 from swarmcache.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.connection.slot import Slot
@@ -164,7 +165,7 @@ class Run:
         self._close_slot()
 
         with copy_errors("ask for a slot"):
-            directory_fd = os.open(directory, LIST | os.O_PATH)  # needs no round trip
+            directory_fd = os.open(directory, LIST | O_PATH)  # needs no round trip
         self._slots.callback(os.close, directory_fd)
 
         self._slot = Slot(self.client.connections, directory_fd, self.fault)

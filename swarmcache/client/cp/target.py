@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarmcache.base.linux import O_PATH
 from swarmcache.chunks import TIME_STEP_NS_MAX
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
@@ -106,7 +107,7 @@ class Target(Place):
                 self.directory_fd = os.open(self.directory, LIST)
             except PermissionError:  # the directory may be writable but not listable
                 self.listable = False
-                self.directory_fd = os.open(self.directory, LIST | os.O_PATH)
+                self.directory_fd = os.open(self.directory, LIST | O_PATH)
 
     def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
         """Record the existing destination. Raises CopyFailed if it must not be replaced."""

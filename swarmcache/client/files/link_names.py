@@ -18,6 +18,7 @@ import errno
 import os
 import stat
 
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX
 
 
@@ -26,7 +27,7 @@ def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tup
 
     ``link`` is a ``requested_path`` and ``source_fd`` its open target. Raises OSError.
     """
-    directory_fd = os.open(os.path.dirname(link), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    directory_fd = os.open(os.path.dirname(link), O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         directory = os.fstat(directory_fd)
         same_mount = _on_same_mount(directory_fd, source_fd)

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 
+from swarmcache.base.linux import O_PATH
 from swarmcache.core.directories.site import is_shareable
 from swarmcache.core.directories.snapshot import Entry, Segment
 from swarmcache.daemon.context import THREADS_PER_PLACE, Context
@@ -108,7 +109,7 @@ def _status_after_open(path: bytes) -> os.stat_result | None:
     The type is checked first, because opening a device has side effects. Raises OSError.
     """
     with ExitStack() as stack:
-        located_fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        located_fd = os.open(path, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
         stack.callback(os.close, located_fd)
         located = b"/proc/self/fd/%d" % located_fd
         if os.readlink(located) != path or not stat.S_ISREG(os.fstat(located_fd).st_mode):

@@ -13,6 +13,7 @@ import stat
 from collections.abc import Sequence
 from contextlib import ExitStack
 
+from swarmcache.base.linux import O_PATH
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -73,7 +74,7 @@ def _refuses(path: bytes, credentials: Credentials) -> bool:
     """
     try:
         with acting_as(credentials), ExitStack() as stack:
-            fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+            fd = os.open(path, O_PATH | os.O_CLOEXEC)
             stack.callback(os.close, fd)
             if stat.S_IFMT(os.fstat(fd).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
                 flags = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 
 from swarmcache.base.clock import boot_uuid
 from swarmcache.base.file_servers import user_mount_name
+from swarmcache.base.linux import O_PATH
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.config import Config
 from swarmcache.core.copy_modes import source_mode
@@ -163,7 +164,7 @@ class SourceExaminer:
     ) -> SourceDirectory:
         """Identify a directory that a user has opened. Raises SourceUnreadable, SourceFailed."""
         path, status = _named(fd, "the directory", client)
-        if not stat.S_ISDIR(status.st_mode) or fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_PATH:
+        if not stat.S_ISDIR(status.st_mode) or fcntl.fcntl(fd, fcntl.F_GETFL) & O_PATH:
             raise SourceUnreadable("the descriptor is not a directory that is open for reading")
         view = self._view()
         check_name(fd, path, status, view.mounts, client)
@@ -258,7 +259,7 @@ def _stat_source(
     Raises SourceUnreadable, SourceFailed.
     """
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
-    if flags & os.O_PATH or flags & os.O_ACCMODE == os.O_WRONLY:
+    if flags & O_PATH or flags & os.O_ACCMODE == os.O_WRONLY:
         raise SourceUnreadable("the descriptor is not open for reading")
     path, status = _named(fd, "the source", client)
     if not stat.S_ISREG(status.st_mode):

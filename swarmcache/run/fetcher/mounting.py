@@ -16,6 +16,7 @@ from contextlib import closing, contextmanager, suppress
 
 from swarmcache.base.globs import literal_start
 from swarmcache.base.job_mounts import add_points, read_points
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.paths import is_below, is_within
 from swarmcache.base.procfs import read_mountinfo
 from swarmcache.base.quantities import rounded_size
@@ -300,7 +301,7 @@ def _keep_automounts(points: Iterable[bytes]) -> None:
         mounts = table.current()
     for file_system in {find_mount(mounts, point.rstrip(b"/")).point for point in points}:
         with suppress(OSError):
-            os.set_inheritable(os.open(file_system, os.O_PATH), True)
+            os.set_inheritable(os.open(file_system, O_PATH), True)
 
 
 def _is_database(path: bytes) -> bool:

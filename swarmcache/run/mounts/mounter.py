@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmcache.base.copies import is_alike
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.side_by_side import side_by_side
 from swarmcache.core.directories.layout import is_in_any
@@ -198,7 +199,7 @@ class Mounter:
 @contextmanager
 def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
     """A name for an original that needs no further lookup, and that no mount hides."""
-    fd = os.open(path, os.O_PATH | flags)
+    fd = os.open(path, O_PATH | flags)
     try:
         yield b"/proc/self/fd/%d" % fd
     finally:

@@ -10,6 +10,7 @@ import os
 
 from swarmcache.base.console import report
 from swarmcache.base.job_mounts import find_record, namespace_of
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.core.run.programs import shell_candidates, task_candidates
 from swarmcache.run import system_calls
@@ -97,7 +98,7 @@ def _join(holder: int, namespace: str) -> None:
         return
 
     directory = os.getcwdb()
-    directory_fd = os.open(".", os.O_PATH)
+    directory_fd = os.open(".", O_PATH)
     system_calls.join(holder, namespace)
     try:
         os.chdir(directory)  # by name, since it may be mounted over

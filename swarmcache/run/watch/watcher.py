@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from typing import NoReturn
 
+from swarmcache.base.linux import O_TMPFILE
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import unescaped
 from swarmcache.core.run import name_watch, watch
@@ -99,7 +100,7 @@ class Watcher:
     def _has_failed(self, disk: bytes) -> bool:
         """Probe a disk with a file that has no name. A read could come from the page cache."""
         try:
-            os.close(os.open(disk, os.O_TMPFILE | os.O_WRONLY, 0o600))
+            os.close(os.open(disk, O_TMPFILE | os.O_WRONLY, 0o600))
         except OSError as error:
             if error.errno == errno.EROFS:  # ext4 turns read-only when its device fails
                 return disk in self._writable_disks

@@ -20,6 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.paths import is_below, with_ancestors
 from swarmcache.base.surroundings import REQUESTED, Surroundings
@@ -194,7 +195,7 @@ class Search:
         """Drop a directory's unchanged files, which are nearly all, at the least cost."""
         if self._may_be_moved(directory, since_ns):  # its files keep their times
             since_ns = 0
-        fd = os.open(directory, os.O_PATH)
+        fd = os.open(directory, O_PATH)
         try:
             for count, entry in enumerate(entries):
                 if not count % _PROGRESS_ENTRIES:

@@ -18,6 +18,7 @@ import time
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.confined import UNREACHABLE, link_descriptor, open_within
+from swarmcache.base.linux import O_TMPFILE
 from swarmcache.runtime.server_stat import refresh_attributes
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -35,8 +36,7 @@ CHANGED = -1  # the result of ``read_sources`` for a file that lacks its marks
 
 # O_NONBLOCK, because the name may have become a FIFO.
 FILE = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY | os.O_NOFOLLOW | os.O_NONBLOCK
-# conda-forge builds Python against headers that lack O_TMPFILE.
-_NAMELESS = os.O_WRONLY | os.O_CLOEXEC | getattr(os, "O_TMPFILE", 0o20000000 | os.O_DIRECTORY)
+_NAMELESS = os.O_WRONLY | os.O_CLOEXEC | O_TMPFILE
 _COPY_UNREADABLE = (errno.EIO, errno.ENXIO, errno.EAGAIN, *UNREACHABLE)
 
 
