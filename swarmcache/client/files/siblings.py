@@ -27,7 +27,7 @@ from swarmcache.client.calls.threads import GRACE_S, side_by_side, time_left_s
 from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.files.link_names import is_our_link, replace_link
-from swarmcache.client.files.source import open_source, requested_path
+from swarmcache.client.files.source import lacks_descriptor, open_source, requested_path
 from swarmcache.errors import SourceUnreadable, SwarmcacheError
 
 # Entries checked beside a first copy of a file. Checking all would make it quadratic to fetch a
@@ -85,9 +85,7 @@ class Siblings:
 
     def _renew(self, names: Iterable[bytes]) -> bool:
         """Replace or update the outdated copies among these, and return whether there were any."""
-        differing: Differing = {}
-        for found in side_by_side(self._compare_in_time, names):
-            differing |= found
+        differing = self._compare_all(list(names))
 
         replicas = self._have_replaced(differing)
         finished = side_by_side(lambda path: _finish_link(path, *differing[path]), differing)
@@ -107,7 +105,20 @@ class Siblings:
         trees = {path: os.path.dirname(path) for path in paths}
         return Exchanges(self._connections, paths, time_left_s(self._end_s), None, trees).run()
 
-    def _compare_in_time(self, name: bytes) -> Differing:
+    def _compare_all(self, names: list[bytes]) -> Differing:
+        """Compare entries side by side, and then one by one those that got no descriptor."""
+        outcomes = side_by_side(self._compare_in_time, names)
+
+        differing: Differing = {}
+        for name, outcome in zip(names, outcomes, strict=True):
+            found = self._compare_in_time(name) if outcome is None else outcome
+            if found is None:
+                self._new.reason = "cannot check the copies beside it: too many files are open"
+            else:
+                differing |= found
+        return differing
+
+    def _compare_in_time(self, name: bytes) -> Differing | None:
         if time.monotonic() >= self._end_s + GRACE_S:
             return {}
         try:
@@ -115,8 +126,11 @@ class Siblings:
         except FileNotFoundError:  # removed by the daemon or by another client
             return {}
 
-    def _compare(self, name: bytes) -> Differing:
-        """What must be replaced for an entry to show its source. Raises OSError."""
+    def _compare(self, name: bytes) -> Differing | None:
+        """What must be replaced for an entry to show its source. Raises OSError.
+
+        None if no descriptor is free to open the source.
+        """
         path = os.path.join(self._directory, name)
         if name == self._name or path in self._current or name.startswith(LINK_PREFIX.encode()):
             return {}
@@ -130,6 +144,8 @@ class Siblings:
         try:
             source = open_source(source_path)  # unlike stat, open revalidates on NFS
         except SourceUnreadable as error:
+            if lacks_descriptor(error):
+                return None
             is_gone = isinstance(error.__cause__, FileNotFoundError)
             is_dangling_link = is_link and os.path.islink(source_path)
             return this_entry if is_gone and not is_dangling_link else {}

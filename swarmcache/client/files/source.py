@@ -59,7 +59,7 @@ class NotOpened:
 
     def __init__(self, asked: bytes, error: SourceUnreadable) -> None:
         self.is_denied = is_denied(error)
-        self.lacks_fd = getattr(error.__cause__, "errno", 0) in (errno.EMFILE, errno.ENFILE)
+        self.lacks_fd = lacks_descriptor(error)
 
         kind = NoFile if not self.lacks_fd and is_directory(asked) else Answer
         self.answer = kind(asked, requested_path(asked), usable=self.lacks_fd, reason=str(error))
@@ -114,6 +114,11 @@ def _open_into(fds: list[int], path: bytes, flags: int) -> None:
     After a plain ``os.open``, a signal handler that raises before the assignment would leak it.
     """
     fds.extend(map(os.open, [path], [flags]))
+
+
+def lacks_descriptor(error: SourceUnreadable) -> bool:
+    """Whether the open failed because too many files are open."""
+    return getattr(error.__cause__, "errno", 0) in (errno.EMFILE, errno.ENFILE)
 
 
 def is_denied(error: SourceUnreadable) -> bool:

@@ -1,8 +1,10 @@
 """``get FILE`` keeps the name of a symbolic link, and leaves no outdated copy beside a new one."""
 
+import errno
 import os
 import subprocess
 import tempfile
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -380,3 +382,26 @@ def test_an_older_file_of_a_job_does_not_make_each_first_copy_check_all(client, 
         get(client, file)
 
     assert set(compared) == {"first", "own"}
+
+
+@pytest.mark.parametrize("lasts", [False, True])
+def test_a_lack_of_descriptors_keeps_no_outdated_copy_unnoticed(
+    client, tmp_path, monkeypatch, lasts
+):
+    data, *parts = (write(tmp_path / name, "old") for name in ("data", "a", "b", "c"))
+    copies = [get(client, path) for path in (data, *parts)]
+    for path in (data, *parts):
+        write(path, "newer")
+    attempts, real_open = Counter(), os.open
+
+    def crowded_open(path, *arguments, **keywords):
+        attempts[path] += 1
+        if path in map(bytes, parts) and (lasts or attempts[path] == 1):
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        return real_open(path, *arguments, **keywords)
+
+    monkeypatch.setattr(os, "open", crowded_open)
+    answer = client.get(data)
+
+    assert lasts or {copy.read_text() for copy in copies} == {"newer"}
+    assert ("too many files are open" in "".join(answer.complaints())) == lasts
