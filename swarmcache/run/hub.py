@@ -32,8 +32,13 @@ _REDIRECTED = (
 def pinned(each: Input, environ: Mapping[str, str]) -> Input:
     """Resolve the commit, and download what is missing. Raises SourceUnreadable."""
     meter, what = Meter(), f"downloading {os.fsdecode(each.path)}"
+
+    def show(done_bytes: int, total_bytes: int) -> None:
+        meter.show(Figures(what, done_bytes, total_bytes))
+
     try:
-        found = pin(each.path, environ, lambda *counts: meter.show(Figures(what, *counts)))
+        # A mount shows the Hub cache as it is, so the job lacks only what it would lack anyway.
+        found = pin(each.path, environ, show, accepts_part=each.kind is Kind.MOUNT)
     finally:
         meter.clear()
     if found.warning:

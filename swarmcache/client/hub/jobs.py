@@ -70,10 +70,17 @@ class _Layout(msgspec.Struct):
     libraries: list[str] = []  # those of ``LIBRARY_VARIABLES`` that are set
 
 
-def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None = None) -> Pinned:
+def pin(
+    name: bytes,
+    environ: Mapping[str, str],
+    on_download: OnDownload | None = None,
+    *,
+    accepts_part: bool = False,
+) -> Pinned:
     """Resolve the commit and download what is missing. Raises SourceUnreadable.
 
     ``on_download`` runs in the calling thread. A signal handler that raises stops the download.
+    ``accepts_part``: see ``Resolver``.
     """
     variables = Variables(environ)
 
@@ -81,7 +88,7 @@ def pin(name: bytes, environ: Mapping[str, str], on_download: OnDownload | None 
     # So the two byte counts of the progress travel as a tuple.
     def resolve(report: Callable[[tuple[int, int]], None] | None) -> Pinned:
         on_progress = None if report is None else lambda done, total: report((done, total))
-        resolver = Resolver([parse(name)], variables, None, on_progress)
+        resolver = Resolver([parse(name)], variables, None, on_progress, accepts_part=accepts_part)
         (result,) = resolver.resolve()
         if isinstance(result, SourceUnreadable):
             raise result

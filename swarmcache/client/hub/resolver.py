@@ -1,6 +1,7 @@
 """Turns ``hf://`` names into paths on the shared file system, and downloads what is missing.
 
-Invariant: a path is returned only if it has every selected file that the commit is known to have.
+Invariant: a path is returned only if it has every selected file that the commit is known to have,
+unless the caller accepts a part. The result then has a warning.
 """
 
 from __future__ import annotations
@@ -65,7 +66,8 @@ class Resolver:
 
     ``end_s``: a deadline on the monotonic clock. ``thorough``: ``stat`` each file, to find blobs
     that were deleted or cut short. Without it the caller must check the copy, which spares the file
-    server a ``stat`` per file and rank.
+    server a ``stat`` per file and rank. ``accepts_part``: files that cannot be downloaded are left
+    out, as long as a name has others.
     """
 
     def __init__(
@@ -76,12 +78,14 @@ class Resolver:
         on_download: OnDownload | None = None,
         *,
         thorough: bool = True,
+        accepts_part: bool = False,
     ) -> None:
         self._names, self._first = names, names[0]
         self._variables = variables
         self._end_s = end_s
         self._on_download = on_download
         self._thorough = thorough
+        self._accepts_part = accepts_part
         self._repository = Repository(variables.cache, self._first.folder)
         self._writable = self._repository.is_writable()
         self._coordination = Coordination(self._repository, variables, writable=self._writable)
@@ -111,13 +115,21 @@ class Resolver:
             missing = self._missing(commit, wanted, self._repository.present(commit))
 
         results: list[Resolved | SourceUnreadable] = []
+        listed = tree is not None
         for name, selection in zip(self._names, selections, strict=True):
+            lacking = [file for file in selection if file in missing]
+            available = {file: size for file, size in selection.items() if file not in missing}
             if not selection:
-                results.append(self._nothing_selected(name, listed=tree is not None))
-            elif lacking := [file for file in selection if file in missing]:
-                results.append(failure or self._lacks(name, lacking))
+                results.append(self._nothing_selected(name, listed=listed))
+            elif not lacking:
+                results.append(self._resolved(name, commit, selection, listed=listed))
+            elif available and self._accepts_part:
+                cause = failure or self._lacks(name, lacking)
+                warning = f"{cause.problem}; using the files that are there"
+                results.append(self._resolved(name, commit, available, warning, listed=listed))
             else:
-                results.append(self._resolved(name, commit, selection, listed=tree is not None))
+                results.append(failure or self._lacks(name, lacking))
+
         if not missing and wanted:
             self._publish(commit)
         return results
@@ -319,11 +331,17 @@ class Resolver:
     # --- results ----------------------------------------------------------------------------------
 
     def _resolved(
-        self, name: HubName, commit: str, selection: dict[str, int | None], *, listed: bool
+        self,
+        name: HubName,
+        commit: str,
+        selection: dict[str, int | None],
+        warning: str = "",
+        *,
+        listed: bool,
     ) -> Resolved:
         """Build the result for a name. ``listed``: the commit's full list of files is known."""
         path = os.path.join(self._repository.snapshot(commit), name.path).rstrip("/")
-        warnings = [self._warning]
+        warnings = [self._warning, warning]
         if not listed and self._repository.unfinished():
             warnings.append("files may be missing, since a download has not finished")
         if name.has_patterns:

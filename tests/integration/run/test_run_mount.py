@@ -68,11 +68,13 @@ def test_each_kind_of_path_is_mounted_and_nothing_else(tmp_path):
     put(nfs, "file", "dir/a/b", "idx.1", "idx_2", "s1.tar", "s2.tar", "x.npy", "y.npy", "listed")
     put(nfs, "other", "idx2")
     (tmp_path / "all.bundle").write_text(f"{nfs}/listed\n")
-    fill_cache(nfs / "hub", {"config": b"{}", "weights": os.urandom(LARGE)})
+    model = {"config": b"{}", "weights": os.urandom(LARGE), "README.md": b"not downloaded"}
+    fill_cache(nfs / "hub", model, without=["README.md"])
+    hub = {"HF_HUB_CACHE": str(nfs / "hub"), "HF_HUB_OFFLINE": "1"}
     paths = ["nfs/file", "nfs/dir", "nfs/idx", "nfs/s*.tar", "all.bundle", "hf://org/model", "typo"]
     options = [*(f"--mount={each}" for each in paths), "--mount", "nfs/x.npy", "nfs/y.npy"]
 
-    originals, said = originals_under(tmp_path, *options, HF_HUB_CACHE=str(nfs / "hub"))
+    originals, said = originals_under(tmp_path, *options, **hub)
 
     assert {it for it in originals if "/refs/" not in it and "/trees/" not in it} == {
         "other",

@@ -57,6 +57,17 @@ def test_a_partial_snapshot_serves_only_the_names_that_it_has(cache, environ):
         pin(NAME + b"?include=*.gguf", environ)
 
 
+@pytest.mark.parametrize("patterns", [b"", b"?exclude=*.txt"])
+def test_a_caller_that_accepts_a_part_gets_the_files_that_are_there(cache, environ, patterns):
+    fill_cache(cache, FILES | {"README.md": b"text"}, without=["README.md"])
+
+    pinned = pin(NAME + patterns, environ, accepts_part=True)
+
+    assert content(pinned) == FILES and "lacks README.md" in pinned.warning
+    with pytest.raises(SourceUnreadable, match="lacks README"):
+        pin(NAME + b"/README.md", environ, accepts_part=True)
+
+
 def test_the_remedy_does_not_depend_on_the_name_of_the_missing_file(cache, environ):
     fill_cache(cache, FILES | {"it": b"Italian"}, without=["it"])
     with pytest.raises(SourceUnreadable, match="exclude=GLOB"):
