@@ -55,12 +55,17 @@ SETTINGS = {
 SETTING_NAMES = {name for settings in SETTINGS.values() for name in settings}
 
 
+def is_setting(key: Key) -> bool:
+    """Whether this release has a setting with that key."""
+    length = 3 if key[0] == "file_servers" else 2
+    return len(key) == length and key[-1] in SETTINGS.get(key[0], {})
+
+
 def find_setting(key: Key, place: str) -> Setting:
     """Look up a setting. Raises ConfigError, which names the ``place`` where the key was given."""
-    setting = SETTINGS.get(key[0], {}).get(key[-1])
-    if setting is None or len(key) != (3 if key[0] == "file_servers" else 2):
+    if not is_setting(key):
         raise unknown_key(key, place)
-    return setting
+    return SETTINGS[key[0]][key[-1]]
 
 
 def unknown_key(key: Key, place: str) -> ConfigError:

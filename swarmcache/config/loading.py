@@ -1,5 +1,8 @@
 """Parses and validates the raw values, and builds a ``Config``.
 
+A site's file may be written for a later release than a user's client. So clients ignore its unknown
+tables and keys, and leave it to the servers and ``doctor`` to reject a typo.
+
 Invariant: a ``Config`` returned by ``load`` is complete and valid, and without a secret it has only
 loopback addresses.
 """
@@ -73,7 +76,15 @@ def load_with_origins(
     uid: int | None = None,
 ) -> Loaded:
     """Like ``load``, for callers that show warnings or origins."""
-    reader = _Reader(options, environ, config_file, uid)
+    return _load_all(_Reader(options, environ, config_file, uid))
+
+
+def load_for_client(environ: Mapping[str, str], config_file: Path | None = None) -> Config:
+    """Like ``load``, but ignore the unknown names in the file."""
+    return _load_all(_Reader({}, environ, config_file, None, ignore_unknown=True)).config
+
+
+def _load_all(reader: _Reader) -> Loaded:
     values = {key: reader.value(key) for key in reader.given}
     advertise, listen = ("daemon", "advertise"), values.get(("daemon", "listen"))
     if values.get(advertise) and listen:  # without a port, it has that of ``listen``
@@ -87,12 +98,18 @@ def load_with_origins(
     return Loaded(config, reader.given, reader.warnings)
 
 
-def load_setting(key: Key, environ: Mapping[str, str], config_file: Path | None = None) -> Any:
-    """Return one setting, or None if nothing sets it. Raises ConfigError.
+def load_setting(
+    key: Key,
+    environ: Mapping[str, str],
+    config_file: Path | None = None,
+    *,
+    ignore_unknown: bool = True,
+) -> Any:
+    """Return one setting for a client, or None if nothing sets it. Raises ConfigError.
 
     The other values are not parsed, because they may use variables that only a server has.
     """
-    reader = _Reader({}, environ, config_file, None)
+    reader = _Reader({}, environ, config_file, None, ignore_unknown=ignore_unknown)
     given = reader.given.get(key)
     return reader.value(key) if given and given.origin != "default" else None
 
@@ -114,6 +131,8 @@ class _Reader:
         environ: Mapping[str, str],
         config_file: Path | None,
         uid: int | None,
+        *,
+        ignore_unknown: bool = False,
     ) -> None:
         self._environ = environ
         self._uid = os.getuid() if uid is None else uid
@@ -122,7 +141,7 @@ class _Reader:
         self.file = Path(name) if name else None
         self.given = {
             **from_defaults(self._uid),
-            **(from_file(self.file) if self.file else {}),
+            **(from_file(self.file, ignore_unknown=ignore_unknown) if self.file else {}),
             **from_environment(environ),
             **from_options(options),
         }

@@ -14,7 +14,15 @@ from swarmcache.base.locations import (
     default_socket_candidates,
     default_state_dir,
 )
-from swarmcache.config.keys import SETTINGS, Key, find_setting, format_key, show_value, unknown_key
+from swarmcache.config.keys import (
+    SETTINGS,
+    Key,
+    find_setting,
+    format_key,
+    is_setting,
+    show_value,
+    unknown_key,
+)
 from swarmcache.config.schema import SECTIONS
 from swarmcache.config.toml_file import read_tables
 from swarmcache.errors import ConfigError
@@ -58,8 +66,18 @@ def from_defaults(uid: int) -> dict[Key, Given]:
     return {key: Given(value, "default", Path("/"), "default") for key, value in defaults.items()}
 
 
-def from_file(file: Path) -> dict[Key, Given]:
-    values = _flatten(read_tables(file), str(file))
+def from_file(file: Path, *, ignore_unknown: bool = False) -> dict[Key, Given]:
+    """The values in a settings file. Raises ConfigError.
+
+    ``ignore_unknown``: leave out the tables and keys that this release does not have.
+    """
+    tables = read_tables(file)
+    if ignore_unknown:
+        known = {name: table for name, table in tables.items() if name in SECTIONS}
+        values = [(key, value) for key, value in _flatten(known, str(file)) if is_setting(key)]
+    else:
+        values = list(_flatten(tables, str(file)))
+
     base = Path(os.path.abspath(file)).parent
     return {key: Given(value, str(file), base, "file") for key, value in values}
 

@@ -48,10 +48,10 @@ def settings_require_encryption() -> bool:
     has_file = find_config_file(os.environ, os.geteuid(), os.path.exists) is not None
     if not (has_file or any("ENCRYPTION" in name.upper() for name in os.environ)):
         return False
-    from swarmcache.config import load
+    from swarmcache.config.loading import load_for_client
 
     try:
-        return load({}, os.environ).cluster.encryption == "require"
+        return load_for_client(os.environ).cluster.encryption == "require"
     except ConfigError:  # the agents report it
         return False
 

@@ -30,6 +30,7 @@ from swarmcache.base.quantities import (
 )
 from swarmcache.base.units import format_duration, format_size, parse_count, parse_rate
 from swarmcache.config import SECTIONS, Config, DiskLimit, HostPort, load, load_secrets
+from swarmcache.config.loading import load_for_client, load_setting
 from swarmcache.errors import ConfigError
 
 NO_FILE = Path("/dev/null")
@@ -738,3 +739,22 @@ def test_a_secret_must_be_an_existing_regular_file(tmp_path: Path) -> None:
         load_secrets(tmp_path)
     with pytest.raises(ConfigError, match="No such file"):
         load_secrets(tmp_path / "missing")
+
+
+@pytest.mark.parametrize(
+    "later",
+    ["later = 1", "[later]", "[[later.a]]", "[site]\nlater = 1", "[file_servers.a]\nlater = 1"],
+)
+def test_only_clients_ignore_the_settings_of_a_later_release(tmp_path: Path, later: str) -> None:
+    file = write(tmp_path / "config.toml", f"{later}\n[cf]\nstrict = true")
+
+    assert load_setting(("cf", "strict"), {}, file) is True
+    assert load_for_client({}, file).cf.strict
+    assert "there is no such setting" in error_of(file=file)
+
+
+def test_a_client_rejects_a_wrong_value_and_a_misspelt_variable(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="expected"):
+        load_setting(("cf", "strict"), {}, write(tmp_path / "config.toml", "cf.strict = 'x'"))
+    with pytest.raises(ConfigError, match="no such setting"):
+        load_setting(("cf", "strict"), {"SWARMCACHE_CF__STRIKT": "true"}, NO_FILE)

@@ -433,6 +433,9 @@ def connect(
                 remedy = ""
                 if wait and (connection := _successor_at(path)):
                     return connection
+
+    if not (socket_path or _sockets_of_variable()):
+        configured_socket(config_file, ignore_unknown=False)  # a misspelt key may be the cause
     text = f"no daemon answers ({'; '.join(problems)})"
     raise DaemonUnavailable(text, remedy=remedy, reason_code=ReasonCode.NO_DAEMON)
 
@@ -500,7 +503,7 @@ def _expanded(path: bytes) -> bytes:
     return os.fsencode(expand_path(os.fsdecode(path), os.environ, os.getuid()))
 
 
-def configured_socket(config_file: bytes | None) -> bytes | None:
+def configured_socket(config_file: bytes | None, *, ignore_unknown: bool = True) -> bytes | None:
     """Return the socket named in the settings. Raises DaemonUnavailable if they are invalid.
 
     Parsing the settings takes longer than a cache hit, so it is skipped unless they mention the
@@ -525,7 +528,8 @@ def configured_socket(config_file: bytes | None) -> bytes | None:
     try:
         named = Path(os.fsdecode(file)) if file else None
         # The variable may name the swarm of another job.
-        found = load_setting(("daemon", "socket"), {**os.environ, "SWARMCACHE_SOCKET": ""}, named)
+        environ = {**os.environ, "SWARMCACHE_SOCKET": ""}
+        found = load_setting(("daemon", "socket"), environ, named, ignore_unknown=ignore_unknown)
     except ConfigError as error:
         raise DaemonUnavailable(str(error)) from error
     return os.fsencode(found) if found else None

@@ -26,10 +26,10 @@ def referring_to_nodes(config_file: Path | None) -> Iterator[None]:
 
 def _is_head_only(config_file: Path | None) -> bool:
     from swarmcache.commands.doctor.head_checks import daemon_traces, is_head
-    from swarmcache.config import load
+    from swarmcache.config.loading import load_for_client
 
     try:
-        config = load({}, os.environ, config_file)
+        config = load_for_client(os.environ, config_file)
     except ConfigError:
         return False
     return is_head(config) and not daemon_traces(config)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from swarmcache.client.connection.local_socket import standing_sockets
 from swarmcache.config import Config, load
-from swarmcache.errors import ConfigError, DaemonUnavailable, RemoteError
+from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode, RemoteError
 from swarmcache.net.direct import is_this_host, tracker_status
 from swarmcache.protocol.status import Cluster
 
@@ -24,8 +24,14 @@ def ask_tracker_instead(
         raise no_daemon
     try:
         config = load({}, os.environ, config_file)
-    except ConfigError:
-        raise no_daemon from None
+    except ConfigError as error:
+        if no_daemon.reason_code != ReasonCode.NO_DAEMON:  # it has a cause of its own
+            raise no_daemon from None
+        raise DaemonUnavailable(
+            f"{no_daemon.problem}, and the settings are unusable: {error.problem}",
+            remedy=error.remedy,
+        ) from error
+
     sockets = standing_sockets(None, os.fsencode(config_file) if config_file else None)
     if any(map(os.path.lexists, sockets)) or not is_this_host(config.cluster.tracker):
         raise no_daemon
@@ -33,8 +39,11 @@ def ask_tracker_instead(
         return config, tracker_status(config)
     except ConfigError as error:
         raise DaemonUnavailable(
-            f"{no_daemon}, and asking the tracker needs the cluster's secret: {error.problem}",
+            f"{no_daemon.problem}, and asking the tracker needs the cluster's secret:"
+            f" {error.problem}",
             remedy=error.remedy or "run this as root or the secret's owner, or on a node",
         ) from error
     except RemoteError as error:
-        raise DaemonUnavailable(f"{no_daemon}, and asking the tracker failed: {error}") from error
+        raise DaemonUnavailable(
+            f"{no_daemon.problem}, and asking the tracker failed: {error}"
+        ) from error

@@ -111,6 +111,20 @@ def test_the_head_node_needs_the_secret(on_head: Run, tmp_path: Path, command: s
     assert "asking the tracker failed" in err and "secret" in err
 
 
+@pytest.mark.parametrize("typo", ["rak", "sockets"])
+def test_without_a_daemon_status_names_a_typo_in_the_settings(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], typo: str
+) -> None:
+    config = tmp_path / "head.toml"
+    config.write_text(f'[daemon]\nsocket = "{tmp_path}/daemon.sock"\n{typo} = "a"\n')
+
+    assert run(["status", f"--config={config}"]) == 1
+
+    said = capfd.readouterr().err
+    assert said.count(f"daemon.{typo}: there is no such setting") == 1
+    assert "swarmcache run" not in said
+
+
 def test_without_a_secret_only_root_lists_replicas_directly(
     on_head: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
