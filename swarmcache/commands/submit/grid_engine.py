@@ -15,6 +15,7 @@ import shutil
 from swarmcache.commands.submit.grid_engine_requests import Requests, read_requests
 from swarmcache.commands.submit.job_script import NoPreference
 from swarmcache.commands.submit.scheduler import Placement, Rankings, Scheduler, query
+from swarmcache.core.run.changed_variables import callers_variables
 
 NODES_MAX = 32  # keeps the option short
 
@@ -91,5 +92,6 @@ class GridEngine(Scheduler):
 
 def _is_debian_wrapper(qsub: str) -> bool:
     """Return whether a program is Debian's wrapper for Grid Engine, which sets SGE_ROOT itself."""
-    path = os.path.realpath(shutil.which(qsub) or qsub)
+    search_path = callers_variables(os.environ).get("PATH")  # without the wrapper of ``run``
+    path = os.path.realpath(shutil.which(qsub, path=search_path) or qsub)
     return os.path.basename(path) == "gridengine-wrapper"

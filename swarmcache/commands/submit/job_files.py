@@ -38,6 +38,7 @@ from threading import Thread
 
 from swarmcache.client.calls.threads import call, side_by_side
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
+from swarmcache.core.run.changed_variables import callers_variables
 
 # Programs that have no option or command for writing.
 TOOLS = (
@@ -133,7 +134,7 @@ class DryRun:
     def _environment(self, variables: Mapping[str, str], cds_done: int) -> dict[str, str]:
         own = {
             name: value
-            for name, value in os.environ.items()
+            for name, value in callers_variables(os.environ).items()
             if not _UNSAFE_VARIABLES.fullmatch(name)
         }
         return {

@@ -12,6 +12,7 @@ from functools import partial
 from swarmcache.base.console import report
 from swarmcache.base.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 from swarmcache.client.hub.variables import RUN_VARIABLE
+from swarmcache.core.run.changed_variables import names_in_record, record_of
 from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.coordinator.exports import with_exports
 from swarmcache.run.inputs import ENVIRONMENT, misspelt, substituted
@@ -66,10 +67,14 @@ def invocation(
 
     # srun must pass all new and changed variables on to the tasks.
     changed = {name for name, value in job_environ.items() if environ.get(name) != value}
+    changed |= names_in_record(changed)
     changed |= job_environ.keys() & {_COMMAND_VARIABLE}
     words, job_environ = with_exports(
         substituted(command, paths), job_environ, {"PATH", *own, *paths, *changed}
     )
+
+    # A job that the command submits gets the caller's variables, but must still find swarmcache.
+    job_environ |= record_of({**environ, **_own_command(environ)}, job_environ)
 
     if has_wrappers and words[0].endswith("/srun"):  # it bypasses the wrapper
         words[1:] = srun.rewritten(words[1:], job_environ)

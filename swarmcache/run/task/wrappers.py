@@ -1,4 +1,4 @@
-"""Puts the wrappers of Slurm's and Apptainer's commands first in a job's ``PATH``.
+"""Puts the wrappers of the schedulers' and Apptainer's commands first in a job's ``PATH``.
 
 A wrapper is there only if its program is, because scripts test for that with ``command -v``.
 """
@@ -12,17 +12,19 @@ from collections.abc import Mapping
 from swarmcache.run.task.interpreter import interpreter_variables
 
 BINDS_VARIABLE = "_SWARMCACHE_BINDS"  # what ``run`` adds to containers: SOURCE:DESTINATION,...
-_CONTAINER_PROGRAMS = ("apptainer", "singularity")  # each has a directory of its name
+# Each of these has a directory of its name. Slurm's programs share "bin".
+_CONTAINER_PROGRAMS = ("apptainer", "singularity")
+_SUBMITTING_PROGRAMS = ("qsub", "bsub")
 
 
 def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """The variables with which a job that has ``environ`` uses the wrappers."""
     search_path = environ["PATH"]
     variables = {}
-    if BINDS_VARIABLE in environ:
-        for program in _CONTAINER_PROGRAMS:
-            if shutil.which(program, path=search_path):
-                search_path = _with_first(program, search_path)
+    container_programs = _CONTAINER_PROGRAMS if BINDS_VARIABLE in environ else ()
+    for program in (*_SUBMITTING_PROGRAMS, *container_programs):
+        if shutil.which(program, path=search_path):
+            search_path = _with_first(program, search_path)
 
     if shutil.which("srun", path=search_path):
         search_path = _with_first("bin", search_path)

@@ -12,6 +12,7 @@ import pytest
 
 from swarmcache.commands.submit.job_files import DryRun, rewrite
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
+from swarmcache.core.run.changed_variables import record_of
 from testbed.box import wait_until
 
 pytestmark = pytest.mark.slow
@@ -322,3 +323,13 @@ def test_rewriting_is_fast_for_any_text(piece: bytes) -> None:
 )
 def test_only_redirections_are_rewritten(text: bytes, rewritten: bytes) -> None:
     assert rewrite(text) == rewritten
+
+
+def test_inside_run_the_script_sees_the_callers_variables(
+    dry_run: LookInto, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changed = {"FILE": f"{data}/b"}
+    for name, value in (changed | record_of({"FILE": f"{data}/a"}, changed)).items():
+        monkeypatch.setenv(name, value)
+
+    assert dry_run("cf $FILE") == ["a"]
