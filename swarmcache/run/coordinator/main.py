@@ -55,7 +55,7 @@ from swarmcache.run.workspace.places import socket_places
 
 _READ_ONLY_HINT = (
     "mounted files are read-only: if the command failed with 'Read-only file system' or 'Device or"
-    " resource busy', name all that it writes, recent work included, with --writable PATH"
+    " resource busy', name all that it writes, recent work included, with --exclude PATH"
 )
 
 
