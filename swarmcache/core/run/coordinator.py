@@ -485,9 +485,7 @@ class Coordinator:
             case messages.Repeated():
                 node.repeated_bytes = message.size_bytes
             case messages.Totals():
-                message.cache_bytes = max(0, message.cache_bytes - node.repeated_bytes)
-                # An agent counts what another job's daemon has served, before its own took over.
-                message.cache_bytes += node.totals.cache_bytes if node.totals else 0
+                message.cache_bytes = _cache_bytes(node, message)
                 node.totals = message
             case messages.Exited() if node.launched or not launcher.has_fallback:
                 why = node.output if node.launched else f"{_NO_AGENT} ({node.output})"
@@ -510,3 +508,16 @@ class Coordinator:
         if self.phase > Phase.STARTING and not node.failure:
             self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
         node.failure = node.failure or reason
+
+
+def _cache_bytes(node: _Node, totals: messages.Totals) -> int:
+    """What a node's job has got from the cache, given the totals that have just arrived.
+
+    The hits of a daemon that jobs share are not all this job's. Its agent then sends totals first,
+    with the size of its inputs, of which the cache has supplied what was not transferred.
+    """
+    if node.totals is None:
+        return max(0, totals.cache_bytes - node.repeated_bytes)
+
+    transferred_bytes = totals.file_server_bytes + totals.peers_bytes
+    return max(0, node.totals.cache_bytes - transferred_bytes)

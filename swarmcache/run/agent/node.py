@@ -265,7 +265,8 @@ class Node:
         self._views.release()
         self._shared_links.leave(Surroundings(self._links).paths[LINKED])
 
-        if self._is_guest:
+        has_served_others = self.has_daemon and self._shared and self._shared.had_other_members()
+        if self._is_guest or has_served_others:  # no daemon has counted the hits of this job alone
             send(messages.Totals(0, 0, self.fetcher.size_bytes, 0, []))
         elif self.fetcher.repeated_bytes:
             send(messages.Repeated(self.fetcher.repeated_bytes))

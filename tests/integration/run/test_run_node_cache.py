@@ -163,6 +163,14 @@ def test_the_summary_counts_the_hits_of_the_job_but_not_the_scan_before_a_switch
     assert "105 B from the file server, 0 B from peers and 5 B from the cache" in job.end()
 
 
+@pytest.mark.usefixtures("user_namespaces")
+def test_the_summary_does_not_count_the_hits_of_another_job(start):
+    first, second = (start("--mount=model", "--mount=set") for _ in range(2))
+
+    assert "got 0 B from the file server, 0 B from peers and 10 B from the cache" in second.end()
+    assert "got 10 B from the file server, 0 B from peers and 0 B from the cache" in first.end()
+
+
 def test_a_late_directory_that_stays_the_original_hides_no_write_beside_a_file(start, tmp_path):
     for name in ("project/data", "other/last"):
         (tmp_path / name).mkdir(parents=True)
