@@ -18,10 +18,10 @@ TRAIN = """
 import glob, os, time
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 for epoch in range(4):  # on a busy machine, the observer may miss the first
-    open(os.path.join(ROOT, "models", "base"), "rb").read()
-    open(ROOT + "/results/last", "rb").read()
-    for sample in glob.glob(ROOT + "/sets/train/*/*"):
-        open(sample, "rb").read()
+    paths = [ROOT + "/models/base", ROOT + "/results/last", *glob.glob(ROOT + "/sets/train/*/*")]
+    files = [open(path, "rb") for path in paths]  # they stay open, so that a sample shows them
+    for file in files:
+        file.read()
     time.sleep(0 if os.environ.get("IS_FULL_JOB") else 1)
 for step in range(20):
     open(f"{ROOT}/results/{step}", "wb").write(bytes(100_000))

@@ -1,7 +1,7 @@
 """Sums up what a job has read from file servers, and judges whether to mount it. Pure logic.
 
-Invariant: a path is offered only if it is an environment or was measured completely, and no node
-has seen a write or a recent change in it.
+Invariant: a path is offered only if its reads are attributed to the job, it is an environment or
+was measured completely, and no node has seen a write or a recent change in it.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ class Verdict(IntEnum):
     NARROW_JOB = auto()
     LITTLE_READ = auto()
     UNMEASURED = auto()
+    UNATTRIBUTED = auto()
 
 
 class Finding(NamedTuple):
@@ -48,11 +49,23 @@ def findings(reads: Sequence[ServerReads], is_input: Callable[[bytes], bool]) ->
     return _Reads(reads, is_input).findings()
 
 
+def _is_attributed(found: Finding) -> bool:
+    return found.verdict is not Verdict.UNATTRIBUTED
+
+
+def _with_directories(attributed: set[bytes]) -> set[bytes]:
+    """These paths, and each directory that can stand for its entries with such paths."""
+    entries = {above for path in attributed for above in with_ancestors(path)}
+    counts = Counter(map(parent_of, entries))
+    return attributed | {directory for directory in counts if counts[directory] >= ENTRIES_MIN}
+
+
 class _Reads:
     """The reads of all nodes. A file counts once for each node that has opened it."""
 
     def __init__(self, reads: Sequence[ServerReads], is_input: Callable[[bytes], bool]) -> None:
         self._read_max_bytes = sum(node.read_max_bytes for node in reads)
+        self._attributed = _with_directories({path for node in reads for path in node.attributed})
         self._extents: dict[bytes, Extent] = {}
         self._written = {path for node in reads for path in node.written}
         self._changed: set[bytes] = set()  # with the directories above
@@ -111,21 +124,28 @@ class _Reads:
     def _at(self, path: bytes) -> list[Finding]:
         """The findings at or below a directory.
 
-        A directory replaces those below it if it is offered, or if they are too many or none.
+        A directory replaces those below it if it is offered, or if they are too many or none. One
+        that is not attributed to the job replaces only unattributed ones, from enough entries.
         """
         if self._read_bytes[path] < WEIGHT_MIN_BYTES:
             return []
 
         subdirectories, files = self._subdirectories[path], self._large_files[path]
-        below = [Finding(self._verdict(file), file) for file in files]
-        below += [found for subdirectory in subdirectories for found in self._at(subdirectory)]
+        by_entry = [[Finding(self._verdict(file), file)] for file in files]
+        by_entry += map(self._at, subdirectories)
+        below = [found for of_entry in by_entry for found in of_entry]
         if len(subdirectories) + max(len(files), self._opened_files[path]) < ENTRIES_MIN:
             return below
 
         own = Finding(self._verdict(path), path)
+        if below and not _is_attributed(own):
+            unclear_entries = sum(not all(map(_is_attributed, of_entry)) for of_entry in by_entry)
+            return below if unclear_entries < ENTRIES_MIN else [*filter(_is_attributed, below), own]
         return below if own.verdict != Verdict.OFFERED and 0 < len(below) <= FINDINGS_MAX else [own]
 
     def _verdict(self, path: bytes) -> Verdict:
+        if path not in self._attributed:
+            return Verdict.UNATTRIBUTED
         if path in self._changed or parent_of(path) in self._written:
             return Verdict.CHANGED
         if path in self._environments:

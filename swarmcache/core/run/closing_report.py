@@ -24,6 +24,7 @@ _CAUTIONS = {
     Verdict.NARROW_JOB: f" (an environment, worth a copy from {WIDE_JOB_NODES} nodes on)",
     Verdict.LITTLE_READ: " (only a small part)",
     Verdict.UNMEASURED: " (size unknown)",
+    Verdict.UNATTRIBUTED: " (perhaps by another job)",
 }
 
 
@@ -97,7 +98,7 @@ def _lines_of_inputs(plan: Plan, outcome: Outcome) -> list[str]:
 
 
 def _lines_of_other_reads(plan: Plan, outcome: Outcome, succeeded: bool) -> list[str]:
-    """At most one line: what else the job has read from file servers, and what to mount."""
+    """At most one line: what else the nodes have read from file servers, and what to mount."""
     input_paths = set(outcome.observations[0].input_paths)
     recent_work = set(plan.options.recent_work) - input_paths
 

@@ -40,7 +40,7 @@ class Extent(msgspec.Struct):
 
 
 class DirectoryReads(msgspec.Struct):
-    """The files that the job has opened in one directory of a file server, and has not written."""
+    """The files that a node has opened in one directory of a file server, and has not written."""
 
     path: bytes
     files: int
@@ -49,7 +49,10 @@ class DirectoryReads(msgspec.Struct):
 
 
 class ServerReads(msgspec.Struct):
-    """What the job has used on file servers."""
+    """What a node has used on file servers while the job ran.
+
+    ``attributed``: the files, directories and environments whose use is known to be the job's.
+    """
 
     directories: list[DirectoryReads] = []
     files: dict[bytes, Extent] = {}  # a few large ones of each directory
@@ -58,6 +61,7 @@ class ServerReads(msgspec.Struct):
     base_pythons: list[bytes] = []  # the prefixes that a mount of these environments covers
     written: list[bytes] = []  # a directory stands for its files too
     read_max_bytes: int = 0  # from all file systems together
+    attributed: list[bytes] = []
 
 
 class Observation(msgspec.Struct):

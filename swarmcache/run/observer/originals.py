@@ -1,7 +1,8 @@
 """Collects the evidence of what the job reads and writes on file servers.
 
 Evidence comes from samples of the job's open files, which are *certain*, and from inotify events,
-which name no process. The *head* of an event is its watch and its mask.
+which name no process. So a read is *attributed* to the job only if a sample has shown it, or if the
+path is in one of the job's command lines. The *head* of an event is its watch and its mask.
 """
 
 from __future__ import annotations
@@ -12,7 +13,12 @@ from itertools import filterfalse
 
 from swarmcache.base.paths import parent_of, with_ancestors
 from swarmcache.core.run.advice import FINDINGS_MAX
-from swarmcache.core.run.observations import WEIGHT_MIN_BYTES, DirectoryReads, ServerReads
+from swarmcache.core.run.observations import (
+    ENTRIES_MIN,
+    WEIGHT_MIN_BYTES,
+    DirectoryReads,
+    ServerReads,
+)
 from swarmcache.run.observer import inotify
 from swarmcache.run.observer.inotify import HEAD, IN_ISDIR, IN_OPEN
 from swarmcache.run.observer.own_reads import is_own
@@ -38,7 +44,7 @@ class Originals:
         self._opened: dict[bytes, set[bytes]] = {}  # the paths, by directory
         self._opened_count = 0
         self._written: set[bytes] = set()  # beyond the limit, a directory stands for its files
-        self._sampled_directories: set[bytes] = set()
+        self._sampled: set[bytes] = set()
         self._needless_heads: set[bytes] = set()  # of events that can tell nothing new
         self._known_opens: set[bytes] = set()  # the events that each further epoch repeats
 
@@ -51,8 +57,11 @@ class Originals:
 
         if file.is_written:
             self._note_write(file.path)
-        else:
-            self._note_open(file.path, is_certain=True)
+            return
+
+        if len(self._sampled) < _FILES_MAX:
+            self._sampled.add(file.path)
+        self._note_open(file.path, is_certain=True)
 
     def note_events(self, events: list[bytes], heads: set[bytes]) -> None:
         """Record the events in the directories that the scout watches.
@@ -98,8 +107,6 @@ class Originals:
         if self._scout.is_in_environment(directory):
             return False
 
-        if is_certain:
-            self._sampled_directories.add(directory)
         paths = self._opened.setdefault(directory, set())
         if path not in paths and path not in self._written:
             paths.add(path)
@@ -132,9 +139,10 @@ class Originals:
             read_max_bytes=read_max_bytes,
         )
         extents = self._surveyor.files
+        sampled_directories = set(map(parent_of, self._sampled))
         for directory, opened in self._opened.items():
             paths = opened - self._written - self._scout.directories
-            if directory not in self._sampled_directories:
+            if directory not in sampled_directories:
                 paths = {path for path in paths if path not in fetched}
             if not paths or directory in self._written:
                 continue
@@ -144,6 +152,23 @@ class Originals:
                 DirectoryReads(directory, len(paths), len(weights), sum(weights.values()))
             )
             large = sorted(path for path in weights if weights[path] >= WEIGHT_MIN_BYTES)
+            large.sort(key=lambda path: path not in self._sampled)
             # One more than the report names shows that there are too many.
             reads.files |= {path: extents[path] for path in large[: FINDINGS_MAX + 1]}
+
+        reads.attributed = sorted(self._attributed(reads))
         return reads
+
+    def _attributed(self, reads: ServerReads) -> set[bytes]:
+        """The paths of these reads that are the job's, with only a few files of each directory."""
+        arguments = self._scout.arguments.copy()
+        own = arguments | (self._sampled - self._scout.directories)
+
+        own_places = {above for path in own for above in with_ancestors(path)}
+        attributed = own_places.intersection(reads.environments) | own.intersection(reads.files)
+
+        for directory in reads.directories:
+            own_files = own & self._opened[directory.path]
+            attributed.update(sorted(own_files)[:ENTRIES_MIN])
+            attributed.update(arguments.intersection(with_ancestors(directory.path)))
+        return attributed

@@ -70,6 +70,8 @@ class Scout:
         self.directories: set[bytes] = set()  # among the paths that the job has opened
         self.environments: set[bytes] = set()
         self.base_pythons: set[bytes] = set()
+        # The real paths in the job's command lines, and those of its environments' programs.
+        self.arguments: set[bytes] = set()
         # The paths that the scout has opened itself, whose next event is not the job's.
         self.own_opens: set[bytes] = set()
 
@@ -142,11 +144,13 @@ class Scout:
             os.path.join(start, name) if b"/" in name else shutil.which(name, path=search_path)
         )
         if executable and not is_swarmcache([executable]):  # such as the wrapper of srun
-            self._note_environment(os.path.realpath(os.path.dirname(executable)))
+            directory = os.path.realpath(os.path.dirname(executable))
+            if self._note_environment(directory):
+                self.arguments.add(directory)
 
         words = [word.rpartition(b"=")[2] for word in program.words]
-        self._guess_all(words, start, remoteness=1)
-        self._guess_all(_PATH_IN_TEXT.findall(b" ".join(program.words)), start, remoteness=1)
+        for names in (words, _PATH_IN_TEXT.findall(b" ".join(program.words))):
+            self._guess_all(names, start, remoteness=1, are_arguments=True)
         self._guess_all([start], start, remoteness=1)
 
         variables = program.environ.items()
@@ -210,19 +214,25 @@ class Scout:
 
     # --- in the thread: what the job may use ------------------------------------------------------
 
-    def _guess_all(self, names: list[bytes], start: bytes, remoteness: int) -> None:
+    def _guess_all(
+        self, names: list[bytes], start: bytes, remoteness: int, *, are_arguments: bool = False
+    ) -> None:
         """Queue a guess for each word that may be a path, relative to the directory ``start``."""
         paths = {os.path.join(start, os.path.expanduser(name)): None for name in names if name}
         for path in itertools.islice(paths, _NAMES_PER_TEXT_MAX if self._explores else 0):
-            if self._spend("names", path):
-                self._later(remoteness, partial(self._guess, path, start, remoteness))
+            if self._spend("names", (path, are_arguments)):
+                guess = partial(self._guess, path, start, remoteness, is_argument=are_arguments)
+                self._later(remoteness, guess)
 
-    def _guess(self, named: bytes, start: bytes, remoteness: int) -> None:
+    def _guess(self, named: bytes, start: bytes, remoteness: int, *, is_argument: bool) -> None:
         """Watch what a named path suggests: the directory itself, or the directory of a file."""
         if find_mount(self._mounts.current(), os.path.normpath(named)).fs_type == "autofs":
             return  # looking there would mount it
 
         path = os.path.realpath(named)
+        if is_argument:
+            self.arguments.add(path)
+
         if os.path.isdir(path):
             self._explore(path, remoteness)
             return

@@ -52,6 +52,7 @@ def reads(*paths, weight_bytes=MIB, recent=(), read_max_bytes=1 << 50, **fields)
     counts = {parent: parents.count(parent) for parent in parents}
     directories = [DirectoryReads(it, n, n, n * weight_bytes) for it, n in counts.items()]
     files = {path: Extent(weight_bytes, path in recent) for path in paths if weight_bytes >= MIB}
+    fields.setdefault("attributed", [*paths, *fields.get("environments", ())])
     return ServerReads(directories, files, read_max_bytes=read_max_bytes, **fields)
 
 
@@ -113,6 +114,27 @@ def test_a_directory_is_offered_if_the_nodes_together_have_read_half_of_it():
 
     assert verdicts(node) == {b"/nfs/set": Verdict.LITTLE_READ}
     assert verdicts(node, node) == {b"/nfs/set": Verdict.OFFERED}
+
+
+@pytest.mark.parametrize("weight_bytes", [MIB, MIB // 2])
+def test_the_datasets_of_other_jobs_are_not_offered_nor_is_their_project(weight_bytes):
+    own, *others = sets = numbered(b"/nfs/p/%d", 4)
+    paths = [path for top in sets for path in numbered(top + b"/%d", 8)]
+    trees = dict.fromkeys([b"/nfs/p", *sets], Extent(MIB))
+
+    node = reads(*paths, weight_bytes=weight_bytes, trees=trees, attributed=paths[:4])
+
+    assert verdicts(node) == {own: Verdict.OFFERED} | dict.fromkeys(others, Verdict.UNATTRIBUTED)
+
+
+def test_a_job_with_one_of_many_shards_is_offered_only_that():
+    paths = numbered(b"/nfs/set/%d", 9)
+    node = reads(*paths, trees={b"/nfs/set": Extent(9 * MIB)}, attributed=[paths[5]])
+
+    assert report(Observation([], node)) == [
+        "also read from the file server: /nfs/set/5, /nfs/set (perhaps by another job);"
+        " add --mount /nfs/set/5"
+    ]
 
 
 def test_a_directory_of_unknown_size_is_not_offered():
@@ -209,3 +231,10 @@ def test_an_input_is_not_unopened_if_a_node_with_other_files_has_opened_some(ste
     nodes = [Observation([each], reads()) for each in (use([], files=5), use([0, 1], files=4))]
 
     assert report(*nodes[::step])[1] == "in0: opened about 2 of 5 files"
+
+
+def test_the_unattributed_files_of_one_entry_do_not_stand_for_the_whole_project():
+    others = [*numbered(b"/nfs/p/a/%d", 3), b"/nfs/p/b"]
+    own = [b"/nfs/p/c", b"/nfs/p/d"]
+
+    assert verdicts(reads(*others, *own, attributed=own)).keys() == {*others, *own}
