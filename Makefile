@@ -10,8 +10,9 @@ BOX_PACKAGES = acl chromium e2fsprogs fuse3 g++ iproute2 libfuse3-dev munge open
 BOX_COMMANDS = c++ chromium setfacl fusermount3 ip mkfs.ext4 mkfs.xfs munged sbatch slurmctld \
     slurmd sshfs prometheus promtool systemd-analyze tc 7z bsdtar bzip2 unzip xz zip zstd bwa samtools \
     mpicc mpirun ssh fish man rsync zsh
-# conda-forge builds Python against old C headers. The last one is the newest supported version.
-CONDA_PYTHONS = 3.12 3.14
+# conda-forge builds Python against old C headers. These are its oldest build that swarmcache
+# allows, and the newest supported version.
+CONDA_PYTHONS = 3.11.0 3.15
 # The tools that only the benchmarks need.
 BENCH_PACKAGES = aria2 mktorrent
 
@@ -121,7 +122,7 @@ box-packages: ## install the Debian packages of the cluster tests (as root)
 	apt-get update -qq && $(APT_INSTALL) $(BOX_PACKAGES) >/dev/null \
 	    || echo "could not install:$$missing; tests marked box will be skipped"
 
-bench-packages: box-packages .venv/conda-$(firstword $(CONDA_PYTHONS))/.ready
+bench-packages: box-packages .venv/conda-3.12/.ready
 	@dpkg -s $(BENCH_PACKAGES) >/dev/null 2>&1 \
 	    || { apt-get update -qq && $(APT_INSTALL) $(BENCH_PACKAGES) >/dev/null; } \
 	    || echo "could not install $(BENCH_PACKAGES); some benchmarks will be skipped"
