@@ -163,24 +163,44 @@ def inotify_watch_counts(uid: int) -> list[int]:
 def memory_limit_bytes(proc: str = "/proc") -> int:
     """The least of the machine's memory and the limits of this process's cgroups, v1 or v2."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for directory in _cgroup_directories(b"memory", proc):
+        text = _read(directory + b"/memory.max") or _read(directory + b"/memory.limit_in_bytes")
+        if text.strip().isdigit():
+            limits.append(int(text))
+    return min(limits)
+
+
+def cpu_quota_cores(proc: str = "/proc") -> float:
+    """The least CPU quota of this process's cgroups, v1 or v2; infinite if they have none."""
+    quotas = [float("inf")]
+    for directory in _cgroup_directories(b"cpu", proc):
+        text = _read(directory + b"/cpu.max")
+        if not text:
+            text = _read(directory + b"/cpu.cfs_quota_us")
+            text += _read(directory + b"/cpu.cfs_period_us")
+
+        match text.split():
+            case [quota_us, period_us] if quota_us.isdigit():  # not "max" or "-1"
+                quotas.append(int(quota_us) / int(period_us))
+    return min(quotas)
+
+
+def _cgroup_directories(controller: bytes, proc: str) -> Iterator[bytes]:
+    """The directories of this process's cgroups that may have a controller, and those above."""
     mounts = list(parse_mountinfo(_read(f"{proc}/self/mountinfo")))
     for line in _read(f"{proc}/self/cgroup").splitlines():
         _, controllers, cgroup = line.split(b":", 2)
         for mount in mounts:
-            if mount.fs_type == b"cgroup2" and not controllers:
-                file = b"memory.max"
-            elif mount.fs_type == b"cgroup" and all(
-                b"memory" in each.split(b",") for each in (controllers, mount.options)
-            ):
-                file = b"memory.limit_in_bytes"
-            else:
+            is_v2 = mount.fs_type == b"cgroup2" and not controllers
+            is_v1 = mount.fs_type == b"cgroup" and all(
+                controller in each.split(b",") for each in (controllers, mount.options)
+            )
+            if not (is_v1 or is_v2):
                 continue
 
             names = cgroup.removeprefix(mount.root.rstrip(b"/")).split(b"/")
             for depth in range(len(names)):  # the limit of a job is above that of its step
-                text = _read(b"/".join([mount.point, *names[: depth + 1], file])).strip()
-                limits += [int(text)] if text.isdigit() else []
-    return min(limits)
+                yield b"/".join([mount.point, *names[: depth + 1]])
 
 
 def _read(path: str | bytes) -> bytes:

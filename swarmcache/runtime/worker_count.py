@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from functools import cache
 
-from swarmcache.base.procfs import memory_limit_bytes
+from swarmcache.base.procfs import cpu_quota_cores, memory_limit_bytes
 
 # With eight, what the parent still does for each file takes longer than a worker's share.
 WORKERS_MAX = 8
@@ -13,12 +13,14 @@ WORKERS_MAX = 8
 MEMORY_WITHOUT_WORKERS_BYTES = 512 << 20
 MEMORY_PER_WORKER_BYTES = 256 << 20
 
-_memory_bytes = cache(memory_limit_bytes)  # it is in several files
+# Each is in several files.
+_memory_bytes = cache(memory_limit_bytes)
+_quota_cores = cache(cpu_quota_cores)
 
 
 def worker_count() -> int:
     """One per core that the process may use, within its memory limit. One alone gains nothing."""
-    cores = len(os.sched_getaffinity(0))
+    cores = int(min(len(os.sched_getaffinity(0)), _quota_cores()))
     affordable = (_memory_bytes() - MEMORY_WITHOUT_WORKERS_BYTES) // MEMORY_PER_WORKER_BYTES
     count = min(cores, affordable, WORKERS_MAX)
     return count if count > 1 else 0

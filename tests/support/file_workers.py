@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from swarmcache.runtime import worker_count
 from swarmcache.runtime.file_workers import pool, worker
 
 
@@ -53,5 +54,6 @@ def kill_workers_once_in_each_operation(replace=setattr):
                 print("killed in", task[0], file=sys.stderr, flush=True)
 
     replace(os, "sched_getaffinity", lambda _: {0, 1, 2})
+    replace(worker_count, "_quota_cores", lambda: 3)
     replace(pool.FileWorkers, "run", run_in_workers)
     replace(worker, "send", send_and_kill)

@@ -36,6 +36,7 @@ CORES = 3
 @pytest.fixture(autouse=True)
 def _cores(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(CORES)))
+    monkeypatch.setattr(worker_count, "_quota_cores", lambda: CORES)
     monkeypatch.setattr(pool, "IDLE_S", 4 * PATIENCE_S)
 
 
@@ -271,6 +272,8 @@ def test_a_process_with_other_rights_gets_another_pool(monkeypatch):
 PARENT = """
 import os, sys, time
 os.sched_getaffinity = lambda _: {0, 1}
+from swarmcache.runtime import worker_count
+worker_count._quota_cores = lambda: 2
 from swarmcache.runtime.file_workers import pool
 pool.IDLE_S = float(sys.argv[1])
 workers = pool.file_workers()
