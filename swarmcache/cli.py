@@ -26,10 +26,17 @@ _IN_MAIN_THREAD = (
 
 def run() -> NoReturn:
     """Run ``main`` and exit. The installed script calls this."""
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
     try:
         put_pythonpath_last()
-        _use_code_archive()
+        _settle_library_path(command)
+        _use_code_archive(command)
+        _fit_address_space(command)
         code = main()
+    except ImportError as error:
+        if not (error.path or "").endswith(".so"):
+            raise
+        code = _fail_to_load(error)
     except KeyboardInterrupt:  # during imports; the commands handle it themselves
         code = None
 
@@ -41,7 +48,7 @@ def run() -> NoReturn:
         die_of(INTERRUPTED - 128)  # a shell aborts its script only then, not for the exit code
         code = INTERRUPTED
 
-    if sys.argv[1:2] != ["get"] or "typer" in sys.modules:
+    if command != "get" or "typer" in sys.modules:
         sys.exit(code)
     # All output is flushed, so skip the interpreter's shutdown, which would delay the job.
     os._exit(code)
@@ -59,9 +66,51 @@ def put_pythonpath_last() -> None:
         sys.path.sort(key=theirs.__contains__)
 
 
-def _use_code_archive() -> None:
+def _settle_library_path(command: str) -> None:
+    """Finish what ``bin/swarmcache`` has done about ``LD_LIBRARY_PATH``, if anything."""
+    if "_SWARMCACHE_SAVED_LIBRARY_PATH" in os.environ:
+        from swarmcache.base.library_path import restore_callers_path
+
+        restore_callers_path()
+
+    if record := os.environ.pop("_SWARMCACHE_MISSING_RECORD", None):
+        from swarmcache.commands.unrecorded_start import settle_libraries
+
+        settle_libraries(command, record)
+
+
+def _fail_to_load(error: ImportError) -> int:
+    """Report an extension module that cannot be loaded, and return the exit code."""
+    from swarmcache.base.console import EXIT_FAILED, report
+
+    report(
+        f"its Python cannot load {error.name} ({error}): load that Python's module and run"
+        " 'swarmcache --version' once as the installation's owner, or install swarmcache with a"
+        " self-contained Python"
+    )
+    return EXIT_FAILED
+
+
+def _fit_address_space(command: str) -> None:
+    """Under ``ulimit -v``, set up the process of a command that has threads."""
+    if command != "exec" and _is_address_space_limited():
+        from swarmcache.runtime.process_setup import set_up_process
+
+        set_up_process()
+
+
+def _is_address_space_limited() -> bool:
+    """Whether ``ulimit -v`` is set. Importing ``resource`` would cost a hit another file."""
+    try:
+        with open("/proc/self/limits", "rb") as file:
+            _, _, values = file.read().partition(b"Max address space")
+    except OSError:
+        return False
+    return not values.lstrip().startswith(b"unlimited")
+
+
+def _use_code_archive(command: str) -> None:
     """Have the commands of a job's swarm import from the archive. Those that start one build it."""
-    command = sys.argv[1] if len(sys.argv) > 1 else ""
     if command not in ("run", "start", "stop", "exec"):
         return
 

@@ -77,7 +77,8 @@ from swarmcache.protocol.status import RunningSettings
 from swarmcache.runtime import lifecycle
 from swarmcache.runtime.background import BackgroundTasks
 from swarmcache.runtime.driver import Driver
-from swarmcache.runtime.heap import trim_heap, use_one_arena
+from swarmcache.runtime.heap import trim_heap
+from swarmcache.runtime.process_setup import set_up_process
 from swarmcache.runtime.worker_count import worker_count
 
 if TYPE_CHECKING:
@@ -458,7 +459,7 @@ async def run_daemon(
     ``passed``: the result of ``passed_socket``. ``settings``: as in ``Daemon``.
     """
     lifecycle.raise_descriptor_limit()
-    use_one_arena()
+    set_up_process()
     os.umask(0o022)  # root's umask may lock users out of the socket and their copies
     if passed is not None:
         check_passed(passed, config.daemon.socket)

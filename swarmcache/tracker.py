@@ -37,6 +37,7 @@ from swarmcache.runtime.lifecycle import (
     stop_on_signal,
 )
 from swarmcache.runtime.logs import announce
+from swarmcache.runtime.process_setup import set_up_process
 from swarmcache.storage.lease_journal import LeaseJournal
 
 log = logging.getLogger(__name__)
@@ -94,6 +95,7 @@ class Tracker:
 async def run_tracker(config: Config) -> None:
     """Serve until SIGTERM or SIGINT. Prints ``ready`` on stderr when nodes can connect."""
     raise_descriptor_limit()
+    set_up_process()
     collect_garbage_rarely()
     stopping = stop_on_signal()
     keyring = cluster_keyring(config)

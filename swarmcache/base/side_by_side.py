@@ -38,6 +38,7 @@ ADDRESS_SPACE_SHARE = 1 / 8
 _ARENA_BYTES = 64 << 20
 _USUAL_STACK_BYTES = 8 << 20
 
+_known_thread_bytes: int | None = None
 _helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until it ends
 os.register_at_fork(after_in_child=_helpers.clear)
 
@@ -64,16 +65,30 @@ def side_by_side(
     return loop.results()
 
 
+def set_thread_size(size_bytes: int) -> None:
+    """Declare the address space of a thread, in a process that has changed glibc's defaults."""
+    global _known_thread_bytes  # noqa: PLW0603 (it describes the process)
+    _known_thread_bytes = size_bytes
+
+
 def _helpers_max() -> int:
     """How many helpers the process may have."""
     limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
     if limit_bytes == resource.RLIM_INFINITY:
         return HELPERS_MAX
 
+    return min(HELPERS_MAX, int(ADDRESS_SPACE_SHARE * limit_bytes) // _thread_size_bytes())
+
+
+def _thread_size_bytes() -> int:
+    """The address space that a further thread takes."""
+    if _known_thread_bytes is not None:
+        return _known_thread_bytes
+
     stack_bytes, _ = resource.getrlimit(resource.RLIMIT_STACK)
     if stack_bytes == resource.RLIM_INFINITY:
         stack_bytes = _USUAL_STACK_BYTES
-    return min(HELPERS_MAX, int(ADDRESS_SPACE_SHARE * limit_bytes) // (stack_bytes + _ARENA_BYTES))
+    return stack_bytes + _ARENA_BYTES
 
 
 class _Loop:

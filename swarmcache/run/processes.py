@@ -13,6 +13,7 @@ from typing import NoReturn
 from swarmcache.base import code_archive
 from swarmcache.base.libc import libc
 from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
+from swarmcache.runtime.interpreter import python_command
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
 # with any number. The swarm ignores them.
@@ -85,7 +86,7 @@ def _using_code_archive(last_part: int) -> str:
 
 def _python() -> list[str]:
     """The command for this Python. In a venv it ignores the job's ``PYTHON*`` variables."""
-    return [sys.executable, "-I" if sys.prefix != sys.base_prefix else "-P"]
+    return [*python_command(), "-I" if sys.prefix != sys.base_prefix else "-P"]
 
 
 def agent_command() -> list[str]:

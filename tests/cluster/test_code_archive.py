@@ -26,7 +26,7 @@ import sys
 from swarmcache import cli
 sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("builds"))
 sys.argv[1:] = ["run"]
-cli._use_code_archive()
+cli._use_code_archive(sys.argv[1])
 from swarmcache.base import code_archive
 print("archive" if code_archive.is_in_use() else "none")
 """

@@ -8,8 +8,8 @@
     PREFIX/bin/cf                       a symlink to the program
 
 Jobs run the program in arbitrary environments, so it calls this Python by its absolute path, in
-isolated mode. If the interpreter or the package is missing, for example during an upgrade, it still
-prints the original path.
+isolated mode and with its own libraries. If the interpreter or the package is missing, for example
+during an upgrade, it still prints the original path.
 
 Only files that ``install-cf`` wrote are replaced, and atomically, so it is safe to run while jobs
 are running.
@@ -23,9 +23,11 @@ import sys
 from pathlib import Path
 
 import swarmcache
+from swarmcache.base.library_path import SAVE_COMMAND
 from swarmcache.commands.cf import package as cf_package
 from swarmcache.commands.installing import make_directory, write_files
 from swarmcache.errors import LocalError, UsageError
+from swarmcache.runtime.own_libraries import find_libraries
 
 MARK = "installed by swarmcache install-cf"
 
@@ -34,6 +36,7 @@ PROGRAM = """\
 # {mark}
 python={python}
 if [ -x "$python" ]; then
+    {libraries}
     exec "$python" -I -c {script} "$@"
 fi
 echo "ERROR: $python is not there any more; run swarmcache install-cf again" >&2
@@ -66,13 +69,19 @@ CQSUB = """\
 [ "$1" != --try-hard ] || shift
 python={python}
 [ -x "$python" ] || exec qsub "$@"
+{libraries}
 exec "$python" -I -c {script} submit -- qsub "$@"
 """
 CQSUB_SCRIPT = """\
 import sys
 sys.path.append({packages!r})
-from swarmcache.cli import main
-sys.exit(main())"""
+from swarmcache.cli import run
+run()"""
+LIBRARIES = """\
+{save}
+    own={path}
+    [ -z "$LD_PRELOAD$LD_AUDIT" ] && {all_exist} && LD_LIBRARY_PATH=
+    export LD_LIBRARY_PATH="$own${{own:+${{LD_LIBRARY_PATH:+:}}}}$LD_LIBRARY_PATH\""""
 CFTOOLS = """\
 # {mark}
 # cf_exec marked the commands to skip at submission. swarmcache skips them without the mark.
@@ -97,11 +106,12 @@ def install(prefix: Path) -> list[Path]:
     """Install all files and return their paths. Raises UsageError, LocalError."""
     prefix = Path(os.path.abspath(prefix))
     directory = prefix / "cache-manager"
+    libraries = _library_commands()
     files = {
-        directory / "cf": (_render(PROGRAM, SCRIPT), 0o755),
+        directory / "cf": (_render(PROGRAM, SCRIPT, libraries), 0o755),
         directory / "__init__.py": (_package(), 0o644),
         directory / "client.py": (CLIENT_MODULE.format(mark=MARK), 0o644),
-        directory / "cqsub": (_render(CQSUB, CQSUB_SCRIPT), 0o755),
+        directory / "cqsub": (_render(CQSUB, CQSUB_SCRIPT, libraries), 0o755),
         directory / "cftools.sh": (
             CFTOOLS.format(mark=MARK, program=shlex.quote(str(directory / "cf"))),
             0o644,
@@ -121,10 +131,27 @@ def install(prefix: Path) -> list[Path]:
     return [*files, link]
 
 
-def _render(program: str, script: str) -> str:
+def _render(program: str, script: str, libraries: str) -> str:
     """Return the shell script ``program``, set up to run ``script`` with this Python."""
     script = script.format(packages=str(Path(swarmcache.__file__).resolve().parent.parent))
-    return program.format(mark=MARK, python=shlex.quote(sys.executable), script=shlex.quote(script))
+    return program.format(
+        mark=MARK,
+        python=shlex.quote(sys.executable),
+        script=shlex.quote(script),
+        libraries=libraries,
+    )
+
+
+def _library_commands() -> str:
+    """The shell commands that give this Python its libraries, as ``bin/swarmcache`` does."""
+    libraries = find_libraries()
+    if libraries is None:
+        return ""
+
+    tests = [f"[ -e {shlex.quote(path)} ]" for path in libraries.required]
+    return LIBRARIES.format(
+        save=SAVE_COMMAND, path=shlex.quote(libraries.path), all_exist=" && ".join(tests)
+    )
 
 
 def _package() -> str:

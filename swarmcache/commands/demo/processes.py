@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
-import sys
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,11 +14,12 @@ from contextlib import contextmanager
 from types import FrameType
 
 from swarmcache.errors import SwarmcacheError
+from swarmcache.runtime.interpreter import python_command
 
 READY_MAX_S = 30.0
 END_MAX_S = 10.0
 LOG_LINES_MAX = 20
-OWN_COMMAND = (sys.executable, "-m", "swarmcache")
+OWN_COMMAND = (*python_command(), "-m", "swarmcache")
 TERMINATION_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

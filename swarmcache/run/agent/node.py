@@ -41,6 +41,7 @@ from swarmcache.run.workspace.owners import IsNeeded, needed_by_jobs
 from swarmcache.run.workspace.places import Place, socket_places
 from swarmcache.run.workspace.shared_links import SharedLinks
 from swarmcache.run.workspace.view_locks import HeldViews
+from swarmcache.runtime.process_setup import lack_of_address_space
 
 _HELD_FD_MIN = 1024  # leaves the descriptors that ``select`` can watch
 
@@ -100,6 +101,12 @@ class Node:
         self._environ["SWARMCACHE_SOCKET"] = f"{SWARMS_DIRS[0]}/{plan.name}/{SWARM_SOCKET_NAME}"
         if plan.options.encrypt and has_permanent_daemon():
             send_problem(UNCOVERED)
+
+        # A job with an archive has no original to fall back to, so its daemon may still try.
+        can_fall_back = all(each.original for each in plan.options.inputs if each.name)
+        if can_fall_back and (lack := lack_of_address_space()):
+            send_problem(lack, fatal=True)
+            return
 
         try:
             self._use(make_directories(plan, parents, bases, is_needed, stack))

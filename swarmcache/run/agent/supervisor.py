@@ -16,6 +16,7 @@ from contextlib import ExitStack
 
 import msgspec
 
+from swarmcache.base.library_path import restore_callers_path
 from swarmcache.core.run.lifetime import Lifetime
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Hello, Plan
@@ -27,6 +28,7 @@ from swarmcache.run.running_daemon import (
     finds_daemon,
     refusal_to_encrypt,
 )
+from swarmcache.runtime.process_setup import set_up_process
 
 _POLL_S = 0.25
 # How long the server may take to exit. After SIGTERM, SIGKILL is near. The cache is crash-safe.
@@ -35,6 +37,9 @@ _SERVER_END_MAX_S, _SERVER_END_HURRIED_MAX_S = 35.0, 2.0
 
 def main() -> None:
     """Serve the plan on stdin."""
+    restore_callers_path()
+    set_up_process()  # also for its forks: the server, the fetcher, the observer and others
+
     line, unread = _first_line()
     if not line:
         return

@@ -19,6 +19,7 @@ import threading
 
 from swarmcache.base import open_files
 from swarmcache.runtime.file_workers.operations import BY_NAME, perform
+from swarmcache.runtime.process_setup import set_up_process
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -76,6 +77,8 @@ def greeting() -> tuple[int, list[bytes]]:
 
 def main(control_fds: list[int]) -> None:
     """Fork one worker for each control socket, and wait for them."""
+    set_up_process()
+
     # The parent decides what a signal to the whole job means.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)

@@ -1,0 +1,172 @@
+"""swarmcache's Python finds its libraries under any LD_LIBRARY_PATH, and the job keeps its own."""
+
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.commands.test_launcher import install, write_program
+
+pytestmark = pytest.mark.slow
+
+SHOW_PATH = 'echo "${LD_LIBRARY_PATH-unset}"; env | grep -E "SAVED_LIB|MISSING_REC"; exit 0'
+# A Python that needs libpython3.so, and has no RPATH. It counts its starts on stderr, if asked.
+PYTHON = """
+#include <stdlib.h>
+#include <unistd.h>
+int own(void);
+int main(int count, char **words) {
+    if (getenv("COUNT")) write(2, "started\\n", 8);
+    return own() + execv("%s", words);
+}
+"""
+
+
+def build(target, source, *options):
+    if shutil.which("cc") is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no C compiler")
+    target.parent.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["cc", "-xc", "-", "-o", target, *options], input=source.encode(), check=True)
+
+
+def build_library(target, function, *options):
+    build(target, f"int {function}(void) {{ return 0; }}", "-shared", "-fPIC", *options)
+
+
+class Site:
+    """A venv of the Python of ``module``. ``other`` has another libpython of the same name."""
+
+    def __init__(self, root):
+        self.root = root
+        self.module, self.other = root / "it's a module/lib", root / "other"
+        self.command = install(root / "venv")
+        self.record = root / "venv/.swarmcache-libraries"
+        self.python = root / "venv/bin/python"
+
+        build_library(self.module / "libpython3.so", "own")
+        build_library(self.other / "libpython3.so", "other")
+        self.python.unlink()
+        source = PYTHON % os.path.realpath(sys.executable)
+        build(self.python, source, f"-L{self.module}", "-lpython3")
+
+    def call(self, *words, path=None, program=None, **variables):
+        environ = {"PATH": f"{self.root}:{os.defpath}", "HOME": self.root, **variables}
+        environ["SWARMCACHE_SOCKET"] = self.root / "no.sock"
+        if path is not None:
+            environ["LD_LIBRARY_PATH"] = path
+        command = [program or self.command, *words]
+        return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+
+    def run(self, *options, path):
+        """Run a job that prints its library path, and check that it had a daemon."""
+        job = ["sh", "-c", f'"$0" get --strict "$1" >&2 || exit; {SHOW_PATH}']
+        options = [f"--cache-dir={self.root}", *options]
+        words = ["run", *options, "--", *job, self.command, __file__]
+        done = self.call(*words, path=path, SWARMCACHE_CACHE__MIN_FREE="0")
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+@pytest.fixture
+def recorded(site):
+    site.call("--version", path=f".::{site.module}:{site.other}").check_returncode()
+    return site
+
+
+def test_the_record_has_only_the_directories_in_use(recorded):
+    directories = recorded.record.read_text().splitlines()[1].split(":")
+
+    assert set(directories) - {f"{sys.base_prefix}/lib"} == {str(recorded.module)}
+
+
+def test_a_command_and_sbatch_get_the_value_of_the_job(recorded):
+    sbatch = recorded.root / "sbatch"
+    write_program(sbatch, f"#!/bin/sh\n{SHOW_PATH}")
+
+    for path in (None, "", recorded.other):
+        for words in (["exec", sbatch], ["submit", "--", "sbatch", "--wrap=true"]):
+            done = recorded.call(*words, path=path)
+            assert done.stdout == f"{'unset' if path is None else path}\n", done.stderr
+
+
+def test_an_agent_behind_ssh_starts_and_ssh_gets_the_value_of_the_job(recorded):
+    ssh = '#!/bin/bash\necho "$LD_LIBRARY_PATH" >"$0.path"; exec env -i sh -c "${@: -1}"'
+    write_program(recorded.root / "ssh", ssh)
+
+    assert recorded.run("--hosts=elsewhere", path=recorded.other) == f"{recorded.other}\n"
+    assert (recorded.root / "ssh.path").read_text() == f"{recorded.other}\n"
+
+
+def test_get_starts_python_once(recorded):
+    done = recorded.call("get", __file__, path=recorded.other, COUNT="1")
+
+    assert (done.returncode, done.stderr.count("started\n")) == (0, 1)
+
+
+def test_the_installed_cf_needs_no_module(recorded):
+    recorded.call("install-cf", "--prefix", recorded.root).check_returncode()
+
+    done = recorded.call(__file__, program=recorded.root / "bin/cf", path=recorded.other)
+
+    assert done.stdout == f"{os.path.realpath(__file__)}\n"
+
+
+def test_a_preloaded_library_finds_what_it_needs_in_the_path_of_the_job(recorded):
+    other = recorded.other
+    build_library(other / "libneeded.so", "needed")
+    build_library(other / "pre.so", "pre", "-Wl,--no-as-needed", f"-L{other}", "-lneeded")
+
+    assert recorded.call("get", __file__, path=other, LD_PRELOAD=other / "pre.so").returncode == 0
+
+
+def test_an_outdated_record_does_not_hide_the_path_of_the_job(recorded):
+    moved = recorded.module.rename(recorded.root / "moved")
+
+    assert recorded.call("get", __file__, path=moved).returncode == 0
+
+
+def test_without_a_record_libpython_comes_from_the_base_python(site):
+    (site.root / "venv/pyvenv.cfg").write_text(f"home = {site.module.parent}/bin\n")
+    standard_library = Path(os.__file__).parent
+    (site.module / standard_library.name).symlink_to(standard_library)
+
+    done = site.call("get", __file__, path=site.other, COUNT="1")
+
+    assert (done.returncode, done.stderr.count("started\n")) == (0, 1)
+
+
+def test_the_first_job_does_without_a_wrong_sqlite(site):
+    if not importlib.util.find_spec("_sqlite3").has_location:
+        pytest.skip("this Python has SQLite built in")
+    site.python.unlink()
+    site.python.symlink_to(os.path.realpath(sys.executable))
+    build_library(site.other / "libsqlite3.so.0", "old")
+
+    assert site.run(path=site.other) == f"{site.other}\n"
+    assert site.record.exists()
+
+
+@pytest.mark.parametrize("name", ["..", ".", "libpython3.so"])
+def test_what_another_user_can_write_is_not_recorded(site, name):
+    (site.module / name).chmod(0o777)
+
+    assert site.call("--version", path=site.module).returncode == 0
+    assert not site.record.exists()
+
+
+def test_a_python_that_cannot_start_gets_one_line_with_cause_and_fix(site):
+    for words in (["get", __file__], ["run", "--", "true"]):
+        done = site.call(*words)
+
+        assert done.returncode == 127
+        assert re.fullmatch(r"swarmcache: .*libpython3\.so.*self-contained Python\n", done.stderr)
