@@ -14,6 +14,7 @@ from msgspec import structs
 from swarmcache.base.ids import NO_DIGEST, VersionId
 from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
 from swarmcache.core.directories.recency import Owner
+from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import (
     MAGIC,
     DirectorySource,
@@ -329,7 +330,7 @@ class Plan:
             index = disk.replicas.index
             with disk.gate.visit():
                 for replica in index.find_all(list(index.versions_of(path))).values():
-                    if is_replica_of(replica, entry):
+                    if _is_current(disk, replica, entry):
                         self.present.append(replica.version_id)
                         return
                     if disk is self._disk and replica.version_id in self._cached.kept:
@@ -426,6 +427,20 @@ def new_record(
         guests=[],
         stamps={b"": 0},
     )
+
+
+def _is_current(disk: Registry, replica: Replica, entry: Entry) -> bool:
+    """Whether the request for an entry will get this replica.
+
+    A new mode or hard link makes a new version with the same size and mtime.
+    """
+    found = is_replica_of(replica, entry) and disk.replicas.objects.manifest(replica.version_id)
+    if not found:
+        return False
+
+    version, _ = found
+    may_be_adopted = version.ctime_ns is None
+    return may_be_adopted or is_version(entry, version)
 
 
 def is_replica_of(replica: Replica, entry: Entry) -> bool:
