@@ -32,6 +32,7 @@ class DirectoryOptions:
         if max_stale_s is not None and not max_stale_s >= 0:
             raise ValueError(f"max_stale_s must not be negative: {max_stale_s!r}")
         self.max_stale_s = max_stale_s
+        self.trusts_site_list = max_stale_s is None  # the setting ``site.max_stale`` applies
         self.writable = [os.fsencode(pattern) for pattern in writable]
         self.unneeded: list[bytes] = []  # globs of entries that are linked to instead of copied
         self.excluded: dict[bytes, list[bytes]] = {}  # further such globs, by requested path
@@ -54,4 +55,5 @@ class DirectoryOptions:
             at_s, at_s - self.began_s, self.max_stale_s, wait_s, self.writable, selection
         )
         request.unneeded = self.unneeded
+        request.trusts_site_list = self.trusts_site_list
         return request

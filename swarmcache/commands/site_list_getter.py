@@ -9,20 +9,25 @@ for the daemon's GIL. It prints an ``Update`` per line, and exits when its stdin
 from __future__ import annotations
 
 import os
+import stat
 import sys
 import threading
 from contextlib import closing
 
 import msgspec
 
-from swarmcache.client.answers import Progress
+from swarmcache.base.paths import is_within
+from swarmcache.chunks import sparse_data_bytes
+from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection.local_socket import Connections, reason_of
+from swarmcache.client.directories.get import DirectoryAnswer, NoRoomAnswer
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, MountTable, find_mount
 from swarmcache.errors import ReasonCode, SourceUnreadable
+from swarmcache.protocol.directories import Need
 from swarmcache.protocol.status import UNREADABLE
 
 NOT_MOUNTED = (
@@ -42,11 +47,61 @@ def get(socket_path: bytes, path: bytes, max_stale_s: float, *, was_on_server: b
 
     request = Request(Connections(socket_path), [path], on_progress=_print_progress)
     (answer,) = get_answers(request.replace(options=DirectoryOptions(max_stale_s)))
-    if answer.cached:
-        return Update(copy_path=answer.copy_path, from_server=is_on_server)
+    if not answer.usable:
+        return Update(problem=UNREADABLE, reason=_printable(answer.reason))
+    if not answer.cached and answer.reason_code != ReasonCode.NO_SPACE:
+        return Update(
+            problem=answer.reason_code or ReasonCode.OTHER, reason=_printable(answer.reason)
+        )
 
-    problem = (answer.reason_code or ReasonCode.OTHER) if answer.usable else UNREADABLE
-    return Update(problem=problem, reason=answer.reason.encode(errors="replace").decode())
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        return Update(problem=UNREADABLE, reason=reason_of(error))
+
+    if not answer.cached:
+        need = _need_of(answer, status)
+        return Update(problem=ReasonCode.NO_SPACE, reason=_printable(answer.reason), need=need)
+    return Update(
+        copy_path=answer.copy_path,
+        from_server=is_on_server,
+        mtime_ns=status.st_mtime_ns,
+        lacks=_printable(_lacks(answer, path)),
+    )
+
+
+def _need_of(refused: Answer, source: os.stat_result) -> Need | None:
+    """The room that a path needs. None for a directory that ran out of it while it was copied."""
+    if stat.S_ISREG(source.st_mode):
+        return Need((sparse_data_bytes(source) or source.st_size, 1))
+    return refused.need if isinstance(refused, NoRoomAnswer) else None
+
+
+def _lacks(answer: Answer, root: bytes) -> str:
+    """Name the first entry that a copy lacks, and say why; empty if it is complete."""
+    originals = answer.originals if isinstance(answer, DirectoryAnswer) else []
+    for name, reason in originals:
+        path = os.path.join(root, name)
+        if _could_be_copied(path, root):
+            more = f" and {len(originals) - 1} more" if len(originals) > 1 else ""
+            return f"it lacks {os.fsdecode(path)} ({reason}){more}"
+    return ""
+
+
+def _could_be_copied(path: bytes, root: bytes) -> bool:
+    """False for what no copy ever has: a special file, or a link to a parent of the root."""
+    try:
+        mode = os.stat(path).st_mode
+    except OSError:
+        return True
+    if stat.S_ISDIR(mode):
+        return not is_within(os.path.realpath(root), os.path.realpath(path))
+    return stat.S_ISREG(mode)
+
+
+def _printable(text: str) -> str:
+    """The text without the surrogates of undecodable names, which JSON cannot carry."""
+    return text.encode(errors="replace").decode()
 
 
 def _why_unavailable(path: bytes) -> str:

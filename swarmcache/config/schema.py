@@ -121,11 +121,13 @@ class CacheSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=T
 class SiteSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The site list: the ``paths`` that each daemon keeps cached and pinned for all users.
 
-    ``interval`` is the time after which a copy is compared with its source again.
+    ``interval`` is the time after which a copy is compared with its source again. For
+    ``max_stale`` after that, requests below the path may rely on it instead of scanning.
     """
 
     paths: Annotated[tuple[Path, ...], parse_site_paths] = ()
     interval_s: Annotated[float, parse_duration_above_zero] = field(name="interval", default=3600.0)
+    max_stale_s: Annotated[float, parse_duration] = field(name="max_stale", default=0.0)
 
 
 class FileServerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -108,6 +108,8 @@ class Context:
     source_waits: SourceWaits = field(default_factory=SourceWaits)
     disk_restored: asyncio.Event = field(default_factory=asyncio.Event)  # pulsed, never left set
     own_pids: set[int] = field(default_factory=set)  # the clients that get the site list
+    # ``SiteKeeper.oldest_confirmed_s``, if this daemon keeps the list.
+    oldest_confirmed_s: Callable[[bytes, float], float] = lambda _, at_s: at_s
     started_s: float = field(default_factory=now_s)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)

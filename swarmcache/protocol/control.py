@@ -242,10 +242,10 @@ SITE_REASON_MAX = 600  # characters; enough to explain a lack of room
 class SiteCopy(Struct, omit_defaults=True):
     """A node's state of one path of its site list. Times are on the node's own clock.
 
-    ``problem``: why the last check has failed, as an ``errors.ReasonCode`` or
-    ``status.UNREADABLE``; ``reason`` is for display. ``failing_s``: the first failure since the
+    ``problem``: why the last check has failed, as an ``errors.ReasonCode``, ``status.UNREADABLE``
+    or ``status.INCOMPLETE``; ``reason`` is for display. ``failing_s``: the first failure since the
     last success. ``checked_s``: when the copy last equalled the source; None without a complete,
-    pinned copy. ``originals``: the entries of the copy that are links to the source.
+    pinned copy, or if that is outdated. ``originals``: its entries that are links to the source.
     """
 
     path: Annotated[bytes, Meta(max_length=PATH_MAX_BYTES)]

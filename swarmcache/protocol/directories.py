@@ -67,6 +67,7 @@ class Open(Message):
     ``excluded``: globs of further such entries, which daemons up to 0.5.0 copy nevertheless.
     Those daemons also ignore a ``quota``.
     ``shares_memory``: the client understands ``InboxMade``.
+    ``trusts_site_list``: the setting ``site.max_stale`` applies.
     """
 
     clock_s: float
@@ -82,6 +83,7 @@ class Open(Message):
     quota: Quota | None = None
     for_job: bool = False  # with ``listing``: it counts in the statistics like a ``get``
     shares_memory: bool = False
+    trusts_site_list: bool = False
 
 
 class Alive(Message):
@@ -196,6 +198,17 @@ class Done(Message):
     scan_s: float = 0.0
 
 
+class Need(Struct, frozen=True):
+    """The room that a refused copy needs, in bytes and inodes.
+
+    ``whole``: for all of it, except what other pinned copies have. ``growth``: for an update in
+    place; None unless there is a pinned copy to update.
+    """
+
+    whole: tuple[int, int]
+    growth: tuple[int, int] | None = None
+
+
 class Fallback(Message):
     """There is no copy. ``per_file``: the directory is in the cache, and its files are copies.
 
@@ -207,6 +220,7 @@ class Fallback(Message):
     reason_code: str = ReasonCode.OTHER
     left_out_bytes: int = 0
     scan_s: float = 0.0
+    need: Need | None = None
 
 
 FromClient = Open | Alive | Reply

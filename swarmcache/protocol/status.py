@@ -12,6 +12,7 @@ Encryption = Literal["off", "prefer", "require"]  # the values of ``cluster.encr
 SITE_PATHS_MAX = 128  # so that a node's report on all of them fits into one message
 # The values of ``SiteNode.state``, besides those of ``errors.ReasonCode``.
 UNREADABLE = "unreadable"  # the path is missing, empty or denied
+INCOMPLETE = "incomplete"  # some of its files are only links to the original
 FETCHING = "fetching"
 UNLISTED = "unlisted"
 DOWN = "down"
@@ -304,7 +305,7 @@ class SitePath(TypedDict):
     files: int | None
     originals: int  # its entries that are not cached, but links to the source
     nodes: int  # connected, or lost within a day
-    holders: int  # those with a complete, pinned copy
+    holders: int  # those with a complete, pinned copy that is not known to be outdated
     failing_holders: int  # those of them whose last check has failed
     oldest_check_s: float | None  # the age of the oldest check among the holders
     gaps: int

@@ -66,6 +66,7 @@ from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.partial_store import PartialStore
+from swarmcache.storage.pinned_room import listed_bytes
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
@@ -588,9 +589,11 @@ class CacheDir:
         return max(0, room_bytes)
 
     def pinnable_bytes(self) -> int:
-        """How much more may be pinned while half of the cache stays unpinned; negative if that is
+        """How much more users may pin, of half of what the site list leaves; negative if that is
         exceeded. Slow. Raises LocalError."""
-        return self.account.usage_max_bytes() // 2 - self.evictor.pinned_bytes()
+        list_bytes = listed_bytes(self.registry)
+        others_bytes = max(0, self.evictor.pinned_bytes() - list_bytes)
+        return (self.account.usage_max_bytes() - list_bytes) // 2 - others_bytes
 
     def needed_bytes(self, version: FileVersion) -> int | None:
         """The part of ``attainable_bytes`` that keeping this replica or download uses up.

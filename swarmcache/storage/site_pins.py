@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.site_list.events import PinnedCopy
-from swarmcache.core.site_list.owners import FROM_SERVER, OWNER_MIN
+from swarmcache.core.site_list.owners import FROM_SERVER, OWNER_MIN, owner_of_pin
+from swarmcache.errors import DiskFailed, NoSpace
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directory_catalog import Selected
 from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 
 class SitePins:
@@ -28,7 +33,7 @@ class SitePins:
         """The copy of each owner that has a pin; None if it is not complete."""
         copies: dict[int, PinnedCopy | None] = {}
         for pin, copy in self._pinned():
-            owner = _owner(pin)
+            owner = owner_of_pin(pin)
             copies[owner] = copies.get(owner) or copy
         return copies
 
@@ -76,36 +81,61 @@ class SitePins:
         is_pinned = pin in selected.record.pinned_by
         if not (is_pinned or selected.set_pins(lambda pins: pins | {pin})):
             return None
-        self.remove({_owner(pin)}, but_for=(selected.record.directory_id, pin))
+        self.remove({owner_of_pin(pin)}, but_for=(selected.record.directory_id, pin))
         return _of_directory(selected.cached)
 
     def _move_to_file(self, pin: int, disk: CacheDir, replica: Replica) -> PinnedCopy | None:
         with disk.gate.visit():
             if not disk.pin(replica.version_id, pin):
                 return None
-        self.remove({_owner(pin)}, but_for=(replica.version_id, pin))
+        self.remove({owner_of_pin(pin)}, but_for=(replica.version_id, pin))
         return _of_file(replica, time.time())  # the ``get`` of a file is always exact
 
     def remove(self, owners: Collection[int], but_for: tuple[bytes, int] | None = None) -> None:
         """Remove the pins of these owners. ``but_for``: a directory or version id, and its pin."""
 
         def goes(key: bytes, pin: int) -> bool:
-            return _owner(pin) in owners and (key, pin) != but_for
+            return owner_of_pin(pin) in owners and (key, pin) != but_for
 
         for disk in self._disks():
             for cached in disk.registry.all():
                 record = cached.record
                 if going := {pin for pin in record.pinned_by if goes(record.directory_id, pin)}:
                     Selected(disk, cached).set_pins(partial(_without, going))
+                    _end_youth(disk, cached)
 
             with disk.gate.visit():
                 for version_id, pin in disk.index.pins_from(OWNER_MIN):
                     if goes(version_id, pin):
                         disk.unpin(version_id, pin)
+                        _end_youth_of_replicas(disk.store, [version_id])
 
 
-def _owner(pin: int) -> int:
-    return pin & ~FROM_SERVER
+def _end_youth(disk: CacheDir, cached: CachedDirectory) -> None:
+    """Let eviction take a site copy at once, unless another user has just used its files.
+
+    Each check counts as a use, which would protect it for ``cache.min_age``.
+    """
+    registry = disk.registry
+    borrowers = map(registry.get, registry.charges.borrowers_of([cached.record.directory_id]))
+    uses_s = [borrower.record.used_s for borrower in borrowers if borrower is not None]
+    with registry.lock:
+        cached.record.used_s = min(cached.record.used_s, max([disk.evictor.newest_s(), *uses_s]))
+        cached.saved = False
+
+    for any_disk in registry.holds.disks:
+        with suppress(DiskFailed), any_disk.gate.visit():
+            _end_youth_of_replicas(any_disk.replicas, list(cached.kept))
+
+
+def _end_youth_of_replicas(store: ReplicaStore, version_ids: Iterable[VersionId]) -> None:
+    """``_end_youth`` for those of these replicas that no other user has."""
+    own_uid = os.geteuid()
+    own = [key for key in version_ids if all(it.uid == own_uid for it in store.index.links(key))]
+    for version_id in own:
+        store.uses.forget(version_id)
+    with suppress(NoSpace):  # then they age by themselves
+        store.index.touch(dict.fromkeys(own, store.newest_evictable_s()))
 
 
 def _without(going: set[int], pins: set[int]) -> set[int]:
@@ -117,9 +147,10 @@ def _of_directory(cached: CachedDirectory) -> PinnedCopy | None:
     if not record.complete:
         return None
     age_s = max(0.0, time.time() - record.scanned_s)
-    return PinnedCopy(record.size_bytes, record.files, len(record.originals), age_s)
+    figures = (record.size_bytes, record.files, len(record.originals))
+    return PinnedCopy(*figures, age_s, record.root, record.snapshot_id)
 
 
 def _of_file(replica: Replica, checked_s: float) -> PinnedCopy:
     age_s = max(0.0, time.time() - checked_s)
-    return PinnedCopy(replica.stamp.size_bytes, 1, 0, age_s, is_file=True)
+    return PinnedCopy(replica.stamp.size_bytes, 1, 0, age_s)

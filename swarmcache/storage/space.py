@@ -175,6 +175,21 @@ class SpaceAccount:
         with self.lock, disk_errors("query free space"):
             return min(self._rooms_bytes())
 
+    def room_if_empty(self) -> tuple[int, int, Measure]:
+        """The bytes and inodes that the limits would allow an empty cache, and how the tighter
+        limit counts bytes. Raises LocalError."""
+        with self.lock, disk_errors("query free space"):
+            evicting = self.evicting_for
+            allowed_bytes, free_bytes = self._rooms_bytes(evicting.version if evicting else None)
+            inodes = min(self._rooms_inodes()) + (evicting.inodes if evicting else 0)
+            count, taken_bytes = self._replicas()
+            count = self._count_with(count)
+            taken_bytes += self.reserved_bytes()
+
+        measure = Measure.CHARGED_BYTES if allowed_bytes < free_bytes else Measure.DISK_BYTES
+        size_bytes = min(allowed_bytes, free_bytes) + measure.of(taken_bytes, count)
+        return size_bytes, inodes + count * INODES_PER_COPY, measure
+
     def min_free_binds(self) -> bool:
         """Whether ``min_free`` leaves less room than ``max_usage``. Raises LocalError."""
         with self.lock, disk_errors("query free space"):

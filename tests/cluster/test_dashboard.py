@@ -129,7 +129,7 @@ async def test_the_page_shows_the_site_list_without_its_paths(browser):
             state.handle(MessageReceived(session, heartbeat), now_s())
         await asyncio.to_thread(browser.wait_for_text, "#site", "2 of 3 nodes")
 
-        facts = ["5.0 GiB, oldest check 10 min ago", "1 no_space"]
+        facts = ["5.0 GiB, oldest check 10 min ago", "1 without room for it"]
         assert browser.texts("#site-paths .muted span") == facts
         warnings = " ".join(browser.texts("#warnings strong"))
         assert "1 listed path missing" in warnings and "1 node with a full cache" in warnings

@@ -23,7 +23,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.protocol.directories import FROM_CLIENT_MAX_BYTES, Done, Fallback
+from swarmcache.protocol.directories import FROM_CLIENT_MAX_BYTES, Done, Fallback, Need
 
 NAMED_MAX = 20  # entries that a warning names one by one
 _GLOB_HEADER_BYTES = 3  # in msgpack
@@ -53,6 +53,14 @@ class DirectoryAnswer(Answer):
         if more := len(self.originals) - len(lines):
             lines.append(f"{self.asked!r}: {more} more entries are links to the original")
         return [*super().complaints(), *lines]
+
+
+class NoRoomAnswer(Answer):
+    """The original path of a directory that does not fit, with the room that it needs."""
+
+    __slots__ = ("need",)
+
+    need: Need
 
 
 def get_tree(request: Request) -> Answer:
@@ -104,6 +112,8 @@ def get_tree(request: Request) -> Answer:
                 return Answer(asked, root.path, cached=True, hit=True)
             if result.left_out_bytes:
                 return _over_quota(asked, root.path, result)
+            if result.need is not None:
+                return _no_room(original(root.path, result.reason, result.reason_code), result.need)
             return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
             return _answer(request, result, snapshot, session.new_elsewhere)
@@ -119,7 +129,7 @@ def snapshot_of(connections: Connections, root: Root, *, copy: bool) -> Snapshot
 
     Raises DaemonUnavailable, BadMessage.
     """
-    request = DirectoryOptions().request(None)
+    request = DirectoryOptions(max_stale_s=0.0).request(None)
     request.listing, request.copy = True, copy
     result, data = Session(connections, root, ()).run(request, None)
     return None if isinstance(result, Fallback) else Snapshot(data)
@@ -147,6 +157,14 @@ def _answer(request: Request, done: Done, snapshot: bytes, new_elsewhere: list[A
     answer.file_count, answer.originals = done.files, done.originals
     answer.snapshot, answer.new_elsewhere = snapshot, new_elsewhere
     answer.left_out_bytes, answer.scan_s = done.left_out_bytes, done.scan_s
+    return answer
+
+
+def _no_room(original: Answer, need: Need) -> Answer:
+    asked, path = os.fsencode(original.asked), os.fsencode(original)
+    answer = NoRoomAnswer(asked, path, reason=original.reason, reason_code=original.reason_code)
+    assert isinstance(answer, NoRoomAnswer)
+    answer.need = need
     return answer
 
 

@@ -12,6 +12,7 @@ from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call, deadline_s, stream, time_left_s
+from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.hub.name import HubName, parse
 from swarmcache.client.hub.resolver import Resolved, Resolver
 from swarmcache.client.hub.variables import Variables
@@ -33,7 +34,10 @@ def get_with_hub_names(request: Request, stage: Stage, thorough: bool = False) -
     names = {index: asked for index, asked in enumerate(request.paths) if is_hub_name(asked)}
     results = _resolve(names, request.end_s, request.on_progress, thorough=thorough)
     paths = {i: os.fsencode(r.path) for i, r in results.items() if isinstance(r, Resolved)}
+    options = request.options or DirectoryOptions()
+    options.trusts_site_list = False  # files may just have been downloaded
     resolved = request.replace(
+        options=options,
         paths=[paths.get(index, asked) for index, asked in enumerate(request.paths)],
         on_progress=request.on_progress and partial(_report_as_asked, request.on_progress, names),
         end_s=deadline_s(request.left_s()),  # the Hub may have used up the time of grace

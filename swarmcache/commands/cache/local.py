@@ -157,9 +157,9 @@ def pin(
     If you have cached a directory with "get DIR", a pin covers that whole copy. If you have cached
     its files one by one, "pin DIR" covers those that are cached now, but not later ones.
 
-    Pinned files may take at most half of the cache. This limit does not apply to root or to the
-    user who runs the daemon. You must be able to read a file's original to pin it, unless you are
-    root.
+    Pinned files may take at most half of what the site list leaves of the cache. This limit does
+    not apply to root or to the user who runs the daemon. You must be able to read a file's original
+    to pin it, unless you are root.
 
     Exit code 1: a file was not cached or could not be pinned; it is named on stderr, and the others
     were pinned.

@@ -7,12 +7,21 @@ from collections.abc import Sequence
 
 from swarmcache.commands.doctor.findings import Caution, Finding, Found, Note, name_list
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.status import UNLISTED, UNREADABLE, Cluster, Member, SiteNode, SitePath
+from swarmcache.protocol.status import (
+    INCOMPLETE,
+    UNLISTED,
+    UNREADABLE,
+    Cluster,
+    Member,
+    SiteNode,
+    SitePath,
+)
 from swarmcache.terminal.output import duration_text, shown_path
 
 _REMEDIES = {
     UNLISTED: "give all nodes the same site.paths, and reload or upgrade their daemons",
     UNREADABLE: "mount it there and let root read it, or take it off site.paths",
+    INCOMPLETE: "if root is squashed, let that user read all of it; or list only its other parts",
     ReasonCode.NO_SPACE: "free space there, raise cache.max_usage, or shorten site.paths",
     ReasonCode.FILE_SERVER_HANGS: "check the file server, and the network of those nodes",
 }
@@ -44,6 +53,8 @@ def _gap_text(nodes: Sequence[SiteNode]) -> str:
     """The reason of the node that has been failing for longest."""
     worst = max(nodes, key=lambda node: node["failing_s"] or 0.0)
     reason = shown_path((worst["reason"] or worst["state"]).encode())
+    if worst["state"] == INCOMPLETE:
+        return f"a part of it is not cached: {reason}"
     if worst["failing_s"] is None:
         return f"a node does not keep it: {reason}"
     return f"its checks have been failing for {duration_text(worst['failing_s'])}: {reason}"

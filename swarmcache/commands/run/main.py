@@ -53,6 +53,7 @@ def prepare_run(
         with suppress(OSError):
             options.logs.append(os.readlink(b"/proc/self/fd/%d" % fd))
 
+    options.trusts_site_list = max_stale is None
     if max_stale is not None or writable or extract_limit is not None:
         from swarmcache.commands.get.main import directory_options, extract_limit_bytes
 

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 from swarmcache.base.units import rounded_size
 from swarmcache.commands.status.plain_nodes import refused_plain_nodes
+from swarmcache.protocol.status import INCOMPLETE, UNLISTED
 from swarmcache.terminal.layout import ERROR, WARNING, Column, Line, Row, paragraph, table
 from swarmcache.terminal.output import duration_text
 
@@ -329,20 +330,32 @@ def _site_row(number: int, path: Fields) -> Row:
 def _site_reasons(
     path: Fields, names: Mapping[str, str], limits: Limits
 ) -> Iterator[tuple[str, str]]:
-    """A text and its style for each group of nodes that lack a path for the same reason."""
+    """A text and its style for each group of nodes that lack a path for the same problem.
+
+    Their reasons may differ, if only in figures. The text then has that of the first node.
+    """
     groups: dict[tuple[str, bool, bool], list[Fields]] = {}
     for node in path["others"]:
-        key = (node["reason"] or node["state"], node["holds"], node["gap"])
+        problem = node["reason"] if node["state"] == UNLISTED else node["state"]
+        key = (problem, node["holds"], node["gap"])
         groups.setdefault(key, []).append(node)
 
-    for (reason, holds, is_gap), nodes in groups.items():
+    for (_, holds, is_gap), nodes in groups.items():
         shown = nodes if limits.rows_max is None else nodes[:SITE_NAMES_MAX]
         where = ", ".join(names.get(it["node"], it["node"]) for it in shown)
         if len(shown) < len(nodes):
             where += f" and {len(nodes) - len(shown)} more"
         if failing_s := max(node["failing_s"] or 0.0 for node in nodes):
             where += f", for {duration_text(failing_s)}"
+
+        first = nodes[0]
+        reason = first["reason"] or first["state"].replace("_", " ")
+        if any(node["reason"] != first["reason"] for node in nodes):
+            where += f"; on {names.get(first['node'], first['node'])}"
+
         what = "cannot be checked on" if holds else "is not on"
+        if first["state"] == INCOMPLETE:
+            what = "is incomplete on"
         yield f"{path['path']} {what} {where}: {reason}", WARNING if is_gap else ""
 
     if unnamed := sum(path["states"].values()) - len(path["others"]):

@@ -22,6 +22,7 @@ class NodeCondition(StrEnum):
     DISK_FAILED = "disk_failed"
     MOUNT_HANGS = "mount_hangs"
     DISK_FULL = "disk_full"
+    SITE_GAP = "site_gap"
     TRANSFERRING = "transferring"
     IDLE = "idle"
 

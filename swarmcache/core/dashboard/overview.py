@@ -16,7 +16,7 @@ from swarmcache.core.dashboard.history import History
 from swarmcache.core.dashboard.transfers import Transfers
 from swarmcache.core.dashboard.warnings import current_warnings
 from swarmcache.core.node.session import HEARTBEAT_IDLE_S
-from swarmcache.core.site_list.coverage import public_names
+from swarmcache.core.site_list.coverage import has_gap, public_names
 from swarmcache.core.tracker.nodes import Node
 from swarmcache.core.tracker.view import TrackerView
 from swarmcache.protocol.status import SitePath
@@ -57,10 +57,10 @@ class Overview:
         """The whole document. The cost grows with the number of nodes."""
         self.record(view, now_s)
         at_s = now_s + self._wall_offset_s
-        nodes = list(self._nodes(view, now_s))
+        listed = view.site(now_s)
+        nodes = list(self._nodes(view, len(listed), now_s))
         file_servers = _file_servers(view)
         recent = self._history.recent()
-        listed = view.site(now_s)
         site = dict(zip(public_names(listed, show_paths=self._show_paths), listed, strict=True))
         return Document(
             cluster=self._cluster,
@@ -76,7 +76,7 @@ class Overview:
             site=[_site_row(name, path) for name, path in site.items()],
         )
 
-    def _nodes(self, view: TrackerView, now_s: float) -> Iterator[NodeRow]:
+    def _nodes(self, view: TrackerView, listed_count: int, now_s: float) -> Iterator[NodeRow]:
         for node in view.nodes:
             if now_s > node.clock_at_s + OVERDUE_S:
                 condition = NodeCondition.SILENT
@@ -86,6 +86,8 @@ class Overview:
                 condition = NodeCondition.MOUNT_HANGS
             elif node.disk_full:
                 condition = NodeCondition.DISK_FULL
+            elif has_gap(node, listed_count):
+                condition = NodeCondition.SITE_GAP
             elif node.leases or view.torrents.of(node.address.node):
                 condition = NodeCondition.TRANSFERRING
             else:

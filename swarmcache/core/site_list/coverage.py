@@ -1,7 +1,7 @@
 """Sums up the nodes' reports on their site lists, for the tracker's status and dashboard.
 
 A path that one node lists is expected on all. A node has a *gap* if it does not list the path, or
-if a check has failed there and none has succeeded since. A first fetch is no gap, and neither is a
+if its last check has failed or has left the copy incomplete. A fetch is no gap, and neither is a
 node that is down, since it runs no jobs.
 """
 
@@ -45,6 +45,12 @@ def coverage(
     return [_of_path(path, nodes, absent, named_max, now_s) for path in paths]
 
 
+def has_gap(node: Reporter, path_count: int) -> bool:
+    """Whether a connected node has a gap, if all of them together list so many paths."""
+    copies = (node.site or {}).values()
+    return len(copies) < path_count or any(copy.failing_s is not None for copy in copies)
+
+
 def public_names(paths: Sequence[SitePath], *, show_paths: bool) -> list[str]:
     """What the dashboard and the metrics call the paths: by default, only their numbers."""
     if show_paths:
@@ -57,6 +63,7 @@ def _of_path(
 ) -> SitePath:
     others = list(absent)
     ages_s: list[float] = []
+    originals = 0
     newest, newest_age_s = SiteCopy(path), float("inf")
     for node in nodes:
         copy = node.site.get(path) if node.site else None
@@ -64,6 +71,7 @@ def _of_path(
             others.append(_unlisted(node))
             continue
 
+        originals = max(originals, copy.originals)
         node_now_s = node.clock_s + now_s - node.clock_at_s
         if copy.checked_s is None or copy.failing_s is not None:
             others.append(_behind(node, copy, node_now_s))
@@ -77,7 +85,7 @@ def _of_path(
         "path": path.decode(errors="backslashreplace"),
         "size_bytes": newest.size_bytes if ages_s else None,
         "files": newest.files if ages_s else None,
-        "originals": newest.originals,
+        "originals": originals,
         "nodes": len(nodes) + len(absent),
         "holders": len(ages_s),
         "failing_holders": sum(other["holds"] for other in others),

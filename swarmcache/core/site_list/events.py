@@ -6,21 +6,25 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from swarmcache.base.ids import NO_VERSION, VersionId
+from swarmcache.core.site_list.room import Room
 from swarmcache.protocol.control import SiteCopy
+from swarmcache.protocol.directories import Need
 
 
 class PinnedCopy(Struct, frozen=True):
     """A complete copy that the list has pinned.
 
     ``originals``: its entries that are links to the source. ``age_s``: the time since it was last
-    known to equal the source.
+    known to equal the source. Only a directory has a ``root``, its real path, and a snapshot.
     """
 
     size_bytes: int
     files: int
     originals: int
     age_s: float
-    is_file: bool = False
+    root: bytes = b""
+    snapshot_id: VersionId = NO_VERSION
 
 
 # --- events -------------------------------------------------------------------------------------
@@ -31,6 +35,7 @@ class Listed(Struct, frozen=True):
 
     paths: tuple[bytes, ...]
     interval_s: float
+    max_stale_s: float = 0.0
 
 
 class TrackerChanged(Struct, frozen=True):
@@ -47,11 +52,16 @@ class GetAdvanced(Struct, frozen=True):
 
 
 class Got(Struct, frozen=True):
-    """A ``Get`` has ended with a copy. ``from_server``: its source is on no local file system."""
+    """A ``Get`` has ended with a copy. ``from_server``: its source is on no local file system.
+
+    ``mtime_ns``: that of the source's top. ``lacks``: what the copy lacks, for display.
+    """
 
     path: bytes
     copy_path: bytes
     from_server: bool = False
+    mtime_ns: int = 0
+    lacks: str = ""
 
 
 class Pinned(Struct, frozen=True):
@@ -62,11 +72,22 @@ class Pinned(Struct, frozen=True):
 
 
 class Failed(Struct, frozen=True):
-    """A ``Get`` or ``Pin`` has failed. ``problem``: as in ``SiteCopy``."""
+    """A ``Get``, ``Pin`` or ``MeasureRoom`` has failed. ``problem``: as in ``SiteCopy``.
+
+    ``need``: what a ``Get`` that has lacked room needs, if that is known.
+    """
 
     path: bytes
     problem: str
     reason: str
+    need: Need | None = None
+
+
+class RoomMeasured(Struct, frozen=True):
+    """A ``MeasureRoom`` has succeeded."""
+
+    path: bytes
+    room: Room
 
 
 class Surveyed(Struct, frozen=True):
@@ -79,9 +100,8 @@ class TimePassed(Struct, frozen=True):
     """The time of ``wake_at_s`` has come."""
 
 
-SiteEvent: TypeAlias = (
-    Listed | TrackerChanged | GetAdvanced | Got | Pinned | Failed | Surveyed | TimePassed
-)
+StepEnded: TypeAlias = Got | Pinned | Failed | RoomMeasured
+SiteEvent: TypeAlias = Listed | TrackerChanged | GetAdvanced | StepEnded | Surveyed | TimePassed
 
 
 # --- effects ------------------------------------------------------------------------------------
@@ -108,8 +128,14 @@ class Pin(Struct, frozen=True):
     from_server: bool = False
 
 
+class MeasureRoom(Struct, frozen=True):
+    """Add up the pins, for a path that lacks room. It ends with ``RoomMeasured`` or ``Failed``."""
+
+    path: bytes
+
+
 class Unpin(Struct, frozen=True):
-    """Remove the pins of these owners."""
+    """Remove the pins of these owners, so that eviction may take their copies."""
 
     owners: frozenset[int]
 
@@ -125,5 +151,5 @@ class Report(Struct, frozen=True):
 
 
 # These must be carried out one at a time, in order. A ``Get`` begins after the earlier ones.
-DiskEffect: TypeAlias = Pin | Unpin | Survey
+DiskEffect: TypeAlias = Pin | MeasureRoom | Unpin | Survey
 SiteEffect: TypeAlias = Get | Abandon | DiskEffect | Report

@@ -1,5 +1,8 @@
 """Decides when a daemon gets, pins and unpins the paths of the site list.
 
+The rule: once sources and jobs are quiet, the node holds the current version of each listed path
+that fits beside the earlier ones, and the list pins nothing else.
+
 A *check* of a path is an ordinary ``get``, and then a pin. It accepts a scan of half an interval
 ago, and the next check is due one interval after that scan. So nodes that have started at different
 times fall into step, and the whole cluster shares one scan per interval. No check begins without a
@@ -10,8 +13,8 @@ What the node holds is read from the disks (``Survey``), and never remembered ac
 The daemon (``daemon/site_list/driver.py``) and the simulator carry out the effects.
 
 Invariants: a path has at most one check at a time; at most ``CHECKS_MAX`` run, not counting the
-abandoned ones; whatever fails, a listed path is unpinned only if it is an outdated file and its new
-version lacks room.
+abandoned ones; whatever fails, a listed path is unpinned only to make room for its own new version
+or for an earlier path (``room.py``).
 """
 
 from __future__ import annotations
@@ -24,55 +27,50 @@ from msgspec import Struct
 from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.events import PinnedCopy, SiteEffect, SiteEvent
 from swarmcache.core.site_list.owners import owner_of
+from swarmcache.core.site_list.path_state import RETRY_MIN_S, PathState
+from swarmcache.core.site_list.room import Room, giving_way
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.control import SITE_REASON_MAX, SiteCopy
+from swarmcache.protocol.control import SiteCopy
 
 CHECKS_MAX = 4  # each is a process; a few let small paths pass a large one
 # A ``get`` hears from its daemon every second, unless it is blocked in a call to the file server.
 SILENT_S = 60.0
 SURVEY_S = 10.0
-# The delay after a failure doubles from the first to the second, or to the interval.
-RETRY_MIN_S = 10.0
-RETRY_MAX_S = 600.0
 STALE_PART = 0.5  # of the interval
+# Nodes that are reloaded within this time share one scan.
+RELOADS_APART_S = 60.0
+GAVE_WAY = "an earlier path of site.paths needs its room"
+# The check of a current copy never fails for these reasons.
+_PROOFS_OF_CHANGE = (ReasonCode.NO_SPACE, ReasonCode.SOURCE_CHANGED)
 
 
 class _Phase(Enum):
     GETTING = auto()
     PINNING = auto()
+    MEASURING = auto()
     ABANDONED = auto()
 
 
 class _Check(Struct):
-    """A check that has not ended. ``oldest_s``: the earliest scan that it accepts."""
+    """A check that has not ended. ``oldest_s``: the earliest scan that it accepts.
+
+    ``result``: that of its ``Get``.
+    """
 
     oldest_s: float
     heard_s: float
     phase: _Phase = _Phase.GETTING
-
-
-class _Entry(Struct):
-    """A listed path. ``checked_s``: when ``copy`` last equalled the source.
-
-    ``failing_s``: the time of the first failure since the last success.
-    """
-
-    due_s: float = 0.0
-    retry_s: float = RETRY_MIN_S
-    copy: PinnedCopy | None = None
-    checked_s: float = 0.0
-    failing_s: float | None = None
-    problem: str = ""
-    reason: str = ""
+    result: ev.Got | ev.Failed | None = None
 
 
 class SiteKeeper:
     """The state machine of one daemon's site list. Call ``handle`` with ``Listed`` first."""
 
     def __init__(self) -> None:
-        self._entries: dict[bytes, _Entry] = {}
+        self._entries: dict[bytes, PathState] = {}
         self._checks: dict[bytes, _Check] = {}
         self._interval_s = math.inf
+        self._max_stale_s = 0.0
         self._connected = False
         self._survey_at_s = math.inf
         self._reported: list[SiteCopy] | None = None
@@ -87,7 +85,7 @@ class SiteKeeper:
                 self._connected = event.connected
             case ev.GetAdvanced():
                 self._advanced(event, now_s)
-            case ev.Got() | ev.Pinned() | ev.Failed():
+            case ev.Got() | ev.Pinned() | ev.Failed() | ev.RoomMeasured():
                 self._step_ended(event, now_s, effects)
             case ev.Surveyed():
                 self._surveyed(event.copies, now_s, effects)
@@ -99,7 +97,7 @@ class SiteKeeper:
             effects.append(ev.Survey())
         self._begin_due(now_s, effects)
 
-        copies = [_described(path, entry) for path, entry in self._entries.items()]
+        copies = [entry.described(path) for path, entry in self._entries.items()]
         if copies != self._reported:
             self._reported = copies
             effects.append(ev.Report(copies))
@@ -110,10 +108,16 @@ class SiteKeeper:
         times_s = [self._survey_at_s]
         times_s += (check.heard_s + SILENT_S for check in self._getting().values())
         if self._may_begin():
-            times_s += (entry.due_s for entry in self._idle().values())
+            times_s += (entry.due_s for entry in self._ready().values())
 
         at_s = min(times_s)
         return None if at_s == math.inf else at_s
+
+    def oldest_confirmed_s(self, root: bytes, now_s: float) -> float:
+        """The earliest scan of a real directory that ``site.max_stale`` lets a request accept."""
+        entries = self._entries.values()
+        times_s = (entry.oldest_confirmed_s(root, self._max_stale_s, now_s) for entry in entries)
+        return min(times_s, default=now_s)
 
     def check(self) -> None:
         """Assert the invariants."""
@@ -124,10 +128,15 @@ class SiteKeeper:
 
     def _listed(self, event: ev.Listed, now_s: float, effects: list[SiteEffect]) -> None:
         """Take over a list. All its paths are due, and a survey finds the pins that must go."""
-        self._interval_s = event.interval_s
-        self._entries = {path: self._entries.get(path, _Entry()) for path in event.paths}
-        for entry in self._entries.values():
+        is_reload = self._reported is not None
+        self._interval_s, self._max_stale_s = event.interval_s, event.max_stale_s
+        self._entries = {path: self._entries.get(path, PathState()) for path in event.paths}
+        for path, entry in self._entries.items():
             entry.due_s, entry.retry_s = now_s, RETRY_MIN_S
+            if is_reload:
+                # Any scan that this node has not used will do: another's reload has caused it.
+                used_until_s = now_s if path in self._checks else entry.ended_s
+                entry.scan_after_s = max(used_until_s, now_s - RELOADS_APART_S)
 
         for path in self._running():
             if path not in self._entries:
@@ -142,10 +151,11 @@ class SiteKeeper:
             copy = copies.get(owner_of(path))
             if entry.copy is None and copy is not None:
                 entry.checked_s = now_s - copy.age_s
+                entry.awaits_room = False
             elif entry.copy is not None and copy is None:
                 # Not at once: a ``forget`` may still be on its way to the other nodes.
                 entry.due_s = min(entry.due_s, now_s + RETRY_MIN_S)
-            entry.copy = copy
+            entry.note_copy(copy, now_s)
 
         unlisted = frozenset(copies) - set(map(owner_of, self._entries))
         if unlisted:
@@ -161,20 +171,35 @@ class SiteKeeper:
     def _getting(self) -> dict[bytes, _Check]:
         return {path: it for path, it in self._checks.items() if it.phase is _Phase.GETTING}
 
-    def _idle(self) -> dict[bytes, _Entry]:
-        return {path: entry for path, entry in self._entries.items() if path not in self._checks}
+    def _ready(self) -> dict[bytes, PathState]:
+        """The paths whose check may begin once it is due.
+
+        A path without a copy waits until the earlier ones have got their room, or have failed to.
+        """
+        ready = {}
+        is_earlier_waiting = False
+        for path, entry in self._entries.items():
+            must_wait = is_earlier_waiting and entry.copy is None
+            if not must_wait and path not in self._checks:
+                ready[path] = entry
+
+            check = self._checks.get(path)
+            may_hang = check is not None and check.phase is _Phase.ABANDONED
+            is_earlier_waiting |= entry.awaits_room and not may_hang
+        return ready
 
     def _may_begin(self) -> bool:
         return self._connected and len(self._running()) < CHECKS_MAX
 
     def _begin_due(self, now_s: float, effects: list[SiteEffect]) -> None:
         """Begin the checks that have been due for longest, and otherwise in the list's order."""
-        max_stale_s = STALE_PART * self._interval_s
-        for path, entry in sorted(self._idle().items(), key=lambda item: item[1].due_s):
+        for path, entry in sorted(self._ready().items(), key=lambda item: item[1].due_s):
             if entry.due_s > now_s or not self._may_begin():
                 return
-            self._checks[path] = _Check(now_s - max_stale_s, now_s)
-            effects.append(ev.Get(path, max_stale_s))
+
+            oldest_s = max(now_s - STALE_PART * self._interval_s, entry.scan_after_s)
+            self._checks[path] = _Check(oldest_s, now_s)
+            effects.append(ev.Get(path, now_s - oldest_s))
 
     def _advanced(self, event: ev.GetAdvanced, now_s: float) -> None:
         check = self._getting().get(event.path)
@@ -182,36 +207,76 @@ class SiteKeeper:
             return
 
         check.heard_s = now_s
-        if event.has_data:  # so the last attempt's problem is over
+        if event.has_data:
             entry = self._entries[event.path]
-            entry.problem = entry.reason = ""
+            entry.problem = entry.reason = ""  # that of the last attempt
+            entry.is_outdated = True
+            entry.awaits_room = False
 
-    def _step_ended(
-        self, event: ev.Got | ev.Pinned | ev.Failed, now_s: float, effects: list[SiteEffect]
-    ) -> None:
-        """Take a check from its ``get`` to its pin, or end it."""
-        check = self._checks.pop(event.path)
+    def _step_ended(self, event: ev.StepEnded, now_s: float, effects: list[SiteEffect]) -> None:
+        """Take a check from its ``get`` to its next step, or end it."""
+        path = event.path
+        check = self._checks.pop(path)
         if check.phase is _Phase.ABANDONED:
             return
 
-        entry = self._entries[event.path]
-        match event:
-            case ev.Got():
-                check.phase = _Phase.PINNING
-                self._checks[event.path] = check
-                effects.append(ev.Pin(event.path, event.copy_path, event.from_server))
-            case ev.Pinned():
-                # The scan is older only below ``get.immutable``, where any scan is current.
-                checked_s = max(now_s - event.copy.age_s, check.oldest_s)
-                # A check that has taken longer than the interval is not repeated at once.
-                due_s = max(checked_s + self._interval_s, now_s + STALE_PART * self._interval_s)
-                self._entries[event.path] = _Entry(due_s, copy=event.copy, checked_s=checked_s)
-            case ev.Failed() if check.phase is _Phase.GETTING and _is_in_the_way(entry, event):
-                # Eviction may now take it for the next check, which is still due.
-                entry.copy = None
-                effects.append(ev.Unpin(frozenset({owner_of(event.path)})))
-            case ev.Failed():
-                self._retry_later(entry, event.problem, event.reason, now_s)
+        entry = self._entries[path]
+        entry.ended_s = now_s
+        match event, check.result:
+            case ev.Got() as got, _:
+                self._checks[path] = _Check(check.oldest_s, now_s, _Phase.PINNING, got)
+                effects.append(ev.Pin(path, got.copy_path, got.from_server))
+            case ev.Pinned(copy=copy), ev.Got() as got:
+                self._pinned(got, copy, check.oldest_s, now_s)
+            case ev.Failed() as failure, _ if failure.need is not None:
+                entry.is_outdated = True
+                self._checks[path] = _Check(check.oldest_s, now_s, _Phase.MEASURING, failure)
+                effects.append(ev.MeasureRoom(path))
+            case ev.RoomMeasured(room=room), ev.Failed() as failure:
+                self._make_room(failure, room, now_s, effects)
+            case ev.Failed() as failure, _:
+                entry.is_outdated |= failure.problem in _PROOFS_OF_CHANGE
+                self._retry_later(path, failure.problem, failure.reason, now_s)
+
+        if check.oldest_s < entry.scan_after_s:  # a reload came meanwhile
+            entry.due_s = now_s
+
+    def _pinned(self, got: ev.Got, copy: PinnedCopy, oldest_s: float, now_s: float) -> None:
+        entry = self._entries[got.path]
+        entry.note_success(copy, got, now_s)
+
+        # The scan is older only below ``get.immutable``, where any scan is current.
+        entry.checked_s = max(now_s - copy.age_s, oldest_s)
+        # A check that has taken longer than the interval is not repeated at once.
+        entry.due_s = max(entry.checked_s + self._interval_s, now_s + STALE_PART * self._interval_s)
+
+    def _make_room(
+        self, failure: ev.Failed, room: Room, now_s: float, effects: list[SiteEffect]
+    ) -> None:
+        """Remove the pins that are in a path's way, and leave its check due; or else wait."""
+        assert failure.need is not None
+        paths = list(self._entries)
+        later = {owner_of(path): path for path in paths[paths.index(failure.path) + 1 :]}
+        owner = owner_of(failure.path)
+        going = giving_way(room, failure.need, owner, list(later))
+
+        entry = self._entries[failure.path]
+        if going <= entry.unpinned:  # also if a failing disk keeps its pins
+            self._retry_later(failure.path, failure.problem, failure.reason, now_s)
+            return
+
+        for path in (later[other] for other in sorted(going - {owner})):
+            if path in self._checks:
+                self._abandon(path, effects)
+            self._entries[path].note_copy(None, now_s)
+            self._retry_later(path, ReasonCode.NO_SPACE, GAVE_WAY, now_s)
+
+        entry.awaits_room = True
+        entry.unpinned |= going
+        effects.append(ev.Unpin(going))
+
+    def _retry_later(self, path: bytes, problem: str, reason: str, now_s: float) -> None:
+        self._entries[path].note_failure(problem, reason, self._interval_s, now_s)
 
     def _abandon_silent(self, now_s: float, effects: list[SiteEffect]) -> None:
         """Give up the checks that hang, so that the paths on other mounts get their turn."""
@@ -219,38 +284,10 @@ class SiteKeeper:
             if now_s >= check.heard_s + SILENT_S:
                 self._abandon(path, effects)
                 reason = f"its file server has not responded for {SILENT_S:g} s"
-                self._retry_later(self._entries[path], ReasonCode.FILE_SERVER_HANGS, reason, now_s)
+                self._retry_later(path, ReasonCode.FILE_SERVER_HANGS, reason, now_s)
 
     def _abandon(self, path: bytes, effects: list[SiteEffect]) -> None:
         check = self._checks[path]
         if check.phase is _Phase.GETTING:
             effects.append(ev.Abandon(path))
         check.phase = _Phase.ABANDONED
-
-    def _retry_later(self, entry: _Entry, problem: str, reason: str, now_s: float) -> None:
-        entry.problem, entry.reason = problem, reason[:SITE_REASON_MAX]
-        if entry.failing_s is None:
-            entry.failing_s = now_s
-
-        entry.due_s = now_s + min(entry.retry_s, self._interval_s)
-        entry.retry_s = min(2 * entry.retry_s, RETRY_MAX_S)
-
-
-def _is_in_the_way(entry: _Entry, failure: ev.Failed) -> bool:
-    """Whether the pinned copy is an outdated file that takes room which its new version lacks.
-
-    The ``get`` of a current file needs no room. A directory reuses the room of its own files.
-    """
-    is_file = entry.copy is not None and entry.copy.is_file
-    return is_file and failure.problem == ReasonCode.NO_SPACE
-
-
-def _described(path: bytes, entry: _Entry) -> SiteCopy:
-    """What the tracker is told about a path."""
-    described = SiteCopy(path, entry.problem, entry.reason, entry.failing_s)
-    if (copy := entry.copy) is not None:
-        described.checked_s = entry.checked_s
-        described.size_bytes = copy.size_bytes
-        described.files = copy.files
-        described.originals = copy.originals
-    return described

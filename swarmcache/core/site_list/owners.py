@@ -21,3 +21,8 @@ FROM_SERVER = 1 << 60  # a bit that ``owner_of`` never sets
 def owner_of(path: bytes) -> int:
     """The owner of the pin of a listed path. It is stored, so it must never change."""
     return OWNER_MIN + int.from_bytes(blake3(path).digest(_DIGEST_BYTES))
+
+
+def owner_of_pin(pin: int) -> int:
+    """The owner of a stored pin: that of a listed path, or a uid."""
+    return pin & ~FROM_SERVER

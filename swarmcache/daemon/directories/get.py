@@ -18,6 +18,7 @@ from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_r
 from swarmcache.daemon.sources.examiner import SourceDirectory
 from swarmcache.protocol.control import SLOW_READ_S
 from swarmcache.protocol.directories import Done, Fallback, Open, Tick
+from swarmcache.storage.directories.building.admission import NoRoom
 
 
 class DirectoryGet:
@@ -54,9 +55,13 @@ class DirectoryGet:
         )
 
         received_s = now_s()
+        called_s = received_s - request.elapsed_s
         max_stale_s = request.max_stale_s or 0.0
+        if request.trusts_site_list:
+            confirmed_s = self._context.oldest_confirmed_s(directory.source.root, called_s)
+            max_stale_s = max(max_stale_s, called_s - confirmed_s)
         goal = Goal(
-            called_s=received_s - request.elapsed_s,
+            called_s=called_s,
             stale_s=math.inf if directory.immutable else max_stale_s,
             build_until_s=received_s + self._wait_s,
             until_s=received_s + self._wait_s + LATE_S,
@@ -82,6 +87,8 @@ class DirectoryGet:
             fallback.left_out_bytes = error.size_bytes
             fallback.scan_s = self._driver.machine.totals.scan_s
             return fallback, b""
+        except NoRoom as error:
+            return Fallback(str(error), reason_code=error.reason_code, need=error.need), b""
 
         done = self._driver.machine.totals
         copy = self._driver.copy

@@ -47,7 +47,7 @@ REQUESTS_MAX = 32
 REQUESTS_PER_USER_MAX = 4
 WAITING_PER_USER_MAX = 256  # more than a user has jobs on a node; up to 64 KiB each
 OUTCOMES_MAX = 256  # sent at once
-PINNED_ENOUGH = "users may pin at most half of the cache"
+PINNED_ENOUGH = "users may pin at most half of the cache, not counting what site.paths takes"
 
 
 class CacheHandler:

@@ -23,9 +23,10 @@ from swarmcache.daemon.site_list.get_process import GetProcess
 from swarmcache.disk import User
 from swarmcache.errors import ConfigError, LocalError, ReasonCode
 from swarmcache.protocol.control import SiteCopy
-from swarmcache.protocol.status import RunningSettings
+from swarmcache.protocol.status import INCOMPLETE, RunningSettings
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.pinned_room import room_on
 from swarmcache.storage.site_pins import SitePins
 
 log = logging.getLogger(__name__)
@@ -42,8 +43,10 @@ class SiteList:
         self._context = context
         self._running = running
         self._pins = SitePins(self._usable_disks)
+        keeper = SiteKeeper()
+        context.oldest_confirmed_s = keeper.oldest_confirmed_s
         self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
-            SiteKeeper(), self._carry_out, ev.TimePassed()
+            keeper, self._carry_out, ev.TimePassed()
         )
         self._processes: dict[bytes, GetProcess] = {}  # the latest of each path
         self._disk_turn = asyncio.Lock()  # its waiters are served in order
@@ -83,7 +86,8 @@ class SiteList:
             process.kill()
 
     def _follow(self, site: SiteSettings) -> None:
-        self._handle(ev.Listed(tuple(map(os.fsencode, site.paths)), site.interval_s))
+        paths = tuple(map(os.fsencode, site.paths))
+        self._handle(ev.Listed(paths, site.interval_s, site.max_stale_s))
 
     def _handle(self, event: ev.SiteEvent) -> None:
         if not self._stopped:
@@ -104,6 +108,8 @@ class SiteList:
                 self._processes.pop(effect.path).kill()
             case ev.Pin():
                 self._context.spawn(self._pin(effect))
+            case ev.MeasureRoom():
+                self._context.spawn(self._measure_room(effect.path))
             case ev.Unpin():
                 self._context.spawn(self._unpin(effect.owners))
             case ev.Survey():
@@ -149,6 +155,15 @@ class SiteList:
             else:
                 self._handle(ev.Pinned(effect.path, copy))
 
+    async def _measure_room(self, path: bytes) -> None:
+        async with self._disk_turn:
+            try:
+                room = await self._context.on_all_disks(room_on, self._context.cache.trees.disks())
+            except LocalError as error:
+                self._handle(ev.Failed(path, error.reason_code, f"cannot make room: {error}"))
+            else:
+                self._handle(ev.RoomMeasured(path, room))
+
     async def _unpin(self, owners: frozenset[int]) -> None:
         async with self._disk_turn:
             try:
@@ -156,7 +171,7 @@ class SiteList:
             except LocalError as error:
                 log.error("cannot unpin what site.paths no longer needs: %s", error)
             else:
-                log.info("copies that site.paths no longer needs and has unpinned: %d", len(owners))
+                log.info("copies that site.paths has unpinned: %d", len(owners))
 
     async def _survey(self) -> None:
         async with self._disk_turn:
@@ -182,6 +197,8 @@ class SiteList:
 
 def _outcome_text(copy: SiteCopy) -> str:
     """What has become of a path; empty while that is open."""
+    if copy.problem == INCOMPLETE:
+        return f"is cached and pinned only in part: {copy.reason}"
     if copy.problem:
         return f"cannot be brought up to date, and will be retried: {copy.reason}"
     if copy.checked_s is None:

@@ -83,9 +83,9 @@ class GetProcess:
                 self._submit(ev.GetAdvanced(self._path, last.has_data))
 
         if last.copy_path:
-            return ev.Got(self._path, last.copy_path, last.from_server)
+            return ev.Got(self._path, last.copy_path, last.from_server, last.mtime_ns, last.lacks)
         if last.problem:
-            return ev.Failed(self._path, last.problem, last.reason)
+            return ev.Failed(self._path, last.problem, last.reason, last.need)
         return self._broken(f"it has ended with status {process.returncode}")
 
     def _broken(self, cause: object) -> ev.Failed:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from swarmcache.protocol.directories import Need
+
 FROM_SERVER_OPTION = "--from-server"  # tells the getter that the pinned copy came from one
 
 
 class Update(Struct, omit_defaults=True):
     """A sign of life, or the result: either ``copy_path``, or ``problem`` with its ``reason``.
 
-    ``from_server``: the source of the copy is on no local file system.
+    The other fields are those of the events ``Got`` and ``Failed``.
     """
 
     has_data: bool = False
@@ -22,3 +24,6 @@ class Update(Struct, omit_defaults=True):
     problem: str = ""
     reason: str = ""
     from_server: bool = False
+    mtime_ns: int = 0
+    lacks: str = ""
+    need: Need | None = None

@@ -11,6 +11,7 @@ const CONDITIONS = {
   disk_failed: { label: "Disk failed", kind: "bad" },
   mount_hangs: { label: "Mount hangs", kind: "bad" },
   disk_full: { label: "Disk full", kind: "bad" },
+  site_gap: { label: "Gap in site list", kind: "bad" },
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };

@@ -120,18 +120,18 @@ class Requests:
         options = self._order.options
         agent_age_s = time.monotonic() - self._agent_began_s
         stale_s = None if query.exact else options.max_stale_s + agent_age_s
+        request.options = DirectoryOptions(stale_s)
+        request.options.trusts_site_list = options.trusts_site_list and not query.exact
 
         match query.kind:
             case Kind.MOUNT:
-                request.options = DirectoryOptions(stale_s)
                 request.options.unneeded = query.unneeded
                 request.options.excluded = query.excluded
                 request.options.quota = query.quota
                 request.options.with_snapshot = True
                 return get_answers(request)
             case Kind.DATA:
-                writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
-                request.options = DirectoryOptions(stale_s, writable)
+                request.options.writable = self._exclusions.writable_in(query.paths)[:WRITABLE_MAX]
                 # For the originals' modes, which a permanent daemon's copies lack.
                 request.options.with_snapshot = self._order.cache_users is CacheUsers.ALL_JOBS
                 return get_answers(request.replace(bundle=None))

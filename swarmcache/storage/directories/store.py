@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
+from functools import partial
+from itertools import product
 
 from swarmcache.base.blocks import USUAL_BLOCK_BYTES
 from swarmcache.base.ids import Digest, DirectoryId, VersionId
@@ -26,9 +28,11 @@ from swarmcache.records.record import (
     CachedDirectory,
     Record,
     Scope,
+    copies_for,
     directory_id,
 )
 from swarmcache.storage.directories import single_files
+from swarmcache.storage.directories.building.admission import NoRoom
 from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
 from swarmcache.storage.directories.building.site_files import SiteFiles, is_site_copy
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
@@ -38,6 +42,7 @@ from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.ledgers.owners import ScanView
+from swarmcache.storage.space import OVERHEAD_BYTES
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 
@@ -291,6 +296,50 @@ class DirectoryStore:
         """
         scope = Scope.SELECTION if source.selection else Scope.DIRECTORY
         blank = Record(user, source.root, scope, source.selection)
+        attempt = partial(self._begin, blank, source, snapshot, scanned_s, writable, site)
+        try:
+            return attempt()
+        except NoRoom as refusal:
+            with self._holding(refusal.replicas):
+                if not self._evict_outdated(blank, refusal):
+                    raise
+                return attempt()
+
+    @contextmanager
+    def _holding(self, version_ids: Collection[VersionId]) -> Iterator[None]:
+        """Keep these replicas from being evicted, on any disk."""
+        with ExitStack() as stack:
+            for disk, version_id in product(self.disks(), version_ids):
+                disk.replicas.uses.hold(version_id)
+                stack.callback(disk.replicas.uses.release, version_id)
+            yield
+
+    def _evict_outdated(self, blank: Record, refusal: NoRoom) -> bool:
+        """Evict a copy that lacks the room for an update in place, if a new one would fit.
+
+        Such an update keeps what the source has lost until its end. Returns False if the copy
+        stays, as it does whenever eviction would spare it.
+        """
+        key = blank.directory_id
+        home = next((each for each in self._directories() if each.registry.get(key)), None)
+        whole_bytes, inodes = refusal.need.whole
+        whole_bytes -= copies_for(inodes) * OVERHEAD_BYTES  # the attainable bytes have none either
+        if home is None or whole_bytes > self._attainable_bytes(blank.user):
+            return False
+        with home.gate.visit():
+            return home.evictor.take_all_or_none([key])
+
+    def _begin(
+        self,
+        blank: Record,
+        source: DirectorySource,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+        site: SiteFiles | None,
+    ) -> Build:
+        """One attempt of ``begin``."""
+        user = blank.user
         with ExitStack() as stack:
             # Plan a build on each possible disk. All but the admitted one are aborted.
             builds = []
@@ -341,25 +390,27 @@ class DirectoryStore:
                     refusal = error
 
         assert refusal is not None, "no disk was tried"
-        if len(self._directories()) < 2:
-            raise refusal
-        small = rounded_size(builds[0].own_bytes)
-        raise NoSpace(
-            f"{refusal.problem}; a directory's small files, here {small}, must fit on one disk",
-            remedy=refusal.remedy,
-            reason_code=refusal.reason_code,
-        ) from refusal
+        if len(self._directories()) > 1:
+            small = rounded_size(builds[0].own_bytes)
+            refusal = NoSpace(
+                f"{refusal.problem}; a directory's small files, here {small}, must fit on one disk",
+                remedy=refusal.remedy,
+                reason_code=refusal.reason_code,
+            )
+        raise builds[0].refused(refusal)
 
     def _fits_on_all_disks(self, build: Build, user: User) -> bool:
         """Whether there are several disks, and together they could make room for the copy."""
-        directories = self._directories()
-        if len(directories) < 2:
+        if len(self._directories()) < 2:
             return False
+        return build.own_bytes + build.download_bytes <= self._attainable_bytes(user)
+
+    def _attainable_bytes(self, user: User) -> int:
         room_bytes = 0
-        for directory in directories:
+        for directory in self._directories():
             with directory.gate.visit():
                 room_bytes += directory.attainable_bytes(user.name)
-        return build.own_bytes + build.download_bytes <= room_bytes
+        return room_bytes
 
     def places(self, blank: Record) -> list[Disk]:
         """The disk that has the copy; otherwise all, starting with the one that has most of it."""

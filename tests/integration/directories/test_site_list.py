@@ -256,6 +256,69 @@ def test_a_changed_file_that_does_not_fit_twice_is_updated(site):
     assert pins(node) == {file: [LIST]}
 
 
+def test_the_checks_protect_no_copy_from_its_successor(site):
+    """All of this happens within ``cache.min_age``."""
+    current, other = site.sources / "current", put(site.sources / "other/shard", 6 << 20).parent
+    first, second = (put(site.sources / name / "shard", 6 << 20).parent for name in ("v1", "v2"))
+    current.symlink_to("v1")
+    tight = '[cache]\nmax_usage = "17MiB"\n'
+    node = site.start("a", current, more=tight)
+    wait_for_pins(node, {first: [LIST]})
+
+    current.unlink()
+    current.symlink_to("v2")
+    node.wait_until_idle()
+    node.process.send_signal(signal.SIGHUP)
+    wait_for_pins(node, {second: [LIST]})
+
+    (second / "shard").rename(second / "renamed")
+    node.wait_until_idle()
+    node.process.send_signal(signal.SIGHUP)
+    wait_until((copy_of(node, second) / "renamed").exists, PATIENCE_S, "the new name")
+    wait_for_pins(node, {second: [LIST]})
+
+    node.wait_until_idle()
+    site.reload(node, "a", site.settings([other, current], more=tight))
+    wait_for_pins(node, {other: [LIST]})
+
+
+@pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
+def test_a_copy_that_lacks_unreadable_files_is_a_gap(site):
+    whole, partial = site.tree("whole"), site.tree("partial")
+    os.mkfifo(whole / "fifo")
+    (partial / "large").chmod(0)
+    node = site.start("a", whole, partial)
+
+    def doctor():
+        return node.run("doctor").stdout.decode()
+
+    wait_until(lambda: f"it lacks {partial}/large" in doctor(), PATIENCE_S, "what it lacks")
+    wait_for_log(node, "is cached and pinned", 2)
+    assert "partial is on 0 of 1 nodes" in doctor()
+    assert node.said().count("only in part") == 1
+
+
+@pytest.mark.as_root
+def test_a_user_relies_on_the_last_check_unless_told_to_scan(site):
+    tree = site.tree("data")
+    node = site.start("a", tree, more='max_stale = "2h"\n')
+    wait_for_log(node, "is cached and pinned")
+
+    def sees(name, *options):
+        (copy,) = node.get(*options, tree / "small", uid=ANN)
+        return name.encode() in os.listdir(copy)
+
+    assert sees("0")
+    put(tree / "small/new")
+    assert not sees("new")
+    assert sees("new", "--max-stale=0")
+
+    put(tree / "small/newer", 500_000)
+    node.process.send_signal(signal.SIGHUP)
+    wait_for_log(node, "is cached and pinned", 2)
+    assert sees("newer")
+
+
 def test_a_path_that_does_not_fit_blocks_neither_the_others_nor_a_job(site):
     huge, tree, of_job = site.tree("huge"), site.tree("data"), site.sources / "input"
     put(huge / "shard", 40 << 20)

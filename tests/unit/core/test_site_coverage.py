@@ -88,6 +88,18 @@ def test_doctor_finds_the_gaps_but_neither_a_first_fetch_nor_a_node_that_is_down
     assert doctor(tracker_with([held(1)], [SiteCopy(PATH)])).findings == []
 
 
+def test_status_has_one_line_for_the_nodes_with_one_problem():
+    full = [[SiteCopy(PATH, "no_space", f"{size} GiB are free", CLOCK_S)] for size in (1, 2)]
+
+    assert "is not on node0, node1, for 5s; on node0: 1 GiB are" in text_of(tracker_with(*full))
+
+
+def test_the_dashboard_shows_no_node_with_a_gap_as_idle(mixed):
+    rows = Overview("default", "1", mixed.view(), 0.0, 0.0).describe(mixed.view(), NOW_S).nodes
+
+    assert [row.name for row in rows if row.condition == "idle"] == ["node0", "node3"]
+
+
 def test_a_heartbeat_replaces_the_report_only_if_it_has_one():
     state = tracker_with([held(60)])
 

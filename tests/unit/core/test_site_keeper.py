@@ -4,31 +4,29 @@ from random import Random
 
 import pytest
 
+from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.site_list import events as ev
-from swarmcache.core.site_list.keeper import (
-    CHECKS_MAX,
-    RETRY_MAX_S,
-    RETRY_MIN_S,
-    SILENT_S,
-    SiteKeeper,
-)
+from swarmcache.core.site_list.keeper import CHECKS_MAX, RELOADS_APART_S, SILENT_S, SiteKeeper
 from swarmcache.core.site_list.owners import owner_of
+from swarmcache.core.site_list.path_state import RETRY_MAX_S, RETRY_MIN_S
+from swarmcache.core.site_list.room import Room, giving_way
+from swarmcache.protocol.directories import Need
 
 INTERVAL_S = 3600.0
 A, B = b"/nfs/a", b"/nfs/b"
 
 
-def copy(age_s=0.0):
-    return ev.PinnedCopy(size_bytes=1000, files=3, originals=0, age_s=age_s)
+def copy(age_s=0.0, originals=0, snapshot_id=b"1"):
+    return ev.PinnedCopy(1000, 3, originals, age_s, root=A, snapshot_id=snapshot_id)
 
 
 class Node:
     """A keeper with its disk. ``effects`` collects those that the test must carry out."""
 
-    def __init__(self, *paths, pins=None, connected=True):
+    def __init__(self, *paths, pins=None, connected=True, max_stale_s=0.0):
         self.keeper, self.now_s, self.pins = SiteKeeper(), 0.0, dict(pins or {})
         self.effects, self.report = [], {}
-        self.handle(ev.Listed(paths, INTERVAL_S))
+        self.handle(ev.Listed(paths, INTERVAL_S, max_stale_s))
         self.handle(ev.TrackerChanged(connected))
 
     def handle(self, event):
@@ -55,11 +53,17 @@ class Node:
             self.handle(ev.TimePassed())
         return self.take()
 
-    def succeed(self, path, age_s=0.0):
-        self.handle(ev.Got(path, b"/cache" + path))
+    def succeed(self, path, age_s=0.0, mtime_ns=0, lacks="", **fields):
+        self.handle(ev.Got(path, b"/cache" + path, mtime_ns=mtime_ns, lacks=lacks))
         assert self.effects.pop() == ev.Pin(path, b"/cache" + path)
-        self.pins[owner_of(path)] = copy(age_s)
-        self.handle(ev.Pinned(path, copy(age_s)))
+        self.pins[owner_of(path)] = copy(age_s, **fields)
+        self.handle(ev.Pinned(path, copy(age_s, **fields)))
+
+    def lack_room(self, path, need, capacity_bytes):
+        self.handle(ev.Failed(path, "no_space", "full", need))
+        assert self.take() == [ev.MeasureRoom(path)]
+        pinned = {frozenset({owner}): Size(it.size_bytes) for owner, it in self.pins.items()}
+        self.handle(ev.RoomMeasured(path, Room(Size(capacity_bytes), pinned)))
 
 
 def get(path):
@@ -108,16 +112,105 @@ def test_failures_are_retried_ever_more_slowly_and_keep_the_pin():
 
 
 @pytest.mark.parametrize(
-    ("is_file", "problem", "is_given_up"),
-    [(True, "no_space", True), (True, "unreadable", False), (False, "no_space", False)],
+    ("need", "going"),
+    [
+        (Need((40, 0), growth=(10, 0)), ""),  # only copies without a pin are in its way
+        (Need((40, 0), growth=(11, 0)), "a"),
+        (Need((40, 0)), "a"),
+        (Need((50, 0), growth=(20, 0)), "c"),
+        (Need((60, 0), growth=(30, 0)), "b"),  # the last path still fits
+        (Need((80, 0)), "abc"),
+        (Need((81, 0), growth=(51, 0)), "a"),  # it never fits
+        (Need((1, 9)), "ab"),
+    ],
 )
-def test_only_an_outdated_file_is_given_up_and_only_for_room(is_file, problem, is_given_up):
-    node = Node(A, pins={owner_of(A): ev.PinnedCopy(1000, 1, 0, 0.0, is_file)})
+def test_just_the_pins_in_the_way_of_a_path_go(need, going):
+    """The list is "abc". A user pins a copy too, which the last path shares."""
+    sizes = {"a": Size(30), "b": Size(30, 2), "c": Size(10), "cu": Size(20)}
+    room = Room(Size(100, 10), {frozenset(owners): size for owners, size in sizes.items()})
+
+    assert giving_way(room, need, "a", "bc") == set(going)
+
+
+def test_a_later_path_gives_way_and_does_not_take_the_room_back():
+    node = Node(A, B, pins={owner_of(B): copy()})
     node.take()
 
-    node.handle(ev.Failed(A, problem, "why"))
+    node.lack_room(A, Need((1000, 0)), capacity_bytes=1500)
 
-    assert (node.pins == {}, node.take() == [get(A)]) == (is_given_up, is_given_up)
+    assert (node.pins, node.take()) == ({}, [ev.Abandon(B), get(A)])
+    assert (node.report[B].problem, node.report[B].checked_s) == ("no_space", None)
+    node.handle(ev.Failed(B, "daemon_failed", "killed"))
+    assert node.wait(3 * RETRY_MIN_S) == []
+
+
+@pytest.mark.parametrize(
+    "event", [ev.GetAdvanced(A, has_data=True), ev.Failed(A, "unreadable", "missing")]
+)
+def test_an_empty_node_gives_its_room_away_in_the_order_of_the_list(event):
+    node = Node(A, B)
+    assert node.take() == [get(A)]
+
+    node.handle(event)
+
+    assert node.take() == [get(B)]
+
+
+def test_an_outdated_copy_that_keeps_its_pin_is_not_counted():
+    node = Node(A, pins={owner_of(A): copy()})
+    node.take()
+
+    node.lack_room(A, Need((1100, 0), growth=(100, 0)), capacity_bytes=1500)
+
+    assert (node.wait(), node.now_s) == ([get(A)], RETRY_MIN_S)
+    assert (list(node.pins), node.report[A].checked_s) == ([owner_of(A)], None)
+
+
+@pytest.mark.parametrize(("idle_s", "max_stale_s"), [(20, 20), (1000, RELOADS_APART_S)])
+def test_a_reload_accepts_only_a_recent_scan_that_is_new_to_the_node(idle_s, max_stale_s):
+    node = Node(A)
+    node.take()
+    node.succeed(A)
+    node.wait(idle_s)
+
+    node.handle(ev.Listed((A,), INTERVAL_S))
+
+    assert node.take() == [ev.Get(A, max_stale_s)]
+
+
+def test_a_reload_repeats_the_check_that_it_meets():
+    node = Node(A)
+    node.take()
+
+    node.handle(ev.Listed((A,), INTERVAL_S))
+    node.succeed(A)
+
+    assert node.take() == [ev.Get(A, 0)]
+
+
+@pytest.mark.parametrize(
+    ("found", "oldest_s"),
+    [({}, 0), ({"snapshot_id": b"2"}, 3600), ({"mtime_ns": 1}, 3600), ({"originals": 1}, 3550)],
+)
+def test_a_recent_check_confirms_the_scans_since_the_last_change(found, oldest_s):
+    node = Node(A, max_stale_s=100)
+    node.take()
+    node.succeed(A)
+    node.wait()
+    node.succeed(A, **found)
+
+    confirmed_s = node.keeper.oldest_confirmed_s
+    assert confirmed_s(A + b"/part", 3650) == oldest_s
+    assert confirmed_s(A + b"-other", 3650) == confirmed_s(b"/nfs", 3650) == 3650
+    assert confirmed_s(A, 3701) == 3701
+
+
+@pytest.mark.parametrize(("max_stale_s", "age_s"), [(0, 0), (10**9, 24 * 3600)])
+def test_no_scan_is_confirmed_by_default_and_none_for_more_than_a_day(max_stale_s, age_s):
+    node = Node(A, max_stale_s=max_stale_s)
+    node.succeed(A)
+
+    assert node.keeper.oldest_confirmed_s(A, 10**6) == 10**6 - age_s
 
 
 def test_a_retry_that_receives_data_no_longer_reports_the_old_problem():
@@ -135,7 +228,7 @@ def test_a_retry_that_receives_data_no_longer_reports_the_old_problem():
 
 def test_hung_paths_give_way_and_are_not_retried_until_their_processes_have_ended():
     hung = [b"/hung/%d" % number for number in range(CHECKS_MAX)]
-    node = Node(*hung, A)
+    node = Node(*hung, A, pins={owner_of(path): copy() for path in hung})
     assert node.take() == list(map(get, hung))
 
     assert (node.wait(), node.now_s) == ([*map(ev.Abandon, hung), get(A)], SILENT_S)

@@ -56,3 +56,14 @@ def test_an_entry_is_unpinned_on_any_disk_and_beside_other_pins(open_cache, root
         pins.remove({OWNER_MIN + 1})
 
         assert pins.survey().keys() == {OWNER_MIN}
+
+
+@pytest.mark.parametrize("get", [a_file, a_directory])
+def test_users_may_pin_half_of_what_the_list_leaves(open_cache, get):
+    cache = open_cache(room_mib=12)
+    before_bytes = cache.pinnable_bytes()
+
+    path = bytes(get(cache, 11 << 20))
+    SitePins(lambda: cache.all_directories).move(OWNER_MIN, path, ME, from_server=True)
+
+    assert before_bytes - cache.pinnable_bytes() == pytest.approx(11 << 19, rel=0.01)

@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import threading
 
-from swarmcache.base.ids import NO_VERSION
+from swarmcache.base.ids import NO_VERSION, VersionId
 from swarmcache.chunks import FileVersion
+from swarmcache.errors import NoSpace
+from swarmcache.protocol.directories import Need
 from swarmcache.records.record import Record, copies_for
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.space import OVERHEAD_BYTES, Demand
+
+
+class NoRoom(NoSpace):
+    """The refusal of a build. ``replicas``: the cached ones that its copy would have."""
+
+    def __init__(self, refusal: NoSpace, need: Need, replicas: set[VersionId]) -> None:
+        super().__init__(refusal.problem, remedy=refusal.remedy, reason_code=refusal.reason_code)
+        self.need = need
+        self.replicas = replicas
 
 
 def demand_for(record: Record, size_bytes: int, inodes: int) -> Demand:

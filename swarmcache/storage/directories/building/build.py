@@ -34,8 +34,9 @@ from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
-from swarmcache.errors import LocalError, SourceChanged
+from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs.disk_calls import clone
+from swarmcache.protocol.directories import Need
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import (
     CachedDirectory,
@@ -44,7 +45,7 @@ from swarmcache.records.record import (
     Record,
     Scope,
 )
-from swarmcache.storage.directories.building.admission import Allowance, demand_for
+from swarmcache.storage.directories.building.admission import Allowance, NoRoom, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.building.writer import Writer
@@ -197,6 +198,27 @@ class Build:
         inodes = own.inodes + INODES_PER_COPY * len(self._plan.downloads)
         return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
 
+    def refused(self, refusal: NoSpace) -> NoRoom:
+        """Add to the refusal of this build what its copy needs."""
+        record = self._record
+        pinned = self._disk.protection.pins().keys() - {record.directory_id}
+        whole = Size(*self._total) - self._common.with_any(pinned)
+        whole -= self._disk.charges.on_loan(record)
+        for size_bytes, _ in self._plan.downloads.values():
+            whole += Size(size_bytes, INODES_PER_COPY)
+
+        replicas = {*held_replicas(record), *self._plan.present}
+        pinned_copies = (disk.get(key) for disk in self._disks() for key in pinned)
+        unpinned = replicas.difference(*(other.kept for other in pinned_copies if other))
+        for disk in self._disks():
+            with disk.gate.visit():
+                for replica in filter(None, map(disk.replicas.index.find, unpinned)):
+                    whole += Size(replica.stored_bytes, INODES_PER_COPY)
+
+        total = demand_for(record, whole.size_bytes, whole.inodes)
+        growth = (self.demand.size_bytes, self.demand.inodes) if self._old.pinned_by else None
+        return NoRoom(refusal, Need((total.size_bytes, total.inodes), growth), replicas)
+
     def _needed(self, shared: Size) -> Size:
         """The room to reserve, given the part that is ``shared`` with copies that stay.
 
@@ -316,6 +338,7 @@ class Build:
         fetched = [index for index in self.segments if index not in record.loans]
         packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
         self.directory.evictions.fetching(packs)
+        record.large_bytes = self._large_bytes()  # eviction goes by it after a crash
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)

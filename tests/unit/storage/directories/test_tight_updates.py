@@ -1,0 +1,55 @@
+"""Updates of a user's directory that does not fit twice."""
+
+import os
+
+import pytest
+
+from swarmcache.errors import NoSpace
+from tests.unit.storage.directories import test_directories
+from tests.unit.storage.directories.test_directories import MIB, Tree, content, store
+
+open_cache = test_directories.open_cache
+
+
+def shards(names, byte=b"x"):
+    return Tree("/nfs/data", dict.fromkeys(names, byte * (2 * MIB)))
+
+
+def test_a_version_with_the_same_size_and_mtime_gets_the_room_of_the_former(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=3600)
+    shards("ab").get(cache)
+
+    copy = shards("ab", b"y").get(cache)
+
+    assert [data[:1] for data in content(copy).values()] == [b"y", b"y"]
+
+
+def test_lost_files_give_way_and_the_unchanged_ones_stay(open_cache):
+    cache = open_cache(room_mib=5)
+    shards("ab").get(cache)
+
+    build = shards("ac").begin(cache)
+    assert build.download_bytes < 3 * MIB
+    shards("ac").fill(cache, build)
+
+    assert sorted(os.listdir(build.commit().path)) == [b"a", b"c"]
+
+
+@pytest.mark.parametrize(("min_age_s", "names"), [(3600, "cd"), (0, "cde")])
+def test_a_copy_stays_if_it_is_young_or_its_successor_never_fits(open_cache, min_age_s, names):
+    cache = open_cache(room_mib=5, min_age_s=min_age_s)
+    shards("ab").get(cache)
+
+    with pytest.raises(NoSpace):
+        shards(names).get(cache)
+
+    assert shards("ab").is_hit(cache)
+
+
+def test_a_build_that_was_killed_gives_up_the_large_files_that_it_had_found(open_cache):
+    cache = open_cache(room_mib=5)
+    store(cache, b"/nfs/data/a", b"x" * (2 * MIB))
+    shards("a").begin(cache)
+    cache = open_cache(room_mib=5, killed=True)
+
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
