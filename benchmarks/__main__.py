@@ -29,6 +29,7 @@ from benchmarks.cases import (
     pair,
     round_trips,
     run_costs,
+    second_job,
     serial_cost,
     single,
     site_users,
@@ -66,6 +67,8 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "job_conda": job_start.measure_conda,
     "job_shards": job_start.measure_shards,
     "site_users": site_users.measure,
+    "second_job": second_job.measure_files,
+    "listed_venv": second_job.measure_listed,
     "hit": hit.measure,
     "api": api.measure,
     "sizes": sizes.measure,
@@ -91,6 +94,8 @@ FOR_ANY_INSTALLATION = (
     "tracker_restart",
     "soak",
     "site_users",
+    "second_job",
+    "listed_venv",
     "sizes",
     "serial_cost",
     "round_trips",
@@ -180,7 +185,7 @@ def _parse() -> argparse.Namespace:
         type=float,
         nargs="+",
         default=(),
-        help="of the links; of the operations of run_images and round_trips",
+        help="of the links; of the operations of run_images, second_job and round_trips",
     )
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
     parser.add_argument(

@@ -57,6 +57,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
         ("width --cases small_files", 4),
         pytest.param("site_users", 3, marks=pytest.mark.box),
+        pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
         pytest.param("soak", 9, marks=pytest.mark.as_root),
     ],
 )
