@@ -135,8 +135,11 @@ def _print_progress(progress: Progress) -> None:
 
 
 def _print(update: Update) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(update) + b"\n")
-    sys.stdout.buffer.flush()
+    try:
+        sys.stdout.buffer.write(msgspec.json.encode(update) + b"\n")
+        sys.stdout.buffer.flush()
+    except BrokenPipeError:  # the daemon was killed
+        os._exit(1)
 
 
 def _exit_with_daemon() -> None:

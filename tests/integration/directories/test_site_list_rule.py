@@ -108,7 +108,7 @@ class History:
         for path in map(Path.resolve, expected):
             is_current = content_of(copy_of(self.node, path)) == content_of(path)
             assert is_current, f"the copy of {path} is outdated"
-        assert "Traceback" not in self.node.said()
+        assert "Traceback" not in self.node.said(), self.node.said()
 
     def _difference(self, expected, began_s):
         age_max_s = time.monotonic() - began_s
