@@ -154,9 +154,19 @@ def _sourced(scripts: list[str], context: Context, quiet: bool) -> Context:
     limits = {
         number: (_limit(soft), _limit(hard))
         for number, (soft, hard) in enumerate(_LIMITS.findall(fields[1]))
+        if _is_known_limit(number)
     }
     umask = int(fields[0], 8)
     return context._replace(environ=environ, limits={**context.limits, **limits}, umask=umask)
+
+
+def _is_known_limit(number: int) -> bool:
+    """Whether this Python can set the limit. It refuses those that its C headers lacked."""
+    try:
+        resource.getrlimit(number)
+    except ValueError:
+        return False
+    return True
 
 
 def _limit(text: bytes) -> int:
