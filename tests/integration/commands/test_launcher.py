@@ -85,6 +85,7 @@ def test_the_python_of_exec_has_no_preloaded_library_and_the_command_has(tmp_pat
     write_program(
         python, f'#!/bin/sh\necho "$LD_PRELOAD,$LD_LIBRARY_PATH"; exec {sys.executable} "$@"'
     )
+    (tmp_path / "venv/pyvenv.cfg").write_text("")  # names no base Python with a libpython
     job_env |= {"LD_PRELOAD": "libm.so.6", "LD_LIBRARY_PATH": "/module"}
 
     printed = subprocess.check_output([script, "exec", "printenv", "LD_PRELOAD"], env=job_env)

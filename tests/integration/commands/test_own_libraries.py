@@ -15,13 +15,14 @@ from tests.integration.commands.test_launcher import install, write_program
 pytestmark = pytest.mark.slow
 
 SHOW_PATH = 'echo "${LD_LIBRARY_PATH-unset}"; env | grep -E "SAVED_LIB|MISSING_REC"; exit 0'
-# A Python that needs libpython3.so, and has no RPATH. It counts its starts on stderr, if asked.
+# A Python that needs libpython-module.so, and has no RPATH. Each start adds a byte to $COUNT.
 PYTHON = """
+#include <fcntl.h>
 #include <stdlib.h>
 #include <unistd.h>
 int own(void);
 int main(int count, char **words) {
-    if (getenv("COUNT")) write(2, "started\\n", 8);
+    if (getenv("COUNT")) write(open(getenv("COUNT"), O_WRONLY | O_APPEND), ".", 1);
     return own() + execv("%s", words);
 }
 """
@@ -48,11 +49,11 @@ class Site:
         self.record = root / "venv/.swarmcache-libraries"
         self.python = root / "venv/bin/python"
 
-        build_library(self.module / "libpython3.so", "own")
-        build_library(self.other / "libpython3.so", "other")
+        build_library(self.module / "libpython-module.so", "own")
+        build_library(self.other / "libpython-module.so", "other")
         self.python.unlink()
         source = PYTHON % os.path.realpath(sys.executable)
-        build(self.python, source, f"-L{self.module}", "-lpython3")
+        build(self.python, source, f"-L{self.module}", "-lpython-module")
 
     def call(self, *words, path=None, program=None, **variables):
         environ = {"PATH": f"{self.root}:{os.defpath}", "HOME": self.root, **variables}
@@ -61,6 +62,13 @@ class Site:
             environ["LD_LIBRARY_PATH"] = path
         command = [program or self.command, *words]
         return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+
+    def starts_for_get(self):
+        """How often Python starts for a ``get`` in a job with the other module."""
+        count = self.root / "count"
+        count.touch()
+        self.call("get", __file__, path=self.other, COUNT=count).check_returncode()
+        return count.stat().st_size
 
     def run(self, *options, path):
         """Run a job that prints its library path, and check that it had a daemon."""
@@ -108,9 +116,7 @@ def test_an_agent_behind_ssh_starts_and_ssh_gets_the_value_of_the_job(recorded):
 
 
 def test_get_starts_python_once(recorded):
-    done = recorded.call("get", __file__, path=recorded.other, COUNT="1")
-
-    assert (done.returncode, done.stderr.count("started\n")) == (0, 1)
+    assert recorded.starts_for_get() == 1
 
 
 def test_the_installed_cf_needs_no_module(recorded):
@@ -137,12 +143,11 @@ def test_an_outdated_record_does_not_hide_the_path_of_the_job(recorded):
 
 def test_without_a_record_libpython_comes_from_the_base_python(site):
     (site.root / "venv/pyvenv.cfg").write_text(f"home = {site.module.parent}/bin\n")
+    (site.module / "libpython3.so").touch()  # as in each shared build
     standard_library = Path(os.__file__).parent
     (site.module / standard_library.name).symlink_to(standard_library)
 
-    done = site.call("get", __file__, path=site.other, COUNT="1")
-
-    assert (done.returncode, done.stderr.count("started\n")) == (0, 1)
+    assert site.starts_for_get() == 1
 
 
 def test_the_first_job_does_without_a_wrong_sqlite(site):
@@ -156,7 +161,7 @@ def test_the_first_job_does_without_a_wrong_sqlite(site):
     assert site.record.exists()
 
 
-@pytest.mark.parametrize("name", ["..", ".", "libpython3.so"])
+@pytest.mark.parametrize("name", ["..", ".", "libpython-module.so"])
 def test_what_another_user_can_write_is_not_recorded(site, name):
     (site.module / name).chmod(0o777)
 
@@ -165,8 +170,13 @@ def test_what_another_user_can_write_is_not_recorded(site, name):
 
 
 def test_a_python_that_cannot_start_gets_one_line_with_cause_and_fix(site):
+    # A hit does not try a Python whose libpython it has found.
+    (site.root / "venv/pyvenv.cfg").write_text("")
+
     for words in (["get", __file__], ["run", "--", "true"]):
         done = site.call(*words)
 
         assert done.returncode == 127
-        assert re.fullmatch(r"swarmcache: .*libpython3\.so.*self-contained Python\n", done.stderr)
+        assert re.fullmatch(
+            r"swarmcache: .*libpython-module\.so.*self-contained Python\n", done.stderr
+        )
