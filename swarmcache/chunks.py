@@ -16,7 +16,7 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from blake3 import blake3
 
@@ -40,6 +40,25 @@ MOUNTED_BY = "mounted-by-"
 NODE_LOCAL = "node-"
 # The assumed maximum skew between the synchronised clocks of nodes and file servers.
 CLOCKS_APART_NS_MAX = 10**9
+_NO_UID = 2**32 - 1  # Linux gives it to no user
+
+
+class Origin(NamedTuple):
+    """The fields of ``FileVersion.origin``, which ``origin_with_identity`` joins with spaces.
+
+    ``owner`` is a uid, or a word for a snapshot or pack. ``origin_of`` has only the first two
+    fields, and omits the owner if that is root.
+    """
+
+    home: str = ""
+    owner: str = "0"
+    file_id: str = ""
+    ctime: str = "-"
+
+    @property
+    def inode(self) -> str:
+        """The end of ``file_id``, after the name of the file system."""
+        return self.file_id.rpartition(":")[2]
 
 
 @dataclass(frozen=True)
@@ -75,17 +94,18 @@ class FileVersion:
     @property
     def home(self) -> str:
         """The only machine or user that sees this file; empty on a shared file system."""
-        return self.origin.partition(" ")[0]
+        return self.origin_fields.home
 
     @property
     def owner_uid(self) -> int:
-        """The owner of the source."""
-        return self._origin_number(1) or 0
+        """The owner of the source. A malformed one gives a uid that no user has."""
+        uid = _number(self.origin_fields.owner)
+        return _NO_UID if uid is None else uid
 
     @property
     def ctime_ns(self) -> int | None:
         """The change time of the source; None if it is not part of this version."""
-        return self._origin_number(3)
+        return _number(self.origin_fields.ctime)
 
     @property
     def untouched(self) -> bool:
@@ -97,11 +117,10 @@ class FileVersion:
         """This version as the first release names it: without file system, inode and ctime."""
         return replace(self, origin=origin_of(self.home, self.owner_uid))
 
-    def _origin_number(self, index: int) -> int | None:
-        try:
-            return int(self.origin.split(" ")[index])
-        except (IndexError, ValueError):
-            return None
+    @cached_property
+    def origin_fields(self) -> Origin:
+        """``origin``, parsed. Further fields, as a later release may add, are ignored."""
+        return Origin(*self.origin.split(" ")[: len(Origin._fields)])
 
     @cached_property
     def version_id(self) -> VersionId:
@@ -127,6 +146,15 @@ class FileVersion:
             if 0 < left_ns <= step_ns + 2 * apart_ns:  # otherwise long ago, or in the future
                 wait_ns = max(wait_ns, min(left_ns, step_ns))
         return wait_ns / 1e9
+
+
+def _number(text: str) -> int | None:
+    """The integer that is spelled exactly so; None for any other text."""
+    try:
+        number = int(text)
+    except ValueError:
+        return None
+    return number if str(number) == text else None
 
 
 def time_step_ns(time_ns: int) -> int:

@@ -106,11 +106,12 @@ class Daemon:
     ) -> None:
         """``passed``: the local socket from systemd; see ``daemon/local/socket_activation.py``.
 
-        ``settings``: the description of ``config`` for ``doctor``.
+        ``settings``: the description of ``config`` for ``doctor``. ``job``: the options of a daemon
+        that belongs to a job of ``run``; None for a permanent daemon.
         """
         assert keyring.encryption == config.cluster.encryption, "the keyring ignores the setting"
         self._settings = settings
-        self._job = job or JobOptions()
+        self._job = job
         self._config = config
         self._keyring = keyring
         self._passed = passed
@@ -130,10 +131,11 @@ class Daemon:
         async with AsyncExitStack() as stack:
             examiner = stack.enter_context(closing(SourceExaminer(config)))
             reader = stack.enter_context(closing(SourceReader(config)))
-            self.cache = cache = open_cache(config, job.durability)
+            durability = Durability.LASTING if job is None else job.durability
+            self.cache = cache = open_cache(config, durability)
             stack.callback(cache.close)
             for directory in cache.all_directories:
-                if job != JobOptions():  # those of a permanent daemon
+                if job is not None:
                     directory.dedicate_to_job(
                         keeps_used=job.keeps_used, modes=job.modes, start_s=job.start_s
                     )
@@ -164,7 +166,7 @@ class Daemon:
         if self._tracker.link is not None:
             self._context.submit(events.KeysChanged())
 
-    def _keep_site_list(self) -> None:
+    def keep_site_list(self) -> None:
         """Begin to keep the site list, as only a permanent daemon does. Call it after ``start``.
 
         An empty list counts too: the pins of an earlier one must go.
@@ -175,7 +177,8 @@ class Daemon:
         self._resources.callback(self._site_list.stop)
         self._site_list.start()
 
-    def _reread_site_list(self) -> None:
+    def reread_site_list(self) -> None:
+        """Read the section ``site`` of the settings again, if this daemon keeps the list."""
         if self._site_list is not None:
             self._site_list.reread()
 
@@ -295,7 +298,7 @@ class Daemon:
         config, rng = self._config, random.Random(os.urandom(16))
         common = (config, self._session, self._keyring, self.address)
         spawn, on_event = self._context.spawn, self._on_tracker_event
-        if self._job.meeting_place is not None:
+        if self._job is not None and self._job.meeting_place is not None:
             self.shared = SharedTrackerClient(*common, self._job.meeting_place, spawn, on_event)
             return self.shared
         failover = Failover(
@@ -469,11 +472,11 @@ async def run_daemon(
     if config.cluster.secret_file is None and os.geteuid() == 0:
         log.warning("without cluster.secret_file any user of this machine may take what is cached")
     daemon = Daemon(config, keyring, passed, settings)
-    lifecycle.reread_on_hangup(config, keyring, daemon.keys_changed, daemon._reread_site_list)
+    lifecycle.reread_on_hangup(config, keyring, daemon.keys_changed, daemon.reread_site_list)
     async with AsyncExitStack() as stack:
         address = await daemon.start()
         stack.push_async_callback(daemon.stop)
-        daemon._keep_site_list()
+        daemon.keep_site_list()
         if config.daemon.metrics is not None:
             from swarmcache.net.metrics import daemon_metrics, serving_metrics
 

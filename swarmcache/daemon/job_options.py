@@ -10,7 +10,7 @@ from swarmcache.storage.meeting_place import MeetingPlace
 
 
 class JobOptions(NamedTuple):
-    """The options that ``run`` gives its daemon. The defaults are those of a permanent daemon.
+    """The options that ``run`` gives its daemon.
 
     ``keeps_used``: never evict a copy that the job has used; any other may go at once. ``modes``:
     the permissions that copies get. ``meeting_place``: where jobs that share a swarm find their

@@ -25,11 +25,9 @@ def is_version(entry: Entry | None, version: FileVersion) -> bool:
     """Whether a scan and a request for a single file saw the same state of it."""
     if entry is None:
         return False
-    # The origin is "HOME OWNER FILE_SYSTEM:INODE CTIME".
-    fields = version.origin.split(" ")
-    inode = fields[2].rpartition(":")[2] if len(fields) > 2 else ""
+
     marks = (version.size_bytes, version.mtime_ns, version.ctime_ns)
-    same_inode = not entry.inode or inode == str(entry.inode)
+    same_inode = not entry.inode or version.origin_fields.inode == str(entry.inode)
     return same_inode and marks == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
 
 

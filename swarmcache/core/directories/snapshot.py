@@ -283,7 +283,7 @@ def is_synthetic(path: bytes) -> bool:
 
 def is_of_a_directory(version: FileVersion) -> bool:
     """Whether this is a snapshot or a pack. Unlike a path, the origin cannot be imitated."""
-    return version.origin.partition(" ")[2].startswith("tree-of-")
+    return version.origin_fields.owner.startswith("tree-of-")
 
 
 def encode_snapshot(entries: Iterable[Entry], sparse: Mapping[bytes, int] | None = None) -> bytes:

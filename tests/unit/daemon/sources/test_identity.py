@@ -188,3 +188,11 @@ def test_only_an_inode_and_a_ctime_below_milliseconds_outweigh_the_servers_name(
 
 def test_an_unstable_inode_number_is_zero_as_on_the_nodes_of_earlier_releases():
     assert f":0 {SECOND_NS}" in seen(SSHFS).origin
+
+
+@pytest.mark.parametrize("owner", ["", "ann", "tree-of-0", "-0", "0_0"])
+def test_a_malformed_owner_is_not_root(owner):
+    version = FileVersion(PATH, 1, SECOND_NS, f" {owner} -:7 5")
+
+    assert version.owner_uid != 0
+    assert version.without_identity != FileVersion(PATH, 1, SECOND_NS, origin_of("", 0))
