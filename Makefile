@@ -20,7 +20,7 @@ BENCH_PACKAGES = aria2 mktorrent
 # for its fixtures, and tests/conftest.py orders the modules. "make test TEST_PROCESSES=" uses one.
 TEST_PROCESSES ?= --numprocesses $(shell expr $$(nproc) + 1) --maxprocesses 4 --dist loadfile \
     --no-loadscope-reorder
-CLUSTER_MARKERS = box or conda or libraries or mypyc
+CLUSTER_MARKERS = benchmarks or box or conda or libraries or mypyc
 LONG_MARKERS = long or (slow and not smoke)
 # The tests that "make test" selects; empty for all.
 MARKERS = not ($(CLUSTER_MARKERS) or $(LONG_MARKERS))
@@ -28,16 +28,18 @@ MARKERS = not ($(CLUSTER_MARKERS) or $(LONG_MARKERS))
 unexport PYTHONDONTWRITEBYTECODE
 
 PYTEST = .venv/bin/python -m pytest $(TEST_PROCESSES)
-PIP_INSTALL = .venv/bin/python -m pip install --quiet --disable-pip-version-check
+PIP_OPTIONS = --quiet --disable-pip-version-check --constraint constraints.txt
+PIP_INSTALL = .venv/bin/python -m pip install $(PIP_OPTIONS) --build-constraint constraints.txt
 MKDOCS = .venv/docs/bin/python -B -m mkdocs
 APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 .NOTPARALLEL:
 .PHONY: help demo test test-long test-cluster test-jobs check lint docs docs-serve bench simulate \
-    test-guards bytecode dist cluster-setup cluster-programs box-packages bench-packages clean
+    test-guards test-lowest test-benchmarks coverage constraints bytecode dist \
+    cluster-setup cluster-programs box-packages bench-packages clean
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' Makefile
 
 demo: .venv/.product ## send one file through a swarm of four nodes on this machine
 	.venv/bin/swarmcache demo
@@ -49,7 +51,7 @@ test-long: .venv/.ready bytecode ## the other tests that need no root
 	$(PYTEST) -m "($(LONG_MARKERS)) and not ($(CLUSTER_MARKERS))" $(ARGS)
 
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
-	$(PYTEST) -m "$(CLUSTER_MARKERS) or as_root" $(ARGS)
+	$(PYTEST) -m "($(CLUSTER_MARKERS) or as_root) and not benchmarks" $(ARGS)
 
 test-jobs: .venv/.ready bytecode ## generated jobs, compared with plain runs and the releases; ARGS=--help
 	.venv/bin/python -m tests.generated_jobs $(ARGS)
@@ -57,7 +59,31 @@ test-jobs: .venv/.ready bytecode ## generated jobs, compared with plain runs and
 test-guards: .venv/.mutation bytecode ## mutation testing of the guards; ARGS="isolation" for some
 	.venv/bin/python -m tests.mutation $(ARGS)
 
-check: lint docs dist test test-long test-cluster ## everything that a change must pass
+test-benchmarks: cluster-setup bytecode ## the smallest variant of each benchmark (as root)
+	$(PYTEST) -m benchmarks $(ARGS)
+
+test-lowest: .venv/.ready ## the main jobs with the lowest allowed versions of the dependencies
+	rm -rf .venv/lowest
+	$(PYTHON) -m venv --without-pip .venv/lowest
+	.venv/bin/uv pip install --quiet --python .venv/lowest --resolution lowest-direct \
+	    --build-constraints constraints.txt --requirements pyproject.toml .
+	.venv/lowest/bin/swarmcache demo
+	.venv/lowest/bin/swarmcache run --encrypt --interface lo -- \
+	    sh -ec 'copy=$$(swarmcache get --strict share); diff -r share "$$copy"'
+
+coverage: .venv/.coverage bytecode ## "make test" with a coverage report, also in build/coverage
+	$(PYTEST) -m "$(MARKERS)" --cov=swarmcache --cov-report=term:skip-covered \
+	    --cov-report=html:build/coverage $(ARGS)
+
+# An environment of its own, because the old pins may no longer agree with pyproject.toml.
+constraints: ## renew the pinned versions in constraints.txt
+	$(PYTHON) -m venv .venv/uv
+	.venv/uv/bin/pip install --quiet --disable-pip-version-check --upgrade uv
+	.venv/uv/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
+	    --all-extras --group coverage --group docs --group mutation --group packaging \
+	    --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
+
+check: lint docs dist test test-lowest test-long test-cluster test-benchmarks ## everything that a change must pass
 
 lint: .venv/.ready ## ruff, import-linter and mypy
 	.venv/bin/ruff check .
@@ -103,7 +129,7 @@ cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer
 	rm -rf $(@D) \
 	&& micromamba create --quiet --yes --prefix "$$PWD/$(@D)" --override-channels \
 	    --channel conda-forge python=$* pip >/dev/null \
-	&& $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --editable . \
+	&& $(@D)/bin/python -m pip install $(PIP_OPTIONS) --editable . \
 	&& $(@D)/bin/python -m compileall -q swarmcache \
 	&& touch $@
 
@@ -127,49 +153,51 @@ bench-packages: box-packages .venv/conda-3.12/.ready
 	    || { apt-get update -qq && $(APT_INSTALL) $(BENCH_PACKAGES) >/dev/null; } \
 	    || echo "could not install $(BENCH_PACKAGES); some benchmarks will be skipped"
 
-.venv/.pip:
+.venv/.pip: constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "Python 3.11 or later is needed; select it with: make PYTHON=python3.11"; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null \
 	    || { echo "this Python lacks ensurepip; on Debian: apt-get install python3-venv"; exit 1; }
 	test -x .venv/bin/pip || $(PYTHON) -m venv .venv
 # The launchers that an old pip writes import "re", which takes longer than a cache hit.
-	$(PIP_INSTALL) --upgrade pip
+	.venv/bin/python -m pip install $(PIP_OPTIONS) --upgrade pip
 	touch $@
 
 # Three stamp files, each of which includes the one before: the product, the dev extra, the cluster
 # extra. Each takes one run of pip. Most modules of the extras are never imported, so pip does not
 # compile them. Even an editable installation has a copy of bin/swarmcache.
-.venv/.product: pyproject.toml bin/swarmcache | .venv/.pip
+.venv/.product: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --editable .
 	touch $@
 
-.venv/.ready: pyproject.toml bin/swarmcache | .venv/.pip
+.venv/.ready: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev]'
 	touch .venv/.product $@
 
-.venv/.cluster: pyproject.toml bin/swarmcache | .venv/.pip
+.venv/.cluster: pyproject.toml constraints.txt bin/swarmcache | .venv/.pip
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
 
-.venv/.mutation: .venv/.ready
-	$(PIP_INSTALL) --no-compile --group mutation
+.venv/.coverage .venv/.mutation: .venv/.%: .venv/.ready
+	$(PIP_INSTALL) --no-compile --group $*
 	touch $@
 
 # An environment of its own, so that it can be installed while tests run.
-.venv/docs/.ready: pyproject.toml | .venv/.pip
+.venv/docs/.ready: pyproject.toml constraints.txt | .venv/.pip
 	$(PYTHON) -m venv --without-pip $(@D)
-	.venv/bin/python -m pip --python $(@D) install --quiet --disable-pip-version-check \
-	    --no-compile --group docs
+	.venv/bin/python -m pip --python $(@D) install $(PIP_OPTIONS) --no-compile --group docs
 	touch $@
 
-# With the oldest hatchling that pyproject.toml allows. The tests build the wheel with the newest.
-.venv/dist/.ready: pyproject.toml | .venv/.pip
+# With the oldest hatchling that pyproject.toml allows. The tests build the wheel with the pinned one.
+.venv/dist/.ready: pyproject.toml constraints.txt | .venv/.pip
 	$(PYTHON) -m venv --without-pip $(@D)
+	grep -v '^hatchling==' constraints.txt >$(@D)/constraints.txt
 	.venv/bin/python -m pip --python $(@D) install --quiet --disable-pip-version-check \
+	    --constraint $(@D)/constraints.txt \
 	    --no-compile twine "$$(sed -n 's/^requires = .*"hatchling>=\([0-9.]*\)".*/hatchling==\1/p' $<)"
 	touch $@
 
 clean: ## remove the virtual environment and everything generated
-	rm -rf .venv build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	rm -rf .venv .coverage build dist .hypothesis .import_linter_cache .mypy_cache \
+	    .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,5 @@
-# The checks that need no root, on each supported Python. .ci/run has all checks.
+# The quick tests on each supported Python, and all others that need no emulated cluster.
+# .ci/run has those too.
 name: test
 
 on: [push, pull_request]
@@ -25,3 +26,27 @@ jobs:
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make lint
       - run: make test
+
+  more:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: long tests
+            command: make test-long
+          - name: tests as root
+            command: sudo make test MARKERS='as_root and not ($(CLUSTER_MARKERS))'
+          - name: packages, manual and lowest versions
+            command: make dist docs test-lowest
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Allow the user namespaces that run --mount needs
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Let the users of the tests read the checkout and set ACLs
+        run: chmod o+x "$HOME" && sudo apt-get update && sudo apt-get install -y acl python3-venv
+      - run: ${{ matrix.command }}

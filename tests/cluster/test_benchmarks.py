@@ -27,7 +27,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.long
+@pytest.mark.benchmarks
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "count"),

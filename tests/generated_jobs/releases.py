@@ -11,7 +11,7 @@ from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.contradictions import is_contradicted
 from tests.generated_jobs.jobs import is_within
 
-COMMITS = {"0.4.0": "f1e68dba", "0.5.0": "80994125", "0.6.0": "a6357d0a", "0.7.0": "e69205e"}
+COMMITS = {"0.4.0": "f1e68dba", "0.5.0": "80994125", "0.6.0": "a6357d0a", "0.7.0": "f97ac89f"}
 
 
 def build(release):
