@@ -29,6 +29,7 @@ from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, MountTable, fin
 from swarmcache.errors import ReasonCode, SourceUnreadable
 from swarmcache.protocol.directories import Need
 from swarmcache.protocol.status import UNREADABLE
+from swarmcache.runtime.process_setup import set_up_process
 
 NOT_MOUNTED = (
     "it came from a file server, but is now on a local file system: mount the server; if the path"
@@ -148,6 +149,7 @@ def _exit_with_daemon() -> None:
 
 
 def main() -> None:
+    set_up_process()
     socket_path, path, max_stale_s = map(os.fsencode, sys.argv[1:4])
     was_on_server = FROM_SERVER_OPTION in sys.argv[4:]
     threading.Thread(target=_exit_with_daemon, daemon=True).start()

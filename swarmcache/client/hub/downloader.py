@@ -21,6 +21,7 @@ from swarmcache.client.hub import files
 from swarmcache.client.hub.name import is_commit, is_inside
 from swarmcache.client.hub.repository import File, Repository
 from swarmcache.client.hub.tasks import Cause, Outcome, Task
+from swarmcache.runtime.process_setup import set_up_process
 
 THREADS = 8  # as in ``snapshot_download``
 REPORT_S = 0.5
@@ -36,6 +37,7 @@ _DISK_ERRORS = (errno.EACCES, errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTD
 
 def main(parent: int) -> NoReturn:
     """Read a task from stdin and write what ``tasks.run_task`` expects. End with the parent."""
+    set_up_process()
     signal.signal(signal.SIGTERM, lambda *_: _exit())
     output = os.dup(1)
     os.dup2(2, 1)

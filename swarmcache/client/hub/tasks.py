@@ -17,6 +17,7 @@ from enum import StrEnum
 import msgspec
 
 from swarmcache.client.calls.threads import POLL_S
+from swarmcache.runtime.interpreter import python_command
 
 STOP_S = 0.3  # for a cancelled downloader to remove its files; less than a call's ``CLEANUP_S``
 _MAIN = (
@@ -72,7 +73,7 @@ def run_task(task: Task, environ: Mapping[str, str], tick: Callable[[int], None]
     """
     paths = [path for path in sys.path if os.path.isabs(path)]
     process = subprocess.Popen(
-        [sys.executable, "-I", "-c", _MAIN, str(os.getpid()), *paths],
+        [*python_command(), "-I", "-c", _MAIN, str(os.getpid()), *paths],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
