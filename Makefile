@@ -69,7 +69,8 @@ test-lowest: .venv/.ready ## the main jobs with the lowest allowed versions of t
 	    --build-constraints constraints.txt --requirements pyproject.toml .
 	.venv/lowest/bin/swarmcache demo
 	.venv/lowest/bin/swarmcache run --encrypt --interface lo -- \
-	    sh -ec 'copy=$$(swarmcache get --strict share); diff -r share "$$copy"'
+	    sh -ec 'copy=$$(swarmcache get --strict share); diff -r share "$$copy"' 2>.venv/lowest/log \
+	    && ! grep -q 'Error' .venv/lowest/log || { cat .venv/lowest/log; exit 1; }
 
 coverage: .venv/.coverage bytecode ## "make test" with a coverage report, also in build/coverage
 	$(PYTEST) -m "$(MARKERS)" --cov=swarmcache --cov-report=term:skip-covered \
