@@ -22,7 +22,10 @@ _REMEDIES = {
     UNLISTED: "give all nodes the same site.paths, and reload or upgrade their daemons",
     UNREADABLE: "mount it there and let root read it, or take it off site.paths",
     INCOMPLETE: "if root is squashed, let that user read all of it; or list only its other parts",
-    ReasonCode.NO_SPACE: "free space there, raise cache.max_usage, or shorten site.paths",
+    ReasonCode.NO_SPACE: (
+        "if jobs have just used the copies there, wait; or else free space there, raise"
+        " cache.max_usage, or shorten site.paths"
+    ),
     ReasonCode.FILE_SERVER_HANGS: "check the file server, and the network of those nodes",
 }
 _OTHER_REMEDY = "the daemons keep trying; see their logs, and run doctor there"
@@ -52,7 +55,7 @@ def check_site_list(cluster: Cluster) -> Found:
 def _gap_text(nodes: Sequence[SiteNode]) -> str:
     """The reason of the node that has been failing for longest."""
     worst = max(nodes, key=lambda node: node["failing_s"] or 0.0)
-    reason = shown_path((worst["reason"] or worst["state"]).encode())
+    reason = shown_path((worst["reason"] or worst["state"].replace("_", " ")).encode())
     if worst["state"] == INCOMPLETE:
         return f"a part of it is not cached: {reason}"
     if worst["failing_s"] is None:

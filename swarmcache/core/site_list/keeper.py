@@ -20,10 +20,12 @@ or for an earlier path (``room.py``).
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from enum import Enum, auto
 
 from msgspec import Struct
 
+from swarmcache.base.ids import VersionId
 from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.events import PinnedCopy, SiteEffect, SiteEvent
 from swarmcache.core.site_list.owners import owner_of
@@ -37,8 +39,9 @@ CHECKS_MAX = 4  # each is a process; a few let small paths pass a large one
 SILENT_S = 60.0
 SURVEY_S = 10.0
 STALE_PART = 0.5  # of the interval
-# Nodes that are reloaded within this time share one scan.
-RELOADS_APART_S = 60.0
+# The checks after a reload wait so long, so that the nodes that are reloaded meanwhile share
+# one scan.
+RELOAD_DELAY_S = 5.0
 GAVE_WAY = "an earlier path of site.paths needs its room"
 # The check of a current copy never fails for these reasons.
 _PROOFS_OF_CHANGE = (ReasonCode.NO_SPACE, ReasonCode.SOURCE_CHANGED)
@@ -113,9 +116,12 @@ class SiteKeeper:
         at_s = min(times_s)
         return None if at_s == math.inf else at_s
 
-    def oldest_confirmed_s(self, root: bytes, now_s: float) -> float:
-        """The earliest scan of a real directory that ``site.max_stale`` lets a request accept."""
-        entries = self._entries.values()
+    def oldest_confirmed_s(self, root: bytes, stored: Container[VersionId], now_s: float) -> float:
+        """The earliest scan of a real directory that ``site.max_stale`` lets a request accept.
+
+        ``stored``: the snapshots that the pinned copies have now. A prefetch may have updated one.
+        """
+        entries = (it for it in self._entries.values() if it.copy and it.copy.snapshot_id in stored)
         times_s = (entry.oldest_confirmed_s(root, self._max_stale_s, now_s) for entry in entries)
         return min(times_s, default=now_s)
 
@@ -131,12 +137,10 @@ class SiteKeeper:
         is_reload = self._reported is not None
         self._interval_s, self._max_stale_s = event.interval_s, event.max_stale_s
         self._entries = {path: self._entries.get(path, PathState()) for path in event.paths}
-        for path, entry in self._entries.items():
-            entry.due_s, entry.retry_s = now_s, RETRY_MIN_S
-            if is_reload:
-                # Any scan that this node has not used will do: another's reload has caused it.
-                used_until_s = now_s if path in self._checks else entry.ended_s
-                entry.scan_after_s = max(used_until_s, now_s - RELOADS_APART_S)
+        if is_reload:
+            for entry in self._entries.values():
+                entry.scan_after_s, entry.retry_s = now_s, RETRY_MIN_S
+                entry.due_s = now_s + min(RELOAD_DELAY_S, STALE_PART * self._interval_s)
 
         for path in self._running():
             if path not in self._entries:
@@ -221,7 +225,6 @@ class SiteKeeper:
             return
 
         entry = self._entries[path]
-        entry.ended_s = now_s
         match event, check.result:
             case ev.Got() as got, _:
                 self._checks[path] = _Check(check.oldest_s, now_s, _Phase.PINNING, got)
@@ -239,7 +242,7 @@ class SiteKeeper:
                 self._retry_later(path, failure.problem, failure.reason, now_s)
 
         if check.oldest_s < entry.scan_after_s:  # a reload came meanwhile
-            entry.due_s = now_s
+            entry.due_s = min(entry.due_s, entry.scan_after_s + RELOAD_DELAY_S)
 
     def _pinned(self, got: ev.Got, copy: PinnedCopy, oldest_s: float, now_s: float) -> None:
         entry = self._entries[got.path]

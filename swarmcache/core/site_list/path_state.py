@@ -23,7 +23,6 @@ class PathState(Struct):
     # Its checks:
     due_s: float = 0.0
     retry_s: float = RETRY_MIN_S
-    ended_s: float = -math.inf  # the end of the last one
     scan_after_s: float = -math.inf  # a reload has asked for a scan from this time on
     awaits_room: bool = True  # it is about to reserve room, which later paths must not take
     unpinned: frozenset[int] = frozenset()  # the owners that have just given way to it

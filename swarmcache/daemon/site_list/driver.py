@@ -43,10 +43,10 @@ class SiteList:
         self._context = context
         self._running = running
         self._pins = SitePins(self._usable_disks)
-        keeper = SiteKeeper()
-        context.oldest_confirmed_s = keeper.oldest_confirmed_s
+        self._keeper = SiteKeeper()
+        context.oldest_confirmed_s = self._oldest_confirmed_s
         self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
-            keeper, self._carry_out, ev.TimePassed()
+            self._keeper, self._carry_out, ev.TimePassed()
         )
         self._processes: dict[bytes, GetProcess] = {}  # the latest of each path
         self._disk_turn = asyncio.Lock()  # its waiters are served in order
@@ -88,6 +88,11 @@ class SiteList:
     def _follow(self, site: SiteSettings) -> None:
         paths = tuple(map(os.fsencode, site.paths))
         self._handle(ev.Listed(paths, site.interval_s, site.max_stale_s))
+
+    def _oldest_confirmed_s(self, root: bytes, at_s: float) -> float:
+        records = (it.record for disk in self._context.cache.trees.disks() for it in disk.all())
+        stored = {record.snapshot_id for record in records if record.pinned_by}
+        return self._keeper.oldest_confirmed_s(root, stored, at_s)
 
     def _handle(self, event: ev.SiteEvent) -> None:
         if not self._stopped:

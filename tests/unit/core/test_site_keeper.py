@@ -6,7 +6,7 @@ import pytest
 
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.site_list import events as ev
-from swarmcache.core.site_list.keeper import CHECKS_MAX, RELOADS_APART_S, SILENT_S, SiteKeeper
+from swarmcache.core.site_list.keeper import CHECKS_MAX, RELOAD_DELAY_S, SILENT_S, SiteKeeper
 from swarmcache.core.site_list.owners import owner_of
 from swarmcache.core.site_list.path_state import RETRY_MAX_S, RETRY_MIN_S
 from swarmcache.core.site_list.room import Room, giving_way
@@ -166,26 +166,18 @@ def test_an_outdated_copy_that_keeps_its_pin_is_not_counted():
     assert (list(node.pins), node.report[A].checked_s) == ([owner_of(A)], None)
 
 
-@pytest.mark.parametrize(("idle_s", "max_stale_s"), [(20, 20), (1000, RELOADS_APART_S)])
-def test_a_reload_accepts_only_a_recent_scan_that_is_new_to_the_node(idle_s, max_stale_s):
+@pytest.mark.parametrize("is_checking", [False, True])
+def test_a_reload_waits_for_other_nodes_and_accepts_no_earlier_scan(is_checking):
     node = Node(A)
     node.take()
-    node.succeed(A)
-    node.wait(idle_s)
+    if not is_checking:
+        node.succeed(A)
 
     node.handle(ev.Listed((A,), INTERVAL_S))
+    if is_checking:
+        node.succeed(A)
 
-    assert node.take() == [ev.Get(A, max_stale_s)]
-
-
-def test_a_reload_repeats_the_check_that_it_meets():
-    node = Node(A)
-    node.take()
-
-    node.handle(ev.Listed((A,), INTERVAL_S))
-    node.succeed(A)
-
-    assert node.take() == [ev.Get(A, 0)]
+    assert (node.wait(), node.now_s) == ([ev.Get(A, RELOAD_DELAY_S)], RELOAD_DELAY_S)
 
 
 @pytest.mark.parametrize(
@@ -199,7 +191,10 @@ def test_a_recent_check_confirms_the_scans_since_the_last_change(found, oldest_s
     node.wait()
     node.succeed(A, **found)
 
-    confirmed_s = node.keeper.oldest_confirmed_s
+    def confirmed_s(root, now_s, stored=(b"1", b"2")):
+        return node.keeper.oldest_confirmed_s(root, stored, now_s)
+
+    assert confirmed_s(A, 3650, stored=[b"of a prefetch"]) == 3650
     assert confirmed_s(A + b"/part", 3650) == oldest_s
     assert confirmed_s(A + b"-other", 3650) == confirmed_s(b"/nfs", 3650) == 3650
     assert confirmed_s(A, 3701) == 3701
@@ -210,7 +205,7 @@ def test_no_scan_is_confirmed_by_default_and_none_for_more_than_a_day(max_stale_
     node = Node(A, max_stale_s=max_stale_s)
     node.succeed(A)
 
-    assert node.keeper.oldest_confirmed_s(A, 10**6) == 10**6 - age_s
+    assert node.keeper.oldest_confirmed_s(A, [b"1"], 10**6) == 10**6 - age_s
 
 
 def test_a_retry_that_receives_data_no_longer_reports_the_old_problem():
