@@ -98,14 +98,15 @@ def _possible_programs(options: list[_Option]) -> list[tuple[_Option, str]]:
 
 
 def _is_plain_path(option: str, word: str, previous: str, environment: str) -> bool:
-    """Whether a word exists or resembles the previous one, and could not be run."""
+    """Whether a word names inputs or resembles the previous one, and could not be run."""
     if option not in _PATH_OPTIONS or "{" in word:
         return False
 
     suffix = os.path.splitext(word)[1]
     is_like_previous = bool(suffix) and previous.endswith(suffix)
     is_beside_previous = "/" in word and os.path.dirname(previous).endswith(os.path.dirname(word))
-    if not (is_like_previous or is_beside_previous or os.path.lexists(word)):
+    is_expanded_later = word.startswith("hf://") or "*" in word
+    if not (is_like_previous or is_beside_previous or is_expanded_later or os.path.lexists(word)):
         return False
 
     if "/" not in word:

@@ -86,3 +86,10 @@ def test_further_paths_may_be_missing():
 )
 def test_other_command_lines_keep_their_meaning(line):
     assert with_repeated_paths(line.split()) == (line.split(), None)
+
+
+@pytest.mark.parametrize("word", ["hf://org/model", "/nfs/images/1*.jpg"])
+def test_a_hub_name_or_a_quoted_pattern_is_no_command(word):
+    result, _ = with_repeated_paths(["--mount", "d", word, "--", "true"])
+
+    assert result == ["--mount", "d", "--mount", word, "--", "true"]
