@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,14 +13,15 @@ from swarmcache.base import code_archive
 from swarmcache.base.copies import is_user_directory
 
 _OWN_PROGRAMS = (b"swarmcache", b"swarmcache-main", b"cf")
-_OWN_CODE = b"/swarmcache/run/task/"
+# In the path of a task's starter, and in the script of the installed ``cf``.
+_OWN_CODE = re.compile(rb"/swarmcache/run/task/|from swarmcache\.cf import run_cf")
 
 
 def is_swarmcache(words: list[bytes]) -> bool:
     """Whether a command is one of swarmcache's own, possibly after an interpreter and its flags."""
     operands = [word for word in words[:5] if not word.startswith(b"-")]
     return any(
-        os.path.basename(word) in _OWN_PROGRAMS or _OWN_CODE in word for word in operands[:2]
+        os.path.basename(word) in _OWN_PROGRAMS or _OWN_CODE.search(word) for word in operands[:2]
     )
 
 

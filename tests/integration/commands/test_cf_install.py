@@ -13,8 +13,9 @@ import pytest
 
 import swarmcache
 from swarmcache.commands.cf import package as cf_package
-from swarmcache.commands.cf.install import install
+from swarmcache.commands.cf.install import SCRIPT, install
 from swarmcache.errors import LocalError, UsageError
+from swarmcache.run.observer.own_reads import is_swarmcache
 from tests.support.local_daemons import COMMAND
 from tests.support.scripted_daemon import ScriptedDaemon, caching_in
 
@@ -271,3 +272,7 @@ def test_cqsub_submits_a_job_whose_script_sources_cftools(
     assert not done.exists()
     subprocess.run(["bash", job], env=environment, check=True, stdin=subprocess.DEVNULL)
     assert done.read_text() == "1"
+
+
+def test_the_observer_does_not_take_the_opens_of_cf_for_those_of_the_job() -> None:
+    assert is_swarmcache([b"python", b"-I", b"-c", SCRIPT.encode(), b"/nfs/corpus"])
