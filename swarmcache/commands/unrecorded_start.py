@@ -8,9 +8,14 @@ from __future__ import annotations
 import os
 import sys
 
+from swarmcache.base.console import report
 from swarmcache.base.library_path import SAVED_VARIABLE, VARIABLE, own_path
 
 _STARTS_DAEMONS = ("run", "start", "daemon", "tracker", "demo")
+_NOT_RECORDED = (
+    "cannot record its Python's libraries: LD_LIBRARY_PATH has wrong ones, lacks some, or has them"
+    " where other users can write; jobs must keep that Python's module loaded"
+)
 
 
 def settle_libraries(command: str, record: str) -> None:
@@ -27,6 +32,8 @@ def settle_libraries(command: str, record: str) -> None:
 
     libraries = find_libraries()
     if libraries is None:
+        if command == "--version" and own_path():
+            report(_NOT_RECORDED)
         return
     if records:
         write_record(record, libraries)

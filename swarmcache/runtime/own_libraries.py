@@ -6,7 +6,8 @@ dynamic loader says which files it has loaded.
 
 The record's lines are the interpreter, ``Libraries.path``, and ``Libraries.required``.
 
-Invariant: whoever can change a recorded directory or library can also change the installation.
+Invariant: whoever can change a recorded directory or library can also change the installation,
+unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.base.library_path import VARIABLE, own_path
+from swarmcache.base.library_path import VARIABLE, callers_path, own_path
 
 _TRIAL_MAX_S = 60.0  # for about 200 files from a slow file server
 # All that swarmcache uses and that needs more than the C library. Some exist only in some Pythons.
@@ -41,6 +42,7 @@ _PLAIN_PATH = re.compile(r"/[^:;$\n]*")  # absolute, and nothing that the loader
 _UNMAPPED_ID = 65534  # stands for all other users in a user namespace
 
 Writer = tuple[str, int]  # "user", "group" or "anyone", and the id
+_ANYONE = ("anyone", 0)
 
 
 class Libraries(NamedTuple):
@@ -131,7 +133,14 @@ def _loaded_files(directories: list[Path]) -> set[Path]:
 
 
 def _is_trusted(path: Path) -> bool:
-    """Whether the path exists, and only root and the installation's writers can change it."""
+    """Whether the path exists, and only root and the installation's writers can change it.
+
+    A site's modules often belong to several admins. So an ordinary user also trusts those that they
+    have loaded, unless anyone can change them.
+    """
+    loaded = set(map(Path, callers_path().split(":")))
+    is_chosen = os.geteuid() != 0 and not loaded.isdisjoint({path, path.parent})
+
     installation = [Path(sys.prefix), Path(sys.base_prefix)]
     try:
         trusted = {("user", 0)}.union(*map(_writers, installation))
@@ -139,7 +148,8 @@ def _is_trusted(path: Path) -> bool:
 
         # The installation already depends on the directories above it.
         own_steps = _steps_to(path).difference(*map(_steps_to, installation))
-        return all(_writers(step) <= trusted for step in {path, *own_steps})
+        others = set[Writer]().union(*map(_writers, {path, *own_steps})) - trusted
+        return _ANYONE not in others if is_chosen else not others
     except (OSError, RuntimeError):  # the latter is for a loop of symlinks
         return False
 
@@ -157,5 +167,5 @@ def _writers(path: Path) -> set[Writer]:
     if status.st_mode & stat.S_IWGRP:
         writers.add(("group", status.st_gid))
     if status.st_mode & stat.S_IWOTH:
-        writers.add(("anyone", 0))
+        writers.add(_ANYONE)
     return writers

@@ -165,8 +165,18 @@ def test_the_first_job_does_without_a_wrong_sqlite(site):
 def test_what_another_user_can_write_is_not_recorded(site, name):
     (site.module / name).chmod(0o777)
 
-    assert site.call("--version", path=site.module).returncode == 0
+    done = site.call("--version", path=site.module)
+
+    assert (done.returncode, "cannot record" in done.stderr) == (0, True)
     assert not site.record.exists()
+
+
+def test_only_an_ordinary_user_records_a_module_that_other_admins_can_write(site):
+    site.module.chmod(0o775)
+
+    site.call("--version", path=site.module)
+
+    assert site.record.exists() == (os.geteuid() != 0)
 
 
 def test_a_python_that_cannot_start_gets_one_line_with_cause_and_fix(site):
