@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
+from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.commands.fast_parser import RUN
 
@@ -105,7 +106,7 @@ def _is_plain_path(option: str, word: str, previous: str, environment: str) -> b
     suffix = os.path.splitext(word)[1]
     is_like_previous = bool(suffix) and previous.endswith(suffix)
     is_beside_previous = "/" in word and os.path.dirname(previous).endswith(os.path.dirname(word))
-    is_expanded_later = word.startswith("hf://") or "*" in word
+    is_expanded_later = is_hub_name(os.fsencode(word)) or "*" in word
     if not (is_like_previous or is_beside_previous or is_expanded_later or os.path.lexists(word)):
         return False
 
