@@ -196,6 +196,7 @@ class Done(Message):
     from_file_server_bytes: int = 0
     left_out_bytes: int = 0
     scan_s: float = 0.0
+    relies_on_site_list: bool = False  # ``site.max_stale`` has allowed an earlier scan
 
 
 class Need(Struct, frozen=True):

@@ -35,7 +35,15 @@ class DirectoryAnswer(Answer):
     It is not ``cached`` if a quota has room for none of the directory.
     """
 
-    __slots__ = ("file_count", "left_out_bytes", "new_elsewhere", "originals", "scan_s", "snapshot")
+    __slots__ = (
+        "file_count",
+        "left_out_bytes",
+        "new_elsewhere",
+        "originals",
+        "relies_on_site_list",
+        "scan_s",
+        "snapshot",
+    )
 
     file_count: int
     new_elsewhere: list[Answer]  # see ``Agent``
@@ -43,6 +51,7 @@ class DirectoryAnswer(Answer):
     snapshot: bytes  # empty unless it was requested
     left_out_bytes: int  # because of a quota
     scan_s: float  # how long the request waited for its snapshot
+    relies_on_site_list: bool  # see ``Done``
 
     def complaints(self) -> list[str]:
         lines = [
@@ -157,6 +166,7 @@ def _answer(request: Request, done: Done, snapshot: bytes, new_elsewhere: list[A
     answer.file_count, answer.originals = done.files, done.originals
     answer.snapshot, answer.new_elsewhere = snapshot, new_elsewhere
     answer.left_out_bytes, answer.scan_s = done.left_out_bytes, done.scan_s
+    answer.relies_on_site_list = done.relies_on_site_list
     return answer
 
 
@@ -174,6 +184,6 @@ def _over_quota(asked: bytes, original: bytes, fallback: Fallback) -> Answer:
     )
     assert isinstance(answer, DirectoryAnswer)
     answer.file_count, answer.originals, answer.snapshot = 0, [], b""
-    answer.new_elsewhere = []
+    answer.new_elsewhere, answer.relies_on_site_list = [], False
     answer.left_out_bytes, answer.scan_s = fallback.left_out_bytes, fallback.scan_s
     return answer

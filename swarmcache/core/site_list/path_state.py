@@ -84,10 +84,9 @@ class PathState(Struct):
             return now_s
         if not max_stale_s or self.checked_s < now_s - max_stale_s:
             return now_s
-
-        # The checks do not see the changes behind links to the original.
-        age_max_s = min(max_stale_s, PERMIT_AGE_MAX_S) if copy.originals else PERMIT_AGE_MAX_S
-        return max(self.unchanged_s, now_s - age_max_s)
+        if copy.originals:  # the checks do not see what changes behind those links
+            return now_s
+        return max(self.unchanged_s, now_s - PERMIT_AGE_MAX_S)
 
     def described(self, path: bytes) -> SiteCopy:
         """What the tracker is told."""

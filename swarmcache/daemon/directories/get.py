@@ -57,9 +57,13 @@ class DirectoryGet:
         received_s = now_s()
         called_s = received_s - request.elapsed_s
         max_stale_s = request.max_stale_s or 0.0
-        if request.trusts_site_list:
-            confirmed_s = self._context.oldest_confirmed_s(directory.source.root, called_s)
-            max_stale_s = max(max_stale_s, called_s - confirmed_s)
+        confirmed_s = self._context.oldest_confirmed_s(directory.source.root, called_s)
+        self._relies_on_site_list = (
+            request.trusts_site_list and confirmed_s < called_s - max_stale_s
+        )
+        if self._relies_on_site_list:
+            max_stale_s = called_s - confirmed_s
+
         goal = Goal(
             called_s=called_s,
             stale_s=math.inf if directory.immutable else max_stale_s,
@@ -91,6 +95,7 @@ class DirectoryGet:
             return Fallback(str(error), reason_code=error.reason_code, need=error.need), b""
 
         done = self._driver.machine.totals
+        done.relies_on_site_list = self._relies_on_site_list
         copy = self._driver.copy
         if copy is not None:
             done.path = copy.path

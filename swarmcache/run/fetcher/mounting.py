@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 
 from swarmcache.base.globs import literal_start
 from swarmcache.base.job_mounts import add_points, read_points
@@ -36,6 +37,7 @@ from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.run.fetcher.public_modes import public_mode_warning
 from swarmcache.run.fetcher.requests import Query
+from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.projects import Projects
@@ -149,6 +151,9 @@ class Mounting:
         is_library = self._is_library(root)
         budget = 0 if is_library else BUDGET  # no job writes into a library
         tree = self._plan(root, answer, budget)
+        if answer.relies_on_site_list and would_mix_versions(tree):
+            self._add_current_state(root)
+            return
 
         # A directory can be mounted whole only if its copy has a mount point for each original.
         needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
@@ -159,6 +164,14 @@ class Mounting:
                 tree = self._plan(root, complete, budget)
 
         self._table.add_tree(tree, is_library=is_library)
+
+    def _add_current_state(self, root: bytes) -> None:
+        """Request a directory again, with a scan of its own."""
+        (answer,) = self._channel.get(replace(self.query_for(root), exact=True))
+        for complaint in Answer.complaints(answer):
+            self._warn(complaint)
+        if answer.cached:
+            self._add(root, answer)
 
     def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
         """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""

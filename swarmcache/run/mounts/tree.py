@@ -74,6 +74,13 @@ class Tree:
     def entries(self) -> Iterator[tuple[bytes, Entry]]:
         return self._entries_of(range(len(self._snapshot.segments)))
 
+    def entries_outside_wholes(self) -> Iterator[tuple[bytes, Entry]]:
+        """The entries of the directories that the job sees on the file server."""
+        parents = {directory.path for directory in self.top.visible() if not directory.whole}
+        for path, entry in self._entries_around(parents):
+            if os.path.dirname(path) in parents:
+                yield path, entry
+
     def _entries_around(self, directories: Iterable[bytes]) -> Iterator[tuple[bytes, Entry]]:
         """The entries of these directories, and the others in the same segments."""
         indexes = {index for path in directories for index in self._segments.get(path, ())}

@@ -182,7 +182,7 @@ def test_a_reload_waits_for_other_nodes_and_accepts_no_earlier_scan(is_checking)
 
 @pytest.mark.parametrize(
     ("found", "oldest_s"),
-    [({}, 0), ({"snapshot_id": b"2"}, 3600), ({"mtime_ns": 1}, 3600), ({"originals": 1}, 3550)],
+    [({}, 0), ({"snapshot_id": b"2"}, 3600), ({"mtime_ns": 1}, 3600), ({"originals": 1}, 3650)],
 )
 def test_a_recent_check_confirms_the_scans_since_the_last_change(found, oldest_s):
     node = Node(A, max_stale_s=100)
