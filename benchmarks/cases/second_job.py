@@ -9,7 +9,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -17,7 +16,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from benchmarks.tools.datasets import Dataset
-from benchmarks.tools.local_cluster import LocalCluster, Node
+from benchmarks.tools.local_cluster import LocalCluster, Node, run_job_as
 from benchmarks.tools.report import Figure, Options, Spread
 from swarmcache.client.daemon_client import Client
 from testbed.box import wait_until
@@ -99,7 +98,7 @@ class _Rig:
         self._latency_ms = next(iter(options.round_trips_ms), LATENCY_MS)
         self.server = SlowServer(self.directory, round(self._latency_ms * 1000), stack)
         self._host = self.server.add_host()
-        self._variables = {"PATH": os.defpath}
+        self._socket: Path | None = None
 
     def start_daemon(self, listed: Path) -> None:
         """Start root's daemon for the later jobs, and wait until it has this path."""
@@ -113,32 +112,15 @@ class _Rig:
 
         (node,) = cluster.nodes
         wait_until(lambda: _holds_list(node), LISTING_MAX_S, "the site copy")
-        self._variables["SWARMCACHE_SOCKET"] = str(node.socket)
+        self._socket = node.socket
 
     def run_job(self, command: Command) -> tuple[float, int]:
         """The seconds that a job takes, and the server's operations. Raises ChildProcessError."""
         self.server.drop_caches()
         time_s, counts = self.server.counting(
-            lambda: self._host.submit(self._run, command).result()
+            lambda: self._host.submit(run_job_as, USER, command, self._socket).result()
         )
         return time_s, counts.total() - counts["bytes"]
-
-    def _run(self, command: Command) -> float:
-        began_s = time.monotonic()
-        job = subprocess.run(
-            command,
-            env=self._variables,
-            cwd="/",
-            user=USER,
-            group=USER,
-            extra_groups=[],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if job.returncode != 0 or "using the original" in job.stderr:
-            raise ChildProcessError(job.stderr[-2000:])
-        return time.monotonic() - began_s
 
     def compare(self, case: str, variants: Callable[[], Mapping[str, Command]]) -> list[Figure]:
         """Run the jobs that ``variants`` returns for each round, and compare them with no cache."""

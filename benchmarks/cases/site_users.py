@@ -11,12 +11,11 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.tools.local_cluster import LocalCluster, Node, run_timed
+from benchmarks.tools.local_cluster import LocalCluster, Node, run_job_as, run_timed
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 
 USERS, FIRST_UID = 10, 61_000
@@ -101,21 +100,8 @@ class _Case:
         ]
 
     def _run_job(self, node: Node, uid: int) -> float:
-        began_s = time.monotonic()
-        job = subprocess.run(
-            ["sh", "-c", JOBS[self._way], self._command, self._environment, "import numpy"],
-            env={"PATH": os.defpath, "SWARMCACHE_SOCKET": str(node.socket)},
-            cwd="/",
-            user=uid,
-            group=uid,
-            extra_groups=[],
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if job.returncode != 0 or "using the original" in job.stderr:
-            raise ChildProcessError(job.stderr[-2000:])
-        return time.monotonic() - began_s
+        arguments: list[str | Path] = [self._command, self._environment, "import numpy"]
+        return run_job_as(uid, ["sh", "-c", JOBS[self._way], *arguments], node.socket)
 
 
 def _copies(what: str, size_bytes: int, once_bytes: int) -> Figure:

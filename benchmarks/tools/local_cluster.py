@@ -66,6 +66,25 @@ def run_timed(command: Sequence[str | Path], socket: Path | None = None) -> tupl
     return os.fsdecode(done.stdout), elapsed_s
 
 
+def run_job_as(uid: int, command: Sequence[str | Path], socket: Path | None) -> float:
+    """The seconds that a user's job takes. Raises ChildProcessError, also for a fallback."""
+    began_s = time.monotonic()
+    job = subprocess.run(
+        command,
+        env={"PATH": os.defpath, **({"SWARMCACHE_SOCKET": str(socket)} if socket else {})},
+        cwd="/",
+        user=uid,
+        group=uid,
+        extra_groups=[],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if job.returncode != 0 or "using the original" in job.stderr:
+        raise ChildProcessError(job.stderr[-2000:])
+    return time.monotonic() - began_s
+
+
 def process_user_s(pid: int) -> float:
     """The CPU time of one process outside the kernel, in steps of a clock tick."""
     after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
