@@ -6,7 +6,7 @@ dynamic loader says which files it has loaded.
 
 The record's lines are the interpreter, ``Libraries.path``, and ``Libraries.required``.
 
-Invariant: whoever can change a recorded directory or library can also change the installation,
+Invariant: a recorded directory or library has no writers but root and those of the installation,
 unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``.
 """
 
