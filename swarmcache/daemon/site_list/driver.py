@@ -90,6 +90,9 @@ class SiteList:
         self._handle(ev.Listed(paths, site.interval_s, site.max_stale_s))
 
     def _oldest_confirmed_s(self, root: bytes, at_s: float) -> float:
+        if not self._context.config.site.max_stale_s:  # spares each request the pass below
+            return at_s
+
         records = (it.record for disk in self._context.cache.trees.disks() for it in disk.all())
         stored = {record.snapshot_id for record in records if record.pinned_by}
         return self._keeper.oldest_confirmed_s(root, stored, at_s)
