@@ -201,7 +201,7 @@ def check_members(status: Document) -> Found:
         yield Finding(
             f"these nodes do not run version {usual}, which {count} nodes run",
             name_list(others),
-            "install the same version everywhere; adjacent versions interoperate until then",
+            "install the same version everywhere; the versions work together until then",
         )
 
     silent = [member["node"] for member in members if member["state"] == "suspect"]

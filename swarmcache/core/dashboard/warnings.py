@@ -125,7 +125,7 @@ def _of_versions(nodes: Sequence[NodeRow]) -> Iterator[Alert]:
     if len(versions) > 1:
         usual = max(versions, key=lambda version: (versions[version], version))
         names = [row.name or row.address for row in connected if row.version != usual]
-        advice = "Install the same version everywhere; adjacent versions interoperate until then."
+        advice = "Install the same version everywhere; the versions work together until then."
         yield _about(names, "node", "with a different version", advice)
 
 
