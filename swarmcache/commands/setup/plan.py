@@ -63,6 +63,11 @@ class Plan:
     config: Config
     files: list[File]
 
+    @property
+    def settings_file(self) -> File:
+        path = self.machine.staged(self.machine.settings_file)
+        return next(file for file in self.files if file.path == path)
+
     def write(self) -> None:
         """Write the new files, and backups of those that they replace. Raises LocalError."""
         contents = {}

@@ -50,6 +50,13 @@ def _wrapped(text: str, indent: str = "") -> str:
 
 def _notes(plan: Plan) -> Iterator[str]:
     """Yield the warnings and hints that precede the remaining steps."""
+    settings = plan.settings_file
+    if settings.action == "replace":
+        yield (
+            f"Warning: {settings.conflict}. The new file lacks your edits, such as a site list or"
+            f" limits. Copy them from {settings.backup} before you restart."
+        )
+
     machine, tracker = plan.machine, plan.config.cluster.tracker
     if tracker.is_loopback:
         yield f"Other machines cannot reach the tracker at {tracker}, a loopback address."

@@ -184,6 +184,18 @@ def test_force_keeps_the_secret_in_use_wherever_it_is(setup, image):
     assert not (image / SECRET).exists()
 
 
+def test_force_says_why_it_replaces_the_settings_and_where_the_edits_are(setup, image):
+    setup("--join", "head")
+
+    of_a_unit = setup("--join", "head", "--advertise", "%H-ib", "--force")
+    of_the_settings = " ".join(setup("--join", "10.0.0.1", "--force").split())
+
+    assert "replaced " in of_a_unit
+    assert "Warning" not in of_a_unit
+    assert 'cluster.tracker is "head:7380", not "10.0.0.1:7380"' in of_the_settings
+    assert f"from {image / SETTINGS}.bak before you restart" in of_the_settings
+
+
 def test_force_keeps_the_encryption(setup, image):
     setup("--head")
     text = (image / SETTINGS).read_text()
