@@ -112,6 +112,7 @@ def test_a_user_measures_cold_runs_on_the_node_that_wrote_the_files(tmp_path: Pa
         assert os.listdir(box.export) == os.listdir(node.disk) == []
 
 
+@pytest.mark.slow
 def test_an_unknown_name_lists_the_known_ones() -> None:
     done = run_benchmarks("pairs")
 

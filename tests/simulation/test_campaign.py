@@ -155,6 +155,7 @@ def test_seeds_give_the_same_traces_in_one_process_and_in_several(of_what: list[
     )
 
 
+@pytest.mark.slow
 def test_a_seed_is_always_the_same_plan_and_all_themes_are_drawn() -> None:
     assert draw(5) == draw(5)
     assert {draw(seed).theme for seed in range(200)} == {

@@ -12,6 +12,7 @@ BUGS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("function", "before", "after", "complaint"), BUGS)
 def test_a_snapshot_that_is_too_old_is_noticed(function, before, after, complaint):
     with planted(PlantedBug("old snapshot", function, before, after)):
@@ -19,6 +20,7 @@ def test_a_snapshot_that_is_too_old_is_noticed(function, before, after, complain
         assert complaint in next(filter(None, failures))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "first_seed", "failure"),
     [
@@ -36,5 +38,6 @@ def test_clients_that_stall_or_die_in_a_pack_reveal_a_bug(name, first_seed, fail
         assert any(failure in (run_seed(seed).failure or "") for seed in seeds)
 
 
+@pytest.mark.slow
 def test_two_packs_that_fail_at_the_same_instant_lead_to_another_scan():
     assert run_seed(1165).failure is None

@@ -50,6 +50,7 @@ class Site:
         return not self.clients.waiting and not self.cluster.originals
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [REJECTS, DROPS])
 @pytest.mark.parametrize("kind", ["control port blocked", "data port blocked"])
 @pytest.mark.parametrize("size_bytes", [1000, 32 * MIB])
@@ -60,6 +61,7 @@ def test_a_crowd_rereads_the_file_of_an_unreachable_holder_once(kind, mode, size
     assert site.read_bytes == 2 * size_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["control ports of all nodes blocked", "data ports of all nodes blocked"]
 )
@@ -108,6 +110,7 @@ def test_a_node_that_cannot_read_the_source_names_the_unreachable_peer():
     assert f"peer {site.holder.name} is unreachable (data port" in reason
 
 
+@pytest.mark.slow
 def test_the_campaign_notices_a_tracker_that_ignores_unreachable_peers():
     function = "core.tracker.torrents:TrackerTorrents._strand"
     bug = PlantedBug("no lease", function, "wanted & guarded and member.can_read", "False")

@@ -37,6 +37,7 @@ class Shards(Site):
         return self.cluster.requests - self.cluster.hits
 
 
+@pytest.mark.slow
 def test_a_crowd_reads_its_files_once_as_one_group():
     site = Shards(6)
     site.get_all(*site.nodes)
@@ -45,6 +46,7 @@ def test_a_crowd_reads_its_files_once_as_one_group():
     assert (site.copies_read, site.cluster.groups.completed, site.singles) == (1, 6, 0)
 
 
+@pytest.mark.slow
 def test_a_read_that_hangs_ends_the_group_on_every_node():
     site = Shards(3, slots_max=3)
     for node in site.nodes:
@@ -58,6 +60,7 @@ def test_a_read_that_hangs_ends_the_group_on_every_node():
     site.finish()
 
 
+@pytest.mark.slow
 def test_a_crowd_gets_files_that_were_cached_singly_as_one_group():
     site = Shards(6)
     for path in PATHS:
@@ -71,6 +74,7 @@ def test_a_crowd_gets_files_that_were_cached_singly_as_one_group():
     assert site.nodes[0].up.carried_bytes < 2.5 * COUNT * FILE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_overlapping_requests_read_each_file_once(seed):
     site, rng = Shards(5, seed=seed), Random(seed)
@@ -111,6 +115,7 @@ def test_a_slow_group_is_waited_for_only_so_long():
     assert not site.cluster.originals
 
 
+@pytest.mark.slow
 def test_a_file_that_changes_costs_the_others_nothing_but_their_group():
     site = Shards(3)
     site.get_all(*site.nodes)

@@ -87,6 +87,7 @@ def test_an_invalid_chunk_size_is_rejected(capsys: pytest.CaptureFixture[str]) -
     assert 'expected "auto" or a multiple of 128KiB from 256KiB to 16MiB' in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_plot_writes_an_image_and_still_prints_the_results(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -112,6 +113,7 @@ def test_a_bad_plot_path_is_rejected_before_the_run(
     assert expected in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_progress_callback_does_not_change_the_result() -> None:
     settings = ClusterSettings(nodes=20, seed=3)
     seen: list[float] = []
@@ -124,6 +126,7 @@ def test_the_progress_callback_does_not_change_the_result() -> None:
     assert flash_crowd(settings, 64 * MIB).as_json() == watched.as_json()
 
 
+@pytest.mark.slow
 def test_killed_nodes_do_not_count_and_the_others_get_the_file() -> None:
     result = churn(ClusterSettings(nodes=20, seed=1), 32 * MIB)
 
@@ -131,6 +134,7 @@ def test_killed_nodes_do_not_count_and_the_others_get_the_file() -> None:
     assert result.amplification <= 1.1
 
 
+@pytest.mark.slow
 def test_gray_nodes_do_not_count_and_send_less() -> None:
     result = gray_nodes(ClusterSettings(nodes=20, seed=1), 32 * MIB)
 

@@ -190,6 +190,7 @@ def test_a_crowd_finishes_with_memory_for_one_pack(monkeypatch, excess_bytes):
     assert (site.torrents == [PACKS]) == (excess_bytes > 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("file_workers", "memory_mib"), [(0, 64), (2, 48), (8, 96)])
 def test_file_workers_get_leases_of_several_packs_within_their_memory(

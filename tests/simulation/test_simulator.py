@@ -50,6 +50,7 @@ def test_simultaneous_actions_run_in_scheduling_order() -> None:
     assert engine.now_s == 2.0
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.floats(0.0, 0.01), st.lists(st.floats(0.0, 0.01), max_size=3))),
 )
@@ -242,6 +243,7 @@ def _assert_no_link_is_overloaded(every_link: list[Link]) -> None:
         assert link.free == pytest.approx(link.rate - used, abs=link.rate * 1e-9)
 
 
+@pytest.mark.slow
 @given(flow_plans, link_rates)
 @settings(max_examples=60, deadline=None)
 def test_no_link_ever_carries_more_than_its_rate_and_bytes_are_conserved(

@@ -30,6 +30,7 @@ def costs(cluster):
     return listed["holders"], packs, cluster.directories.scans
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "spread_s"), [(12, 0.0), (12, 30.0), pytest.param(1000, 30.0, marks=pytest.mark.long)]
 )

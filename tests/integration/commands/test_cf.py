@@ -180,6 +180,7 @@ def test_a_fallback_is_logged_with_its_reason(run_dir: Path, source: Path, no_da
     assert lines(done)[1:] == [f"LOG: {reason}", "LOG: no local cache available"]
 
 
+@pytest.mark.slow
 def test_cf_strict_exits_3_for_an_uncached_path(
     no_daemon: None, source: Path, daemon_config: Path
 ) -> None:
@@ -204,6 +205,7 @@ def test_modes_without_a_path_leave_stdout_empty_and_exit_1(words: list[str]) ->
     assert done.stderr
 
 
+@pytest.mark.slow
 def test_the_command_is_listed_and_has_its_own_help() -> None:
     listed = run("--help", command=COMMAND[:-1])
 
@@ -289,6 +291,7 @@ def test_d_prints_the_original_path_if_others_can_write_the_directory(
     assert "may be written by others" in lines(done)[0]
 
 
+@pytest.mark.slow
 def test_d_without_a_daemon_avoids_a_cache_directory_that_others_can_write(
     no_daemon: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,6 +336,7 @@ def prefix(tmp_path: Path) -> Path:
     return tmp_path / "usr $local"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["path", "PATH", "by another name"])
 def test_it_is_called_by_its_path_or_found_in_path(
     daemon: ScriptedDaemon, source: Path, tmp_path: Path, prefix: Path, how: str
@@ -395,6 +399,7 @@ def test_any_name_will_do_and_no_variable_is_needed(
     assert sorted({*os.listdir(tmp_path)} - {"cache"}) == before
 
 
+@pytest.mark.slow
 def test_it_works_with_an_empty_environment(source: Path, prefix: Path) -> None:
     done = run(source, env={}, command=[str(prefix / "cache-manager/cf")], cwd=Path("/"))
 

@@ -54,6 +54,7 @@ def call(prefix: Path, script: str, *arguments: str | Path) -> subprocess.Comple
     return done
 
 
+@pytest.mark.slow
 def test_the_command_lists_the_installed_files(prefix: Path) -> None:
     done = subprocess.run(
         [*COMMAND, "install-cf", "--prefix", prefix], capture_output=True, text=True, check=True
@@ -91,6 +92,7 @@ def test_all_users_can_start_it_whatever_the_umask_of_root(prefix: Path) -> None
     assert prefix.parent.stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.slow
 def test_it_can_be_installed_again_while_it_runs(prefix: Path) -> None:
     install(prefix)
     program = prefix / "cache-manager/cf"
@@ -135,6 +137,7 @@ def test_the_package_is_valid_python_3_8() -> None:
     assert imported == {"os", "re", "signal", "subprocess", "sys", "threading"}
 
 
+@pytest.mark.slow
 def test_cache_file_gives_the_path_of_the_copy(
     daemon: ScriptedDaemon, prefix: Path, tmp_path: Path
 ) -> None:
@@ -153,6 +156,7 @@ def test_cache_file_gives_the_path_of_the_copy(
     assert done.stderr.count("LOG: request:") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cf", ["there", "away"])
 def test_cache_file_returns_the_original_path_on_any_failure(
     prefix: Path, tmp_path: Path, cf: str, monkeypatch: pytest.MonkeyPatch
@@ -195,6 +199,7 @@ def test_without_the_package_cf_prints_the_original_path(prefix: Path, tmp_path:
     assert cf("missing") == cf("-cp", "file", "other") == cf() == (1, "")
 
 
+@pytest.mark.slow
 def test_fetch_reports_whether_the_path_is_cached(
     daemon: ScriptedDaemon, prefix: Path, tmp_path: Path
 ) -> None:

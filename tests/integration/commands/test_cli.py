@@ -203,6 +203,7 @@ def test_get_passes_the_timeout_on(run_dir: Path, source: Path) -> None:
     assert 77 - took_s <= daemon.asked[0].request.wait_s <= 77
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -611,6 +612,7 @@ def test_status_shows_nodes_torrents_slots_and_distrusted_peers(run_dir: Path) -
         assert expected in text
 
 
+@pytest.mark.slow
 def test_status_as_json_is_one_object(run_dir: Path) -> None:
     with ScriptedDaemon(run_dir, lambda _: [STATUS]) as daemon:
         done = run("status", "--json", "--socket", daemon.path)
@@ -623,6 +625,7 @@ def test_status_as_json_is_one_object(run_dir: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_status_shows_each_disk_if_there_are_several_or_one_is_lost(run_dir: Path) -> None:
     directories = [
         {"path": "/disk1/cache", "disk": {"file_count": 3, "used_bytes": 1 << 30}, "lost": ""},
@@ -651,6 +654,7 @@ STATISTICS = {
 }
 
 
+@pytest.mark.slow
 def test_statistics_of_the_tracker_as_tables_and_as_json(run_dir: Path) -> None:
     assert STATUS.cluster is not None
     answer = NodeStatus(STATUS.node, {**STATUS.cluster, "statistics": STATISTICS})
@@ -665,6 +669,7 @@ def test_statistics_of_the_tracker_as_tables_and_as_json(run_dir: Path) -> None:
         assert expected in text
 
 
+@pytest.mark.slow
 def test_statistics_without_a_tracker_are_an_error(run_dir: Path) -> None:
     answer = NodeStatus(STATUS.node, None, "no connection")
     with ScriptedDaemon(run_dir, lambda _: [answer]) as daemon:
@@ -683,6 +688,7 @@ def test_status_without_a_tracker_says_why(run_dir: Path) -> None:
     assert b"The cluster cannot be shown: the tracker does not answer" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["status", "doctor"])
 @pytest.mark.parametrize("options", [[], ["--json"]])
 def test_a_report_that_cannot_be_written_is_an_error(
@@ -720,6 +726,7 @@ def test_a_line_that_cannot_be_written_is_an_error(tmp_path: Path, arguments: li
     assert b"Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_status_without_a_daemon_exits_1(run_dir: Path) -> None:
     done = run("status", "--socket", run_dir / "daemon.sock")
 
@@ -727,6 +734,7 @@ def test_status_without_a_daemon_exits_1(run_dir: Path) -> None:
     assert done.stderr.startswith(b"swarmcache: no daemon answers")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

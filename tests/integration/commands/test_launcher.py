@@ -59,6 +59,7 @@ def test_a_link_is_resolved_without_a_search_of_path(tmp_path, job_env):
     assert subprocess.call(["swarmcache", "get", __file__], env=job_env) == 0
 
 
+@pytest.mark.slow
 def test_sbatch_gets_the_environment_of_the_job(tmp_path, job_env):
     write_program(tmp_path / "sbatch", "#!/bin/bash -p\nexec env\n")
     write_program(tmp_path / "job.sh", "#!/bin/sh\n")

@@ -261,6 +261,7 @@ def test_bad_options_are_refused(setup, image, words, message):
     assert not image.exists()
 
 
+@pytest.mark.slow
 def test_machines_with_one_home_directory_start_only_their_own_units(setup, image):
     said = setup("--head", uid=6001)
     for host in ("node1", "node2"):
@@ -280,6 +281,7 @@ def test_machines_with_one_home_directory_start_only_their_own_units(setup, imag
     assert "systemctl --user enable --now swarmcache-tracker.service\n" in said
 
 
+@pytest.mark.slow
 def test_users_get_ports_of_their_own(setup):
     first, second = (
         set(re.findall(r":(\d+)\"", setup("--head", "--dry-run", uid=uid))) for uid in (6001, 6002)

@@ -59,6 +59,7 @@ def test_the_daemon_listens_again_when_its_socket_is_removed(node):
     assert node.status()["node"]["tracker_connected"]
 
 
+@pytest.mark.slow
 def test_a_copy_keeps_holes_and_execute_bits_but_not_setuid(node, tmp_path):
     source = tmp_path / "tool"
     source.write_bytes(b"#!/bin/sh\nexit 7\n")

@@ -93,6 +93,7 @@ def after_each_scan(monkeypatch, action):
     monkeypatch.setattr(agent, "scan_directory", scan)
 
 
+@pytest.mark.slow
 def test_a_directory_is_read_once_and_a_change_costs_one_pack(cluster, tree):
     for number in range(600):
         put(tree / f"d{number % 3}" / f"f{number}", 32 << 10)
@@ -111,6 +112,7 @@ def test_a_directory_is_read_once_and_a_change_costs_one_pack(cluster, tree):
     assert contents(changed) == contents(tree)
 
 
+@pytest.mark.slow
 def test_a_sparse_file_is_admitted_by_its_data(tmp_path):
     image = put(tmp_path / "sources/tree/image", 4096)
     os.truncate(image, 24 << 20)
@@ -247,6 +249,7 @@ def test_a_killed_client_holds_up_no_other_request(cluster, tree, step):
         assert contents(client.get(tree, strict=True)) == {"a": b"a"}
 
 
+@pytest.mark.slow
 def test_a_long_list_of_files_travels_in_packs(cluster, tree):
     files = [put(tree / f"d{number % 7}" / f"f{number}", b"%d" % number) for number in range(1000)]
     put(tree / "unlisted")
@@ -312,6 +315,7 @@ def test_an_exact_scan_checks_access_that_depends_on_a_group(tmp_path):
     assert (kinds([UID + 1]), kinds([])) == ([Kind.FILE], [Kind.ORIGINAL])
 
 
+@pytest.mark.slow
 def test_a_daemon_killed_during_a_copy_leaves_nothing_that_counts_as_complete(
     tmp_path, monkeypatch
 ):
@@ -357,6 +361,7 @@ def test_a_timeout_during_the_scan_gives_the_slot_back(cluster, tree, monkeypatc
     wait_until(lambda: not slots_used(), 10, "a free slot")
 
 
+@pytest.mark.slow
 def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path):
     for number in range(300):
         put(tmp_path / f"sources/tree/{number}", 16 << 10)
@@ -424,6 +429,7 @@ def test_a_busy_daemon_is_asked_again_for_the_whole_directory(cluster, tree, mon
     assert cluster.a.get(tree, strict=True).file_count == 1
 
 
+@pytest.mark.slow
 def test_a_link_to_a_large_file_elsewhere_leaves_no_outdated_index_there(cluster, tree):
     data, index = put(tree.parent / "data", LARGE), put(tree.parent / "index", b"old")
     tree.mkdir()

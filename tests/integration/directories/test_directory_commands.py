@@ -60,6 +60,7 @@ def test_rm_says_that_a_held_directory_is_in_use(cluster, model):
     assert done.returncode == 0 and b"still using it" in done.stderr
 
 
+@pytest.mark.slow
 def test_ls_pin_verify_and_rm_mean_the_files_of_get(cluster, model):
     node, files = cluster.a, ["9f", "bin", "config", "vocab"]
     assert node.run("path", model).stdout == os.fsencode(copy := get(node, model)) + b"\n"
@@ -82,6 +83,7 @@ def test_ls_pin_verify_and_rm_mean_the_files_of_get(cluster, model):
     )
 
 
+@pytest.mark.slow
 def test_verify_finds_a_corrupt_small_file_and_get_restores_it(cluster, model):
     path = get(cluster.a, model) / "config"
     before = path.stat()
@@ -108,6 +110,7 @@ def test_a_file_of_a_directory_is_a_hit_and_a_hold_keeps_the_directory(cluster, 
     assert not copy.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["sub", "sub/vocab"])
 def test_forget_removes_a_part_from_all_copies_unless_one_is_protected(cluster, model, part):
     node, secret = cluster.a, (model / "sub/vocab").read_bytes()
@@ -171,6 +174,7 @@ def test_a_small_file_is_not_prefetched_to_a_node_that_has_it_in_a_directory(
         assert stored == (name not in having or having == "a"), "a reads it for b"
 
 
+@pytest.mark.slow
 def test_a_peer_is_served_although_no_pack_is_stored(cluster, model):
     get(cluster.a, model)
     objects = Path(get(cluster.a, model).as_posix().split(str(model))[0]).parent / ".swarmcache"
@@ -197,6 +201,7 @@ def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
     assert cluster.a.run("rm", model, uid=USER).returncode == 0 and not copy.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["sub", "sub/vocab"])
 def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, part):
     get(cluster.a, model)
@@ -209,6 +214,7 @@ def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, par
     assert sum("not verified" in line["note"] for line in lines) == 1
 
 
+@pytest.mark.slow
 def test_verify_takes_the_checksums_of_the_latest_request(cluster):
     files = [put(cluster.sources / "listed" / str(n), b"first") for n in range(1000)]
     assert cluster.a.run("get", *files).returncode == 0
@@ -230,6 +236,7 @@ def test_ls_and_forget_agree_that_a_named_copy_is_in_use(cluster, model):
     assert not run(cluster.a, "ls", "-d", copy)[0]["in_use"]
 
 
+@pytest.mark.slow
 @pytest.mark.as_root
 def test_a_system_daemon_replaces_outdated_siblings_beside_a_link_of_its_own(cluster, model):
     os.link(model / "bin", model / "bin2")

@@ -111,6 +111,7 @@ def test_a_source_that_was_rewritten_with_its_mtime_is_read(cluster, tree, files
     assert contents(copy) == contents(cluster.b.get(tree / "a")) == contents(tree / "a")
 
 
+@pytest.mark.slow
 def test_an_edited_copy_is_not_used(cluster, tree, files):
     edit(os.path.join(cluster.a.get(tree, strict=True), "a", "03"))
 

@@ -72,6 +72,7 @@ def test_each_directory_writes_its_own_form_without_the_file_server(cluster, top
     assert {name: os.readlink(copy / name) for name in LINKS} == LINKS
 
 
+@pytest.mark.slow
 def test_an_inner_copy_with_links_is_served_and_rewritten_after_a_restart(root, top):
     settings = f'[file_servers.nfs]\npaths = ["{top}"]\n[cache]\nmin_free = 0\n'
     with LocalDaemons(root.parent) as daemons:
@@ -128,6 +129,7 @@ def test_max_stale_notices_that_the_target_of_a_link_is_gone(cluster, top):
     assert done.returncode == 0 and seen(copy) == seen(top / "a")
 
 
+@pytest.mark.slow
 def test_a_hold_of_the_inner_directory_keeps_the_parent(cluster, top):
     copy = with_links(cluster.a, top)
 

@@ -118,6 +118,7 @@ def store_as_first_release(cache_dir, sources):
         index.executescript("DROP TRIGGER adopted_removed; DROP TABLE adoption; DROP TABLE upgrade")
 
 
+@pytest.mark.slow
 def test_copies_of_the_first_release_are_hits_until_the_source_changes(tmp_path):
     names = ["one", "many1", "many2", "rewritten", "swapped/file", "later/file"]
     one, *many, rewritten, swapped, later = sources = [put(tmp_path / n, OLD) for n in names]

@@ -384,6 +384,7 @@ def test_an_older_file_of_a_job_does_not_make_each_first_copy_check_all(client, 
     assert set(compared) == {"first", "own"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lasts", [False, True])
 def test_a_lack_of_descriptors_keeps_no_outdated_copy_unnoticed(
     client, tmp_path, monkeypatch, lasts

@@ -1071,6 +1071,7 @@ def test_the_example_of_a_training_runs(
     assert seen == [["a"], ["b"]]
 
 
+@pytest.mark.slow
 async def test_the_example_of_the_api_page_runs(
     node: LocalNode,
     tmp_path: Path,

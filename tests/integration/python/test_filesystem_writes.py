@@ -316,6 +316,7 @@ def test_a_dropped_file_that_is_empty_replaces_nothing(fs, path, caplog):
     assert "never closed" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_transaction_defers_appends_and_compressed_files(fs, path):
     with fs.transaction:
         with fs.open(path, "a") as file:

@@ -65,6 +65,7 @@ def with_defaults(name, values):
     return (implementation(name).__kwdefaults__ or {}) | values
 
 
+@pytest.mark.slow
 @settings(max_examples=800, derandomize=True)
 @given(st.sampled_from(["get", "get", *COMMANDS]), st.data())
 def test_the_fast_parser_agrees_with_typer_or_declines(name, data):

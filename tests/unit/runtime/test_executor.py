@@ -26,6 +26,7 @@ PLACES = ("x", "y", None)
 Turn: TypeAlias = tuple[str, str | None, int]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_call_waits_for_calls_of_its_own_owner_only(data: st.DataObject) -> None:
     bulkheads: Bulkheads[Turn] = Bulkheads(OWNER_MAX, PLACE_MAX)

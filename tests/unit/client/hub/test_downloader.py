@@ -57,6 +57,7 @@ def test_each_refusal_has_its_own_message(hub, tmp_path, name, refusal, expected
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_node_without_internet_is_told_what_to_run_elsewhere(hub, tmp_path):
     hub.__exit__()
     assert message("hf://datasets/o/n@v1/en?exclude=*.csv", tmp_path) == (

@@ -745,6 +745,7 @@ def test_statuses_leave_half_of_the_budget_for_sync_replies() -> None:
     assert any(carrying(alone, name, "other0:1") for name in alone.names)
 
 
+@pytest.mark.slow
 def test_a_mass_join_defers_status_records_in_a_large_cluster() -> None:
     alone = Alone(140, budget_bytes_per_s=2_000.0)
     newcomers = (f"new{number}:1" for number in range(1000))

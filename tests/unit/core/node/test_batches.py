@@ -242,6 +242,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=1000)
 @given(STEPS)
 def test_every_batch_gets_exactly_one_reply(steps: list[tuple[str, int]]) -> None:

@@ -202,6 +202,7 @@ def add_rows(cache: CacheDir, count: int) -> None:
 # --- pages ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_long_listing_has_backpressure_and_blocks_no_other_request(
     daemon: Daemon, client: Client, cache: CacheDir
 ) -> None:

@@ -213,6 +213,7 @@ def write_source(root, files):
             (root / name).write_bytes(data)
 
 
+@pytest.mark.slow
 def test_a_name_is_whole_after_every_system_call_of_an_update(open_cache, tmp_path, monkeypatch):
     cache, rng, source = open_cache(), random.Random(3), tmp_path / "source"
     names = ["current", *"abc", "a/x", "b/x", "c/x"]
