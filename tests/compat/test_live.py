@@ -1,5 +1,6 @@
 """JSON keys, metrics, HTTP routes and installed cf scripts, against running servers."""
 
+import functools
 import sys
 from pathlib import Path
 
@@ -17,6 +18,12 @@ def running():
         yield cluster, *live.start(cluster)
 
 
+@functools.cache
+def current_json_keys():
+    with processes.cluster() as cluster:
+        return live.json_keys(cluster, *live.start(cluster))
+
+
 def test_metrics_keep_their_names_types_and_labels(release, running):
     assert differences(load(release, "metrics"), live.metrics(*running[:2])) == []
 
@@ -24,10 +31,8 @@ def test_metrics_keep_their_names_types_and_labels(release, running):
 @pytest.mark.parametrize("as_root", [False, pytest.param(True, marks=pytest.mark.as_root)])
 def test_json_outputs_keep_their_keys(release, as_root):
     """The fixtures were made by root, and ``cached_by`` is sent to no other user."""
-    with processes.cluster() as cluster:
-        keys = live.json_keys(cluster, *live.start(cluster))
+    found = differences(load(release, "json_keys"), current_json_keys())
 
-    found = differences(load(release, "json_keys"), keys)
     assert [each for each in found if as_root or not each.endswith(".cached_by is missing")] == []
 
 
