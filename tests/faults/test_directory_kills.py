@@ -3,7 +3,6 @@
 Afterwards every answer must equal one version of the source, with nothing missing, mixed or added.
 """
 
-import getpass
 import itertools
 import os
 import shutil
@@ -20,6 +19,7 @@ import pytest
 from swarmcache import Client
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, _segments
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons
+from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -140,7 +140,7 @@ class Source:
 
     def wait_for_file(self, node, name):
         """Polls quickly, to return while the daemon is still writing the following files."""
-        copy = Path(f"{node.cache_dir}/{getpass.getuser()}{self.path}", name)
+        copy = Path(f"{node.cache_dir}/{OWN_NAME}{self.path}", name)
         end_s = time.monotonic() + PATIENCE_S
         while True:
             with suppress(OSError):

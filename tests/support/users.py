@@ -1,7 +1,8 @@
-"""User ids for tests. They have no account, so the daemon names their directories by number."""
+"""Users for tests. The daemon names a user without an account by number, as it does ANN and BEN."""
 
 from __future__ import annotations
 
+import os
 import pwd
 from itertools import count, islice
 
@@ -15,3 +16,5 @@ def _has_no_account(uid: int) -> bool:
 
 
 ANN, BEN = islice(filter(_has_no_account, count(1001)), 2)
+# In a container, the user who runs the tests may have no account either.
+OWN_NAME = str(os.getuid()) if _has_no_account(os.getuid()) else pwd.getpwuid(os.getuid()).pw_name

@@ -23,12 +23,12 @@ from swarmcache.errors import ConfigError
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.lifecycle import cluster_keys
 from tests.support.text_files import saved_as
+from tests.support.users import OWN_NAME
 
 seeded = settings(
     derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 ENVIRON = {"TMPDIR": "/scratch/7", "HOME": "/home/ann", "EMPTY": "", "ODD": "$TMPDIR"}
-USER = pwd.getpwuid(os.getuid()).pw_name
 SECRET = "0123456789abcdef0123456789abcdef"
 
 
@@ -76,7 +76,7 @@ def refusal(file, text, **environ):
         ("daemon.advertise", "node1", "node1:7381"),
         ("daemon.advertise", "off", "none"),
         ("cf.strict", "yes", True),
-        ("cache.dir", ["${TMPDIR}/a", "/b/$USER"], ["/scratch/7/a", f"/b/{USER}"]),
+        ("cache.dir", ["${TMPDIR}/a", "/b/$USER"], ["/scratch/7/a", f"/b/{OWN_NAME}"]),
         ("daemon.socket", "${UNSET:-/run}/d.sock", "/run/d.sock"),
         ("get.immutable", "~/models", "/home/ann/models"),
     ],
@@ -254,8 +254,8 @@ def test_any_value_is_refused_in_one_line_or_printed_so_that_it_reads_back(file,
 @pytest.mark.parametrize(
     ("text", "path"),
     [
-        ("$TMPDIR/${USER}_$UID", f"/scratch/7/{USER}_{os.getuid()}"),
-        ("${TMPDIR:-/tmp}/$(USER)", f"/scratch/7/{USER}"),
+        ("$TMPDIR/${USER}_$UID", f"/scratch/7/{OWN_NAME}_{os.getuid()}"),
+        ("${TMPDIR:-/tmp}/$(USER)", f"/scratch/7/{OWN_NAME}"),
         ("/$ODD", "/$TMPDIR"),
         ("/share$/$1/$$HOME/$", "/share$/$1/$HOME/$"),
         ("~root/a", f"{pwd.getpwnam('root').pw_dir}/a"),

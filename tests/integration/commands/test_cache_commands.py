@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import pwd
 import socket
 import subprocess
 import tempfile
@@ -34,7 +33,7 @@ from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
-from tests.support.users import ANN, BEN
+from tests.support.users import ANN, BEN, OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -110,7 +109,7 @@ def test_ls_shows_what_is_cached(node: LocalNode, sources: Path) -> None:
     assert cached_by == listed.pop("cached_by", []) == ["root"] * for_root
     assert (size, unit, replicas, path) == ("3.0", "MiB", "0", str(file))
     assert age.endswith("s") and used.endswith("s")
-    assert pinned_by == pwd.getpwuid(os.getuid()).pw_name
+    assert pinned_by == OWN_NAME
     assert (table.returncode, table.stderr) == (0, b"")
     assert 0 <= listed.pop("idle_s") <= listed.pop("age_s") <= PATIENCE_S
     assert len(listed.pop("version_id")) == 64

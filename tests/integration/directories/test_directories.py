@@ -1,6 +1,5 @@
 """Directories as snapshots and packs, with real daemons that take ``SOURCES`` for a file server."""
 
-import getpass
 import itertools
 import math
 import os
@@ -35,6 +34,7 @@ from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
 from tests.support.no_threads import refuse_call_threads
+from tests.support.users import OWN_NAME
 
 LARGE = PACKED_FILE_MAX_BYTES + 1
 UID = 54321
@@ -325,7 +325,7 @@ def test_a_daemon_killed_during_a_copy_leaves_nothing_that_counts_as_complete(
     with LocalDaemons(tmp_path) as daemons:
         daemons.start_tracker()
         node = daemons.start_daemon()
-        copy = Path(f"{node.cache_dir}/{getpass.getuser()}{tree}")
+        copy = Path(f"{node.cache_dir}/{OWN_NAME}{tree}")
 
         def read_or_kill(*arguments):
             if next(packs) == 1:

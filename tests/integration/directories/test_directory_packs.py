@@ -1,7 +1,6 @@
 """Packs go from memory into the copy, with real daemons."""
 
 import errno
-import getpass
 import mmap
 import os
 import re
@@ -21,6 +20,7 @@ from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+from tests.support.users import OWN_NAME
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
@@ -175,7 +175,7 @@ def test_a_late_node_gets_the_parts_of_a_group_from_a_copy(cluster, tree, monkey
         return read_file(root, name, *rest)
 
     def has_unpacked(node):
-        return Path(f"{node.cache_dir}/{getpass.getuser()}{tree}/00").exists()
+        return Path(f"{node.cache_dir}/{OWN_NAME}{tree}/00").exists()
 
     monkeypatch.setattr(operations, "_read_source", read_the_last_late)
     with ThreadPoolExecutor() as threads, Client(cluster.third.socket) as client:
@@ -199,7 +199,7 @@ def test_a_prefetch_unpacks_the_small_files_also_beside_a_writable_one(cluster, 
     done = source.run("prefetch", "--all", tree)
 
     assert done.returncode == 0, done.stderr
-    assert contents(f"{target.cache_dir}/{getpass.getuser()}{tree}") == contents(tree)
+    assert contents(f"{target.cache_dir}/{OWN_NAME}{tree}") == contents(tree)
 
 
 def test_a_request_asks_the_tracker_once_for_the_holders_of_aliased_packs(cluster, tree):

@@ -38,6 +38,7 @@ from tests.support.descriptors import open_descriptors
 
 GET = b'{"op": "get", "path": "L25mcy9m"}\n'
 STATUS = b'{"op": "status"}\n'
+ACCOUNT = pwd.struct_passwd(("ann", "x", os.getuid(), os.getgid(), "", "/", "/bin/sh"))
 DEADLINE_S = 10.0
 
 
@@ -118,7 +119,9 @@ class Client:
 
 
 @pytest.fixture
-async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
+async def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Daemon]:
+    # Without an account, as in a container, each new client would wait for another lookup.
+    monkeypatch.setattr(pwd, "getpwuid", lambda uid: ACCOUNT)
     before = len(open_descriptors())
     daemon = Daemon(tmp_path / "run" / "daemon.sock")
     yield daemon
@@ -130,12 +133,11 @@ async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
 @pytest.fixture
 async def client(daemon: Daemon) -> AsyncIterator[Client]:
     client = Client(daemon.path)
-    name = pwd.getpwuid(os.getuid()).pw_name
 
     def known() -> bool:
-        return any(each.user.name == name for each in daemon.server.connections)
+        return any(each.user.name == ACCOUNT.pw_name for each in daemon.server.connections)
 
-    # Until then, the user name lookup may have a file open.
+    # Until then, the daemon reads no request.
     await asyncio.to_thread(wait_until, known, DEADLINE_S, "the client to be known")
     yield client
     client.close()
@@ -413,12 +415,11 @@ async def test_a_slow_name_lookup_blocks_only_its_user(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()
-    named = pwd.getpwuid(os.getuid())
 
     def slow(uid: int) -> pwd.struct_passwd:
         begun.set()
         assert may_end.wait(DEADLINE_S), "the event loop waits for it"
-        return named
+        return ACCOUNT
 
     monkeypatch.setattr(pwd, "getpwuid", slow)
     early, goes = Client(daemon.path), Client(daemon.path)
@@ -429,7 +430,7 @@ async def test_a_slow_name_lookup_blocks_only_its_user(
     may_end.set()
 
     assert (await early.line())["answer"] == "cached"
-    assert [connection.user.name for connection in daemon.connections] == [named.pw_name]
+    assert [connection.user.name for connection in daemon.connections] == [ACCOUNT.pw_name]
     early.close()
 
 
