@@ -1,5 +1,6 @@
 """Each entry of the site list pins its latest copy, and no other."""
 
+import os
 from contextlib import closing
 
 import pytest
@@ -43,6 +44,20 @@ def test_an_update_unpins_the_former_copy_of_its_own_entry(open_cache, get, from
     assert pinned_sizes(cache) == [1, 3]
     pins.remove({OWNER_MIN, OWNER_MIN + 1})
     assert pinned_sizes(cache) == []
+
+
+@pytest.mark.parametrize("get", [a_file, a_directory])
+def test_an_unpinned_copy_gives_way_although_its_last_check_is_recent(open_cache, get):
+    cache = open_cache(room_mib=8, min_age_s=3600)
+    pins = SitePins(lambda: cache.all_directories)
+    unlisted = get(cache, 5 << 20)
+    pins.move(OWNER_MIN, bytes(unlisted), ME, from_server=True)
+    os.utime(unlisted, ns=(0, unlisted.stat().st_mtime_ns))  # a recent atime counts as a use
+
+    pins.remove({OWNER_MIN})
+
+    assert get(cache, 6 << 20).exists()
+    assert not unlisted.exists()
 
 
 def test_an_entry_is_unpinned_on_any_disk_and_beside_other_pins(open_cache, root):
