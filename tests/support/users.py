@@ -15,6 +15,10 @@ def _has_no_account(uid: int) -> bool:
     return False
 
 
-ANN, BEN = islice(filter(_has_no_account, count(1001)), 2)
+def _is_stranger(uid: int) -> bool:
+    return uid != os.getuid() and _has_no_account(uid)
+
+
+ANN, BEN = islice(filter(_is_stranger, count(1001)), 2)
 # In a container, the user who runs the tests may have no account either.
 OWN_NAME = str(os.getuid()) if _has_no_account(os.getuid()) else pwd.getpwuid(os.getuid()).pw_name

@@ -251,7 +251,6 @@ def test_retries_leave_few_threads_and_do_not_affect_other_mounts(client, mount,
     assert client.get(mount / "file", PATIENCE_S).cached
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_forked_child_does_not_count_the_stuck_threads_of_its_parent(
     client, mount, hung, monkeypatch
 ):

@@ -716,7 +716,6 @@ def forked(run: Callable[[], None]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_hold_survives_forked_children(tight_client: swarmcache.Client, tmp_path: Path) -> None:
     first, second = big_files(tmp_path)
     (small,) = small_files(tmp_path, 1)

@@ -14,8 +14,6 @@ from swarmcache.run.agent import saving
 from swarmcache.run.workspace.added_files import AddedFile, Zone
 from tests.support.descriptors import open_descriptors, opened_since
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
-
 TOP = "swarmcache-saved-7"
 PR_GET_PDEATHSIG = 2  # linux/prctl.h
 
