@@ -8,7 +8,7 @@ Paths are walked by file descriptor, one component at a time, without following 
 user who plants one only loses caching for that path. The daemon never changes or removes what it
 did not create, except what ``get`` of a directory creates as the user: symbolic links and
 directories without files. Such a directory becomes the daemon's when it gets files, and the user's
-again if the files go before the links.
+again if the files go before the links. It also removes dangling aliases (``eviction/aliases.py``).
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class UserTree:
         self._device = os.fstat(root_fd).st_dev
         self._daemon_uid = os.geteuid()
         # Keeps the directories on a new link's path from being removed as empty.
-        self._lock = threading.Lock()
+        self.lock = threading.Lock()
         self._listed = listed
 
     def path(self, user: User, real_path: bytes) -> bytes:
@@ -114,7 +114,7 @@ class UserTree:
         Raises CacheDirUnusable if something else is in the way, LocalError if the disk fails.
         """
         shown = os.fsdecode(self.path(user, real_path))
-        with self._lock, ExitStack() as stack, disk_errors(f"make the directory of {shown}"):
+        with self.lock, ExitStack() as stack, disk_errors(f"make the directory of {shown}"):
             self._walk(stack, user, real_path, make=True)
 
     def open_directory(self, user: User, real_path: bytes) -> int:
@@ -124,7 +124,7 @@ class UserTree:
         """
         shown = os.fsdecode(self.path(user, real_path))
         above, _, name = real_path.rpartition(b"/")
-        with self._lock, ExitStack() as stack:
+        with self.lock, ExitStack() as stack:
             # Try the parent in one call, and walk down to it only if it is missing or foreign.
             above_fd = -1
             try:
@@ -165,7 +165,7 @@ class UserTree:
         anything else is in the way, LocalError if the disk fails.
         """
         shown = os.fsdecode(self.path(user, real_path))
-        with self._lock, ExitStack() as stack, disk_errors(f"link {shown}"):
+        with self.lock, ExitStack() as stack, disk_errors(f"link {shown}"):
             parent_fd, name = self._walk(stack, user, real_path, make=True)[-1]
             try:
                 _hard_link(object_at, (name, parent_fd))
@@ -207,7 +207,7 @@ class UserTree:
         for directory, paths in by_directory.items():
             shown = os.fsdecode(directory)
             try:
-                with self._lock, ExitStack() as stack, disk_errors(f"make links in {shown}"):
+                with self.lock, ExitStack() as stack, disk_errors(f"make links in {shown}"):
                     parent_fd, _ = self._walk(stack, user, paths[0], make=True)[-1]
                     for path in paths:
                         try:
@@ -225,7 +225,7 @@ class UserTree:
         Raises LocalError when the disk fails.
         """
         shown = os.fsdecode(self.path(user, real_path))
-        with self._lock, ExitStack() as stack, disk_errors(f"unlink {shown}"):
+        with self.lock, ExitStack() as stack, disk_errors(f"unlink {shown}"):
             try:
                 steps = self._walk(stack, user, real_path, make=False)
                 parent_fd, name = steps[-1]
@@ -328,7 +328,7 @@ class UserTree:
 
     def _unlink_if_among(self, name: bytes, dir_fd: int, inodes: Collection[int]) -> bool:
         """Unlink the entry if it is one of ``inodes``; returns whether to descend into it."""
-        with self._lock:
+        with self.lock:
             try:
                 there = status_within(name, dir_fd)
             except OSError as error:

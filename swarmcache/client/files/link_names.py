@@ -65,6 +65,13 @@ def is_our_link(path: bytes) -> bool:
 def _put_alias(user_dir: bytes, below: bytes, copy: bytes) -> bool:
     """Link ``user_dir + below`` to ``copy``; return whether that replaced a link to another
     file."""
+    try:
+        return _put_alias_once(user_dir, below, copy)
+    except FileNotFoundError:  # the daemon has just removed an empty directory on the way
+        return _put_alias_once(user_dir, below, copy)
+
+
+def _put_alias_once(user_dir: bytes, below: bytes, copy: bytes) -> bool:
     directory = user_dir
     for name in below.split(b"/")[1:-1]:
         directory += b"/" + name

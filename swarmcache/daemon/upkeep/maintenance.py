@@ -6,8 +6,9 @@ import asyncio
 import functools
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from itertools import islice
 from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
@@ -33,6 +34,9 @@ EXPIRY_PAUSE_S = 0.5
 # Entries of evicted directories that one call removes: about 20 ms in a disk thread.
 TRASH_ENTRIES = 1024
 TRASH_POLL_S = 0.5
+# Directories and links that one call of the sweep for aliases handles, and the pause after it.
+SWEEP_STEPS = 256
+SWEEP_PAUSE_S = 0.05
 
 Result = TypeVar("Result")
 
@@ -76,6 +80,7 @@ class Maintenance:
         spawn(self._flush_and_measure())
         spawn(self._keep_limits())
         spawn(self._remove_trash())
+        spawn(self._sweep_aliases())
         spawn(self.shortages.watch())
         spawn(release_when_due(self._context))
         if (max_age_s := self._context.config.cache.max_age_s) is not None:
@@ -157,6 +162,16 @@ class Maintenance:
             if not more:
                 await asyncio.sleep(KEEP_LIMITS_S if more is None else TRASH_POLL_S)
 
+    async def _sweep_aliases(self) -> None:
+        """Remove the aliases whose copies are gone: at the start, and then every ``PASS_S``."""
+        sweep = self._cache.remove_dangling_aliases()
+        while True:
+            advance = functools.partial(_advance, sweep)
+            more = await self._attempt(advance, "cannot clean up the users' directories")
+            if not more:
+                sweep = self._cache.remove_dangling_aliases()
+            await asyncio.sleep(SWEEP_PAUSE_S if more else PASS_S)
+
     async def _expire(self, interval_s: float) -> None:
         """Remove the copies that were not used for ``cache.max_age``."""
         while True:
@@ -223,3 +238,8 @@ class Maintenance:
             self._context.packs.dropped(version_id)
             if damaged is not None:
                 self._transfers.repair(damaged)
+
+
+def _advance(sweep: Iterator[None]) -> bool:
+    """Take up to ``SWEEP_STEPS`` steps. Returns whether there may be more."""
+    return len(list(islice(sweep, SWEEP_STEPS))) == SWEEP_STEPS

@@ -16,8 +16,10 @@ from swarmcache.client.files import link_names, siblings
 from swarmcache.client.files.siblings import SAMPLE_MAX
 from swarmcache.client.request import Request
 from swarmcache.client.route import SELECTION_FILES_MIN, get_answers
+from swarmcache.daemon.upkeep.maintenance import SWEEP_STEPS
 from swarmcache.protocol.local import Pin, Rm
-from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, LocalDaemons
+from testbed.box import wait_until
+from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 LARGE_BYTES = 2 << 20  # not packed
 
@@ -135,6 +137,36 @@ def test_a_read_only_cache_gives_the_copy_and_a_warning(client, link, monkeypatc
 
     assert Path(answer).read_text() == "weights"
     assert "Read-only file system" in answer.complaints()[0]
+
+
+@pytest.mark.slow
+def test_a_daemon_removes_the_aliases_of_forgotten_copies(link, tmp_path):
+    links = [link_to(link.resolve(), tmp_path / f"work/{n}/input") for n in range(SWEEP_STEPS)]
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker()
+        node = local.start_daemon()
+        work = Path(os.fsdecode(node.get(*links)[0])).parents[1]
+        assert node.run("rm", link.resolve()).returncode == 0
+        node.end()
+        assert work.exists()
+
+        local.start_daemon()
+
+        wait_until(lambda: not work.exists(), PATIENCE_S, "the sweep")
+
+
+def test_an_alias_is_made_although_its_directory_has_just_been_swept(tmp_path, monkeypatch):
+    replace_link = link_names.replace_link
+
+    def sweep_first(path, target):
+        monkeypatch.setattr(link_names, "replace_link", replace_link)
+        os.rmdir(os.path.dirname(path))
+        replace_link(path, target)
+
+    monkeypatch.setattr(link_names, "replace_link", sweep_first)
+    link_names._put_alias(bytes(tmp_path), b"/work/input", b"/copy")
+
+    assert os.readlink(tmp_path / "work/input") == "/copy"
 
 
 def test_temporary_names_differ_even_with_equal_process_and_thread_ids(tmp_path, monkeypatch):
