@@ -207,8 +207,15 @@ def _opened(path: bytes, flags: int = 0) -> Iterator[bytes]:
 
 
 def _mount_onto_itself(path: bytes) -> None:
+    """Anchor an entry, unless that changes its inode number.
+
+    BeeGFS gives the top of every mount the same one, so programs would take all anchors for one.
+    """
     with suppress(OSError), _opened(path, os.O_NOFOLLOW) as entry:
+        inode = os.stat(entry).st_ino
         bind(entry, entry)
+        if os.lstat(path).st_ino != inode:
+            unmount(path)
 
 
 def _depth(path: bytes) -> int:
