@@ -15,14 +15,24 @@ from swarmcache.base.copies import is_user_directory
 _OWN_PROGRAMS = (b"swarmcache", b"swarmcache-main", b"cf")
 # In the path of a task's starter, and in the script of the installed ``cf``.
 _OWN_CODE = re.compile(rb"/swarmcache/run/task/|from swarmcache\.cf import run_cf")
+_PYTHON = re.compile(rb"python[\d.]*")
 
 
 def is_swarmcache(words: list[bytes]) -> bool:
     """Whether a command is one of swarmcache's own, possibly after an interpreter and its flags."""
     operands = [word for word in words[:5] if not word.startswith(b"-")]
+    if len(operands) > 1 and _is_python(operands[1]):  # a wrapper script, after its shell
+        del operands[0]
+
+    if len(operands) == 1 and _is_python(operands[0]) and words[-1] == b"-V":
+        return True  # ``bin/swarmcache`` checks that its Python starts
     return any(
         os.path.basename(word) in _OWN_PROGRAMS or _OWN_CODE.search(word) for word in operands[:2]
     )
+
+
+def _is_python(program: bytes) -> bool:
+    return _PYTHON.fullmatch(os.path.basename(program)) is not None
 
 
 def is_own(path: bytes) -> bool:

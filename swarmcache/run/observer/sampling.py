@@ -111,13 +111,21 @@ class Sampler:
 
     def _sample(self, pid: int, member: _Member, now_s: float) -> Iterator[Program | OpenFile]:
         """Yield a process's new program and files. Raises OSError if the process has exited."""
-        with open(f"/proc/{pid}/cmdline", "rb", 0) as file:
-            command_line = file.read(1 << 16)
+        command_line = _command_line_of(pid)
         if command_line and command_line != member.command_line:
             yield from self._note_program(pid, member, command_line)
         if member.is_swarmcache or not command_line:
             return
 
+        files: list[OpenFile] = []
+        with suppress(OSError):  # it has exited, which the next sample finds too
+            files.extend(self._new_files(pid, member, now_s))
+            if _command_line_of(pid) not in (command_line, b""):
+                return  # the files may be those of a new program, which may be swarmcache's
+        yield from files
+
+    def _new_files(self, pid: int, member: _Member, now_s: float) -> Iterator[OpenFile]:
+        """The files that a process has opened or mapped. Also counts the bytes that it has read."""
         yield from _newly_opened(f"/proc/{pid}", member)
 
         further_bytes = max(0, _bytes_read_by(pid) - member.read_bytes)
@@ -138,10 +146,17 @@ class Sampler:
         member.is_swarmcache = is_swarmcache(words)
         member.sees_mounts = namespace_of(pid) != self._namespace
         member.maps_at_s, member.maps_pause_s = 0.0, _MAPS_PAUSE_MIN_S
+        member.open_paths = set()
 
         process = procfs.read_process(pid)
         if process is not None and not member.is_swarmcache:
             yield Program(words, os.readlink(b"/proc/%d/cwd" % pid), process.environ)
+
+
+def _command_line_of(pid: int) -> bytes:
+    """Empty while a process exits or changes its program. Raises OSError."""
+    with open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+        return file.read(1 << 16)
 
 
 def _newly_opened(process: str, member: _Member) -> Iterator[OpenFile]:
