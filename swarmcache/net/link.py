@@ -58,6 +58,8 @@ Reject = Callable[[bytes], Refused | None]
 
 _BINARY = aiohttp.WSMsgType.BINARY
 _CLOSED = (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
+# The close code of a side that has stopped waiting for a handshake. 0.8.0 does not send it.
+_GAVE_UP = aiohttp.WSCloseCode.TRY_AGAIN_LATER
 
 
 class Link:
@@ -337,7 +339,10 @@ async def _accept_in_time(socket: web.WebSocketResponse, handshake: Awaitable[Li
 async def _closing_on_error(socket: WebSocket, handshake: Awaitable[Link]) -> Link:
     try:
         return await handshake
-    except (SwarmcacheError, TypeError, asyncio.CancelledError):
+    except asyncio.CancelledError:  # usually by a timeout
+        await socket.close(code=_GAVE_UP)
+        raise
+    except (SwarmcacheError, TypeError):
         await socket.close()
         raise
 
@@ -373,21 +378,27 @@ async def _accept(
 
 async def _exchange(socket: WebSocket, side: Initiator | Acceptor) -> None:
     while not side.done:
-        answer = side.handle(await _receive_frame(socket))
+        answer = side.handle(await _receive_frame(socket, side))
         if answer is not None:
             await socket.send_bytes(answer)
 
 
-async def _receive_frame(socket: WebSocket) -> bytes:
+async def _receive_frame(socket: WebSocket, side: Initiator | Acceptor) -> bytes:
+    """The next frame of the handshake. Raises AuthenticationFailed, BadMessage, PeerUnavailable."""
     frame = await socket.receive()
     if frame.type is _BINARY:
         return bytes(frame.data)
-    if frame.type in _CLOSED:
-        # A server that rejects our proof just closes the connection.
+    if frame.type not in _CLOSED:
+        raise BadMessage("expected a handshake frame")
+
+    # The acceptor sends the first proof. So only an initiator finds that the secrets differ, and it
+    # then closes the connection in an orderly way.
+    is_deliberate = frame.type is aiohttp.WSMsgType.CLOSE and frame.data != _GAVE_UP
+    if is_deliberate and isinstance(side, Acceptor):
         raise AuthenticationFailed(
             "the other side ended the handshake: does it have another secret or cluster.label?"
         )
-    raise BadMessage("expected a handshake frame")
+    raise PeerUnavailable("the other side gave up the handshake: is one of the two overloaded?")
 
 
 def _decode_batch(payload: bytes) -> list[bytes]:

@@ -266,7 +266,40 @@ async def test_a_client_without_the_secret_is_refused(
         await server.until(lambda: server.finished == 1)
 
     assert server.links == []
-    assert "does not know the cluster's secret" in caplog.text or "handshake" in caplog.text
+    assert "another secret" in caplog.text
+
+
+@pytest.mark.parametrize("code", [aiohttp.WSCloseCode.OK, aiohttp.WSCloseCode.TRY_AGAIN_LATER])
+async def test_a_server_that_stops_waiting_is_not_said_to_have_another_secret(session, code):
+    async def give_up(request):
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        await socket.close(code=code)
+        return socket
+
+    application = web.Application()
+    application.router.add_get("/v1/peer", give_up)
+    async with serving_http(application, HostPort("127.0.0.1", 0)) as address:
+        with pytest.raises(PeerUnavailable, match="gave up the handshake"):
+            await dial(session, address)
+
+
+async def test_a_client_that_stops_waiting_is_not_said_to_have_another_secret(
+    session, monkeypatch, caplog
+):
+    async def time_out(socket, *_):
+        limit.reschedule(0)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(link_module, "_initiate", time_out)
+    async with serving() as server:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await dial(session, server.address)
+        await server.until(lambda: server.finished == 1)
+
+    assert "gave up the handshake" in caplog.text
+    assert "secret" not in caplog.text
 
 
 @pytest.mark.slow
