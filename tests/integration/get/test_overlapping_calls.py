@@ -63,8 +63,11 @@ def test_answers_keep_their_order_among_missing_files(client, files, tmp_path, m
     assert [answer.cached for answer in answers] == [file.exists() for file in files]
 
 
+@pytest.mark.parametrize("missing", [0, 1])  # which makes a file's place in its batch another
 @pytest.mark.parametrize("position", [0, COUNT // 2, COUNT - 1])
-def test_a_file_that_changes_before_the_reply_is_not_outdated(client, files, monkeypatch, position):
+def test_a_file_that_changes_before_the_reply_is_not_outdated(
+    client, files, tmp_path, monkeypatch, position, missing
+):
     take_found = exchanges.Exchanges._take_found
 
     def change_first(*args):
@@ -73,7 +76,9 @@ def test_a_file_that_changes_before_the_reply_is_not_outdated(client, files, mon
 
     monkeypatch.setattr(exchanges.Exchanges, "_take_found", change_first)
 
-    assert contents(client.get_many(files)) == contents(files)
+    answers = client.get_many([tmp_path / "missing"] * missing + files)
+
+    assert contents(answers[missing:]) == contents(files)
 
 
 def test_links_keep_their_names_with_few_descriptors(client, files, tmp_path, monkeypatch):

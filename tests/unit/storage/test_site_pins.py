@@ -6,8 +6,11 @@ from contextlib import closing
 import pytest
 
 from swarmcache.core.site_list.owners import OWNER_MIN
+from swarmcache.disk import User
+from swarmcache.errors import NoSpace
 from swarmcache.storage.site_pins import SitePins
 from tests.support import disk_helpers
+from tests.support.users import ANN
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, Tree, store
 
@@ -58,6 +61,24 @@ def test_an_unpinned_copy_gives_way_although_its_last_check_is_recent(open_cache
 
     assert get(cache, 6 << 20).exists()
     assert not unlisted.exists()
+
+
+@pytest.mark.parametrize("get", [a_file, a_directory])
+def test_an_unpinned_file_stays_while_it_is_recent_for_another_user(open_cache, get):
+    cache = open_cache(room_mib=8, min_age_s=3600)
+    pins = SitePins(lambda: cache.all_directories)
+    size_bytes = 5 << 20
+    unlisted = get(cache, size_bytes)
+    pins.move(OWNER_MIN, bytes(unlisted), ME, from_server=True)
+    source = b"/nfs/release-%d" % size_bytes + (b"/file" if unlisted.is_dir() else b"")
+    anns_copy = store(cache, source, bytes(size_bytes), User(ANN, "ann"))
+    os.utime(anns_copy, ns=(0, anns_copy.stat().st_mtime_ns))  # a recent atime counts as a use
+
+    pins.remove({OWNER_MIN})
+
+    with pytest.raises(NoSpace):
+        get(cache, 6 << 20)
+    assert anns_copy.exists()
 
 
 def test_an_entry_is_unpinned_on_any_disk_and_beside_other_pins(open_cache, root):

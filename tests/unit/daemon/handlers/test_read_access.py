@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import threading
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.handlers import read_access
 from swarmcache.daemon.handlers.read_access import ReadAccess
 from swarmcache.runtime.executor import BulkheadPool
+from tests.support.users import ANN
 
 
 def test_only_a_denial_is_lost_access(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,3 +74,22 @@ def test_checks_ahead_overlap_and_count_once(monkeypatch: pytest.MonkeyPatch) ->
         assert asyncio.run(access.denied(paths)) == set(paths)
     finally:
         threads.close()
+
+
+@pytest.mark.parametrize("position", range(2 * read_access.OPENS_MAX + 1))
+@pytest.mark.parametrize("uid", [0, ANN])
+async def test_each_path_is_checked_ahead_except_for_root(monkeypatch, position, uid):
+    paths = [b"/nfs/%d" % number for number in range(2 * read_access.OPENS_MAX + 1)]
+    monkeypatch.setattr(read_access, "OPEN_MAX_S", 60.0)
+    monkeypatch.setattr(read_access, "_refuses", lambda path, _: path == paths[position])
+
+    with closing(BulkheadPool("examine", 16, 8)) as threads:
+        context = SimpleNamespace(
+            threads=SimpleNamespace(examine=threads),
+            examiner=SimpleNamespace(mount_point=lambda path: b"/nfs"),
+        )
+        access = ReadAccess(context, SimpleNamespace(credentials=Credentials(uid, uid)))
+        await access.check_ahead(paths)
+        denied = [path for path in paths if await access.denied([path])]
+
+    assert denied == ([paths[position]] if uid else [])

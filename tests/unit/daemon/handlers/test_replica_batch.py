@@ -1,15 +1,20 @@
 """Offers of several tiny files, to a real daemon."""
 
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
 
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.daemon_client import Client
+from swarmcache.daemon.handlers.replica_batch import ReplicaBatches, _File
+from swarmcache.disk import Cache
+from swarmcache.errors import NoSpace
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
     OfferReplicas,
@@ -17,6 +22,8 @@ from swarmcache.protocol.local import (
     decode_request,
     encode_request,
 )
+from swarmcache.storage.space import UserLimits
+from tests.support.disk_helpers import ME, a_file
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 
@@ -93,3 +100,25 @@ def test_the_results_of_one_cp_share_requests_and_serve_a_peer(clients, tmp_path
     fetched = peer.get_many(results, strict=True)
     assert all(answer.from_peers_bytes for answer in fetched)
     assert [Path(each).read_text() for each in fetched] == [each.read_text() for each in sources]
+
+
+@pytest.mark.parametrize("limit", ["of the user", "of a job's disk"])
+def test_a_batch_beyond_a_limit_is_not_stored(root, monkeypatch, limit):
+    files = [_File(n, *a_file(64 << 10, b"/nfs/%d" % n, n)) for n in range(20)]
+    users = UserLimits(lambda _: 1 << 20) if limit == "of the user" else UserLimits()
+    limits = {"min_free": lambda _: 0, "max_usage": lambda _: 64 << 20}
+    stored = set()
+
+    with closing(Cache.open([root], users=users, **limits)) as cache:
+        if limit == "of a job's disk":
+            (disk,) = cache.all_directories
+            disk.evictor.hooks.job_start_s = 1.0
+            monkeypatch.setattr(disk.account, "room_bytes", lambda: 33 << 20)
+        context = SimpleNamespace(cache=cache, chunk_size_bytes=lambda _: CHUNK_SIZE_MIN_BYTES)
+        batches = ReplicaBatches(context, None)
+
+        with pytest.raises(NoSpace):
+            batches._store(files, ME, stored)
+        batches._store(files[:2], ME, stored)
+
+    assert stored == {file.version.version_id for file in files[:2]}

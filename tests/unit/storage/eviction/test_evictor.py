@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -519,3 +519,19 @@ def test_a_copy_that_is_being_scrubbed_is_evicted_like_any_other(three):
 
     assert here(cache, versions) == [False, True, True]
     assert scrub.result() is None
+
+
+def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeypatch):
+    versions = [numbered(number, 10)[0] for number in range(6)]
+    with closing(open_cache(root)) as cache:
+        monkeypatch.setattr(cache.account, "usage_max_bytes", lambda: 100)
+        monkeypatch.setattr(cache.account, "room_bytes", lambda: 100)
+        evictor = cache.evictor
+        evictor.admit_unrequested(*versions)  # a node's cache has no such limit
+        evictor.hooks.job_start_s = time.time()
+
+        with pytest.raises(NoSpace, match="left to the job"):
+            evictor.admit_unrequested(*versions)
+        evictor.admit_unrequested(*versions[:5])
+
+        assert set(evictor.hooks.streamed) == {version.version_id for version in versions[:5]}
