@@ -18,6 +18,7 @@ import pytest
 from swarmcache.commands.app import run
 from swarmcache.config import load, load_secrets
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S
+from tests.support.tools import installed
 from tests.support.wheel import build_wheel
 
 SETTINGS = "etc/swarmcache/config.toml"
@@ -25,9 +26,6 @@ SECRET = "etc/swarmcache/secret"
 UNITS = "etc/systemd/system"
 USER_UNITS = ".config/systemd/user"
 COMMAND = Path(sys.executable).with_name("swarmcache").resolve()
-needs_systemd = pytest.mark.skipif(
-    shutil.which("systemd-analyze") is None, reason="systemd is not installed"
-)
 
 
 @pytest.fixture
@@ -290,10 +288,10 @@ def test_users_get_ports_of_their_own(setup):
     assert not first & second
 
 
-@needs_systemd
 @pytest.mark.slow
 @pytest.mark.parametrize("uid", [None, 6001])
 def test_the_written_units_pass_systemd_verification(setup, image, tmp_path, uid):
+    installed("systemd-analyze")
     command = tmp_path / "my %zone" / "swarmcache"
     command.parent.mkdir()
     command.symlink_to("/bin/true")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -11,12 +10,13 @@ import pytest
 
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
+from tests.support.tools import installed
 
 UNITS = PACKAGE_PARENT / "swarmcache/commands/setup/units"
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
 def test_the_units_pass_systemd_verification(tmp_path: Path) -> None:
+    installed("systemd-analyze")
     for unit in UNITS.iterdir():
         text = unit.read_text().replace("/usr/local/bin/swarmcache", "/bin/true")
         (tmp_path / unit.name).write_text(text)

@@ -4,7 +4,6 @@ import os
 import pty
 import re
 import shlex
-import shutil
 import subprocess
 import zipfile
 from contextlib import suppress
@@ -15,6 +14,7 @@ import typer.main
 from swarmcache.commands.app import build_app
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S
+from tests.support.tools import installed
 from tests.support.wheel import build_wheel
 
 pytestmark = pytest.mark.slow
@@ -51,11 +51,6 @@ def prefix(tmp_path_factory):
     )
     (prefix / "bin/swarmcache").chmod(0o755)
     return prefix
-
-
-def installed(program):
-    give_up = pytest.fail if os.environ.get("CI") == "true" else pytest.skip
-    return shutil.which(program) or give_up(f"{program} is not installed")
 
 
 def test_the_description_has_no_link_that_a_package_index_would_break(prefix):

@@ -1,12 +1,12 @@
 """Only a cache that outlives its job is synced."""
 
-import shutil
 import subprocess
 import sys
 
 import pytest
 
 from tests.integration.run.test_run_inputs import run
+from tests.support.tools import installed
 
 pytestmark = pytest.mark.slow
 
@@ -39,8 +39,7 @@ while not any(record.complete for record in read_records(cache)):
 @pytest.fixture
 def syncs(tmp_path):
     """Runs a job with the given options, and returns the syncs within its cache."""
-    if not shutil.which("cc"):
-        pytest.skip("needs a C compiler")
+    installed("cc")
     spy, log = tmp_path / "spy.so", tmp_path / "syncs"
     subprocess.run(
         ["cc", "-shared", "-fPIC", "-xc", "-", "-o", spy], input=SPY.encode(), check=True

@@ -15,6 +15,7 @@ from swarmcache.storage.cache_dir import CacheDir, Removal
 from swarmcache.storage.index import cache_index
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Trust
+from tests.support import users
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -28,7 +29,7 @@ from tests.support.disk_helpers import (
     recovered,
 )
 
-ANN, BEN = User(1001, "ann"), User(1002, "ben")
+ANN, BEN = User(users.ANN, "ann"), User(users.BEN, "ben")
 
 
 def listed(cache: CacheDir, path: bytes = b"/", user: User | None = None) -> list[Entry]:
@@ -230,13 +231,13 @@ def test_unlinking_an_unverified_replica_leaves_it_unverified(cache: CacheDir, r
 def test_a_kill_during_an_unlink_does_not_lose_the_file(root: Path, last: str) -> None:
     script = f"""
         version, data = a_file(10)
-        publish(cache, version, data, User(1001, "ann"), User(1002, "ben"))
+        publish(cache, version, data, ANN, BEN)
         whole = cache.index.{last}
         def once(*arguments):
             whole(*arguments)
             die()
         cache.index.{last} = once
-        cache.remove(version.version_id, User(1001, "ann"))
+        cache.remove(version.version_id, ANN)
     """
     killed(root, script)
 

@@ -1,13 +1,13 @@
 """Relocated scripts whose interpreter has a long path, run by the real interpreters."""
 
 import os
-import shutil
 import subprocess
 
 import pytest
 
 from swarmcache.client.environments import prefixes, shebangs
 from swarmcache.client.environments.prefixes import Relocation
+from tests.support.tools import installed
 
 # The interpreter's argument, and a script that prints whether that took effect, and its own.
 SCRIPTS = {
@@ -19,8 +19,7 @@ SCRIPTS = {
 
 def relocated(tmp_path, name):
     """A script, and an interpreter that announces itself."""
-    if (real := shutil.which(name)) is None:
-        pytest.skip(f"no {name}")
+    real = installed(name)
     new, script = tmp_path / ("x" * 250), tmp_path / "a tool"
     (new / "bin").mkdir(parents=True)
     (new / "bin" / name).write_text(f'#!/bin/sh\necho own\nexec {real} "$@"\n')

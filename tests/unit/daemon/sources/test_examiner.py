@@ -25,6 +25,7 @@ from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, is_cu
 from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from tests.support.disk_helpers import as_stranger, needs_root
+from tests.support.users import ANN
 
 NO_SETTINGS = load({}, {}, Path("/dev/null"))
 MOUNTED_FOR_ONE = """
@@ -255,13 +256,13 @@ def test_a_user_mount_cannot_impersonate_a_file_server(
     """Otherwise a user whose mount hangs could occupy all slots of that file server."""
     options = {"file_servers.corpora.paths": [str(file.parent)]}
     examiner = SourceExaminer(load(options, {}, Path("/dev/null")))
-    own = Mount(os.fsencode(file.parent), "fuse.sshfs", "nfs01:/export", uid=1001)
+    own = Mount(os.fsencode(file.parent), "fuse.sshfs", "nfs01:/export", uid=ANN)
     monkeypatch.setattr(examiner._mounts, "current", lambda: {own.point: own})
 
     source = examine(examiner, file)
     examiner.close()
 
-    assert source.file_server == "nfs01:/export of uid 1001"
+    assert source.file_server == f"nfs01:/export of uid {ANN}"
     assert not source.version.shared
 
 

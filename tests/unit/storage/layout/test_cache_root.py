@@ -14,6 +14,7 @@ import pytest
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from tests.support.disk_helpers import needs_root, open_cache
+from tests.support.tools import installed
 
 
 def test_a_symlink_as_cache_directory_is_refused(root: Path) -> None:
@@ -89,8 +90,8 @@ def test_a_disk_reports_its_completed_requests(root: Path) -> None:
     cache.close()
 
 
-@pytest.mark.skipif(shutil.which("systemd-tmpfiles") is None, reason="systemd is not installed")
 def test_a_tmp_cleaner_spares_an_open_cache(root: Path, tmp_path: Path) -> None:
+    installed("systemd-tmpfiles")
     all_are_old = tmp_path / "all-are-old.conf"
     all_are_old.write_text(f"d {root.parent} - - - 0\n")
     clean = ["systemd-tmpfiles", "--clean", str(all_are_old)]
