@@ -56,6 +56,7 @@ from tests.support.disk_helpers import (
     run_as,
     write,
 )
+from tests.support.users import ANN, BEN
 
 # --- publishing -----------------------------------------------------------------------------------
 
@@ -186,7 +187,7 @@ def test_a_directory_can_replace_a_file_and_the_reverse(
     cache: CacheDir, before: bytes, after: bytes, together: bool
 ) -> None:
     old, new = a_file(3000, before), a_file(3001, after, seed=2)
-    other = User(6001, "ann")
+    other = User(ANN, "ann")
     publish(cache, *old, ME, other)
 
     if together:
@@ -658,7 +659,7 @@ def test_each_user_reaches_the_one_inode_through_their_own_directory_only(
     cache: CacheDir, root: Path
 ) -> None:
     version, data = a_file(9000)
-    bob, eve = User(6001, "bob"), User(6002, "eve")
+    bob, eve = User(ANN, "bob"), User(BEN, "eve")
     publish(cache, version, data, bob)
     theirs = cache.lookup(version, eve)
     assert theirs is not None
@@ -690,7 +691,7 @@ def test_each_user_reaches_the_one_inode_through_their_own_directory_only(
 def test_a_user_who_plants_something_in_the_way_loses_only_their_own_link(
     cache: CacheDir, root: Path
 ) -> None:
-    bob, eve = User(6001, "bob"), User(6002, "eve")
+    bob, eve = User(ANN, "bob"), User(BEN, "eve")
     publish(cache, *a_file(10, b"/nfs/first", 5), bob)
     target = root.parent / "target"
     target.mkdir()
@@ -740,9 +741,9 @@ def test_a_users_file_that_replaced_the_link_survives_a_drop(cache: CacheDir) ->
 @needs_root
 def test_a_directory_of_another_user_with_the_same_name_is_not_opened(cache: CacheDir) -> None:
     version, data = a_file(9000)
-    publish(cache, version, data, User(6001, "bob"))
-    with pytest.raises(CacheDirUnusable, match="uid 6002"):
-        cache.lookup(version, User(6002, "bob"))
+    publish(cache, version, data, User(ANN, "bob"))
+    with pytest.raises(CacheDirUnusable, match=f"uid {BEN}"):
+        cache.lookup(version, User(BEN, "bob"))
     with pytest.raises(CacheDirUnusable, match="is open to a user other"):
         cache.lookup(version, User(ME.uid, "bob"))
 
@@ -752,11 +753,11 @@ def test_a_directory_half_created_before_a_kill_is_finished(cache: CacheDir, roo
     (root / "bob" / "nfs").mkdir(parents=True, mode=0o700)
     (root / "bob").chmod(0o700)
     version, data = a_file(9000)
-    assert publish(cache, version, data, User(6001, "bob")) == {}  # not empty, owner unknown
+    assert publish(cache, version, data, User(ANN, "bob")) == {}  # not empty, owner unknown
     (root / "bob" / "nfs").rmdir()
-    path = cache.lookup(version, User(6001, "bob"))
+    path = cache.lookup(version, User(ANN, "bob"))
     assert path is not None
-    assert run_as(6001, "cat", path).stdout == data
+    assert run_as(ANN, "cat", path).stdout == data
 
 
 @needs_root
@@ -765,7 +766,7 @@ def test_a_closed_cache_directory_is_named_as_the_reason(cache: CacheDir, root: 
     publish(cache, version, data)
     root.chmod(0o700)
     with pytest.raises(CacheDirUnusable, match=r"chmod o\+x"):
-        cache.lookup(version, User(6001, "bob"))
+        cache.lookup(version, User(ANN, "bob"))
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", ".swarmcache", "a\0b"])
@@ -1040,7 +1041,7 @@ def test_a_non_root_daemon_keeps_a_directory_with_a_users_symlink(
     root: Path,
 ) -> None:
     root.parent.chmod(0o1777)
-    ann = User(6001, "ann")
+    ann = User(ANN, "ann")
     with as_stranger():
         path, fd = open_cache_root(str(root))
         tree = UserTree(path, fd)
@@ -1070,7 +1071,7 @@ def test_without_acls_only_the_daemons_own_user_is_served(root: Path) -> None:
         os.close(os.open("object", os.O_CREAT | os.O_WRONLY, dir_fd=fd))
         tree.link(ME, b"/nfs/a", ("object", fd), ("scratch", fd), set())
         try:
-            tree.link(User(6001, "bob"), b"/nfs/a", ("object", fd), ("scratch", fd), set())
+            tree.link(User(ANN, "bob"), b"/nfs/a", ("object", fd), ("scratch", fd), set())
         except CacheDirUnusable as error:
             assert "has no POSIX ACLs" in str(error)
         else:

@@ -38,6 +38,7 @@ from tests.support.disk_helpers import (
     write,
 )
 from tests.support.loop_disks import loop_disk
+from tests.support.users import ANN
 
 SIZE_BYTES = 4 * CHUNK_BYTES
 FILE_BYTES = SIZE_BYTES + 4096 + OVERHEAD_BYTES  # with its manifest
@@ -250,7 +251,7 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
 
 
 def test_a_superseded_copy_is_evictable_immediately(root: Path) -> None:
-    cache, ann = small_cache(root, 2), User(6001, "ann")
+    cache, ann = small_cache(root, 2), User(ANN, "ann")
     old, data = numbered(0)
     new = dataclasses.replace(old, mtime_ns=old.mtime_ns + 1)
     publish(cache, old, data, ME, ann)

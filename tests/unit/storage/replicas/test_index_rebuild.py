@@ -36,6 +36,7 @@ from tests.support.disk_helpers import (
     run_as,
 )
 from tests.support.disk_helpers import make_old as grow_old
+from tests.support.users import ANN, BEN
 
 
 def index_of(root: Path) -> Path:
@@ -394,7 +395,7 @@ def test_the_index_log_stays_short_under_load(root: Path) -> None:
 
 @needs_root
 def test_the_links_of_all_users_are_found_again(root: Path) -> None:
-    bob, eve = User(6001, "bob"), User(6002, "eve")
+    bob, eve = User(ANN, "bob"), User(BEN, "eve")
     version, data = a_file(5000)
     cache = open_cache(root)
     publish(cache, version, data, bob, eve)

@@ -25,6 +25,7 @@ from tests.support.disk_helpers import (
     recovered,
     run_as,
 )
+from tests.support.users import ANN
 
 
 def test_after_a_restart_only_durable_replicas_are_served_without_hashing(root: Path) -> None:
@@ -64,7 +65,7 @@ def test_after_a_restart_only_durable_replicas_are_served_without_hashing(root: 
 
 @needs_root
 def test_users_keep_reading_while_an_unverified_copy_is_hashed(root: Path) -> None:
-    user = User(6001, "user")
+    user = User(ANN, "user")
     version, data = a_file(9000)
     cache = open_cache(root)
     path = publish(cache, version, data, user)[user.uid]
