@@ -7,6 +7,11 @@ on: [push, pull_request]
 permissions:
   contents: read
 
+env:
+  TOOLS: >-
+    acl bzip2 fish gcc libarchive-tools man-db p7zip-full python3-venv rsync systemd unzip xz-utils
+    zip zsh zstd
+
 jobs:
   test:
     runs-on: ubuntu-24.04
@@ -24,6 +29,8 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Allow the user namespaces that run --mount needs
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Install the tools without which tests fail here, instead of being skipped
+        run: sudo apt-get update && sudo apt-get install -y $TOOLS
       - run: make lint
       - run: make test
 
@@ -38,7 +45,7 @@ jobs:
           - name: long tests
             command: make test-long
           - name: tests as root
-            command: sudo make test MARKERS='as_root and not ($(CLUSTER_MARKERS))'
+            command: sudo --preserve-env=CI make test MARKERS='as_root and not ($(CLUSTER_MARKERS))'
           - name: packages, manual and lowest versions
             command: make dist docs test-lowest
     steps:
@@ -47,6 +54,8 @@ jobs:
           persist-credentials: false
       - name: Allow the user namespaces that run --mount needs
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - name: Let the users of the tests read the checkout and set ACLs
-        run: chmod o+x "$HOME" && sudo apt-get update && sudo apt-get install -y acl python3-venv
+      - name: Install the tools without which tests fail here, instead of being skipped
+        run: sudo apt-get update && sudo apt-get install -y $TOOLS
+      - name: Let the users of the tests read the checkout
+        run: chmod o+x "$HOME"
       - run: ${{ matrix.command }}
