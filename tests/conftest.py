@@ -31,6 +31,9 @@ settings.load_profile("swarmcache")
 # aiohttp reads all certificates of the machine when it is imported, and the tests start hundreds of
 # servers. None of them uses TLS.
 os.environ["SSL_CERT_FILE"] = os.devnull
+# swarmcache distrusts a directory that its group may write, and other users must read what the
+# tests make. A test about the umask sets its own.
+os.umask(0o022)
 
 LONG_FOLDERS = ("cluster", "simulation", "faults", "integration")
 # The first words of the modules that take minutes, mostly in a guest or in Slurm's jobs.
