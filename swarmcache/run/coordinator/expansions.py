@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
+from swarmcache.base.common_start import common_start
+
 # Shells sort by the locale, which may ignore case and punctuation.
 _COLLATIONS: tuple[Callable[[str], str], ...] = (
     str,
@@ -43,7 +45,7 @@ def _narrowest_pattern(names: Sequence[str]) -> str:
     """The pattern with at most one ``*`` that matches these names and the fewest others."""
     if len(set(names)) == 1:
         return glob.escape(names[0])
-    prefix = os.path.commonprefix(names)  # noqa: RUF071 (these are not paths)
+    prefix = common_start(names)
     reversed_ends = [name.removeprefix(prefix)[::-1] for name in names]
-    suffix = os.path.commonprefix(reversed_ends)[::-1]  # noqa: RUF071
+    suffix = common_start(reversed_ends)[::-1]
     return f"{glob.escape(prefix)}*{glob.escape(suffix)}"

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Container, Set
 from contextlib import suppress
 
+from swarmcache.base.common_start import common_start
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.surroundings import LISTED_MAX, create_link, first_names
 from swarmcache.base.views import behind_view
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
-from swarmcache.run.workspace.added_files import shared_start
 
 LINKS_MAX = 1000
 # Looked up one by one in a directory that is too large to list.
@@ -99,7 +99,7 @@ class Neighbours:
             names.update(_usual_companions(directory, file_name))
 
         linked = [name for name in names if not _belongs_to_database(name, names)]
-        return sorted(linked, key=lambda name: (-shared_start(name, file_name), name))
+        return sorted(linked, key=lambda name: (-len(common_start([name, file_name])), name))
 
 
 def link_beside_shared_copy(path: bytes) -> None:
