@@ -5,6 +5,7 @@ import re
 
 _OTHER_READS = re.compile(r"swarmcache: (also )?read from the file server: .*\n")
 _USE_OF_INPUTS = re.compile(r"swarmcache: (the job waited |.*: (opened \w|no cached file was)).*\n")
+_PROGRESS = re.compile(r"swarmcache: copying to \d+ node.*\n")  # on a slow machine
 
 
 def age(top):
@@ -19,4 +20,5 @@ def without_other_reads(text):
 
 
 def without_report(text):
-    return _USE_OF_INPUTS.sub("", without_other_reads(text))
+    """Remove the closing report, and the lines of progress."""
+    return _PROGRESS.sub("", _USE_OF_INPUTS.sub("", without_other_reads(text)))

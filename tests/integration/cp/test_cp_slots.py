@@ -51,6 +51,24 @@ def test_a_slot_serves_only_the_device_that_it_was_granted_for(run, released, tm
     assert released == [first]
 
 
+def test_a_copy_to_another_device_waits_for_the_slot_and_can_be_cancelled(
+    run, released, tmp_path, monkeypatch
+):
+    waits = []
+
+    def cancel_after_a_wait():
+        if waits:
+            raise InterruptedError
+
+    monkeypatch.setattr(run._slot_unused, "wait", waits.append)
+    monkeypatch.setattr("swarmcache.client.cp.run.check_cancelled", cancel_after_a_wait)
+
+    with run.slot(bytes(tmp_path)), pytest.raises(InterruptedError):
+        use_slot(run, b"/dev/shm")
+
+    assert released == []
+
+
 def test_a_slot_is_released_only_after_its_last_copy(run, released, tmp_path):
     with run.slot(bytes(tmp_path)) as slot:
         run.release_slot()

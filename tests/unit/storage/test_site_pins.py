@@ -81,6 +81,17 @@ def test_an_unpinned_file_stays_while_it_is_recent_for_another_user(open_cache, 
     assert anns_copy.exists()
 
 
+def test_each_large_file_of_an_unpinned_directory_gives_way(open_cache):
+    cache = open_cache(room_mib=8, min_age_s=3600)
+    pins = SitePins(lambda: cache.all_directories)
+    unlisted = Tree("/nfs/release", {name: name.encode() * (3 << 20) for name in "ab"}).get(cache)
+    pins.move(OWNER_MIN, bytes(unlisted), ME, from_server=True)
+
+    pins.remove({OWNER_MIN})
+
+    assert a_file(cache, 7 << 20).exists()
+
+
 def test_an_entry_is_unpinned_on_any_disk_and_beside_other_pins(open_cache, root):
     cache = open_cache()
     path = bytes(a_directory(cache, 1))

@@ -76,3 +76,17 @@ def test_the_inode_of_a_removed_file_may_be_used_again(tmp_path, monkeypatch):
     files.remove_staged(bytes(tmp_path / "first"))
 
     stage(files, tmp_path / "second")
+
+
+def test_files_are_exclusive_once_the_server_has_given_one_another_mode(tmp_path, monkeypatch):
+    files, real_open, exclusive = files_on(b"4.2", monkeypatch), os.open, []
+
+    def with_inherited_acl(path, flags, mode, **options):
+        exclusive.append(bool(flags & os.O_EXCL))
+        return real_open(path, flags, mode if exclusive[-1] else 0o640, **options)
+
+    monkeypatch.setattr(os, "open", with_inherited_acl)
+    for name in "abc":
+        stage(files, tmp_path / name)
+
+    assert exclusive == [True, False, True, True]

@@ -100,6 +100,21 @@ def test_a_parent_that_cannot_be_listed_loses_its_mounts_when_it_changes():
     assert node.dropped_s == dict.fromkeys(COVERS[::3], 12)
 
 
+def test_the_mounts_of_all_parents_are_dropped_together_and_deepest_first():
+    covers = [Cover(1, b"/a", b"b"), Cover(2, b"/a/b", b"c"), Cover(3, b"/a/b/c", b"d")]
+    machine = name_watch.NameWatch()
+    machine.handle(name_watch.CoversListed(covers), 0)
+
+    def end_of_round(stamp, stale):
+        machine.handle(name_watch.Examined({cover.parent: stamp for cover in covers}), 0)
+        return machine.handle(name_watch.Compared({b"/a": stale}, [b"/a/b", b"/a/b/c"]), 0)
+
+    assert end_of_round((1, 1, 1), []) == []
+    assert end_of_round((1, 2, 2), covers[:1]) == [
+        name_watch.Drop([b"/a/b/c/d", b"/a/b/c", b"/a/b"])
+    ]
+
+
 @pytest.mark.parametrize(("duration_s", "pause_s"), [(0, PAUSE_MIN_S), (3, 12), (300, PAUSE_MAX_S)])
 def test_slow_rounds_are_further_apart(duration_s, pause_s):
     node = Node({})

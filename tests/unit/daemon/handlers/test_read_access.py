@@ -90,6 +90,7 @@ async def test_each_path_is_checked_ahead_except_for_root(monkeypatch, position,
         )
         access = ReadAccess(context, SimpleNamespace(credentials=Credentials(uid, uid)))
         await access.check_ahead(paths)
+        monkeypatch.setattr(read_access, "_refuses", None)  # no path is opened twice
         denied = [path for path in paths if await access.denied([path])]
 
     assert denied == ([paths[position]] if uid else [])

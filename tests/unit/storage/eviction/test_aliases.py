@@ -45,10 +45,11 @@ def test_dangling_aliases_go_with_their_empty_directories(cache, top, copy):
     assert kept.samefile(copy)
 
 
-def test_other_links_stay_although_they_dangle(cache, top, tmp_path):
+def test_other_links_stay_although_they_dangle(cache, top, tmp_path, monkeypatch):
     gone = top / "nfs/gone"
     (top / "nfs/of-the-user").symlink_to(gone)
     (top / "nfs/empty").mkdir()
+    monkeypatch.setattr(os, "rename", None)  # none is missing even for a moment
     marked_link(top / "nfs/to-an-original", Path("/nfs/gone"))
     marked_link(top / ".swarmcache-view-0/nfs/of-a-job", gone)
     outside = marked_link(tmp_path / "outside", gone)
@@ -61,13 +62,20 @@ def test_other_links_stay_although_they_dangle(cache, top, tmp_path):
     assert outside.is_symlink()
 
 
-def test_an_alias_that_is_renewed_during_the_sweep_stays(cache, top, copy, monkeypatch):
+@pytest.mark.parametrize("target", ["a copy", "unknown", "the alias becomes a file"])
+def test_an_alias_that_is_renewed_during_the_sweep_stays(cache, top, copy, monkeypatch, target):
     alias = marked_link(top / "nfs/work/latest", top / "nfs/gone")
     rename = os.rename
 
     def renew_first(*arguments, **options):
         monkeypatch.setattr(os, "rename", rename)
-        marked_link(alias, copy)
+        if target == "a copy":
+            marked_link(alias, copy)
+        elif target == "unknown":  # the sweep follows no link
+            marked_link(alias, marked_link(top / "nfs/way", copy.parent) / copy.name)
+        else:
+            alias.unlink()
+            alias.hardlink_to(copy)
         rename(*arguments, **options)
 
     monkeypatch.setattr(os, "rename", renew_first)
