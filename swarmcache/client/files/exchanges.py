@@ -431,9 +431,7 @@ class Exchanges:
 
     def _take_found(self, files: list[Exchange], found: Found) -> None:
         """Answer each file of a lookup, or queue it for a request of its own."""
-        missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
-        tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
-        self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
+        self._adapt_backlog(files, found)
 
         fetched = [exchange for place, exchange in enumerate(files) if place in found.fetched]
         changed = _changed_among(fetched)  # the fetch may have taken long
@@ -452,6 +450,12 @@ class Exchanges:
                 self._settle_fetched(exchange, copy, found.read_bytes.get(place, whole_bytes))
             else:
                 self._missed.append(exchange)
+
+    def _adapt_backlog(self, files: list[Exchange], found: Found) -> None:
+        """Tell the backlog whether at least half of a lookup were tiny files that it missed."""
+        missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
+        tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
+        self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
 
     def _settle_fetched(self, exchange: Exchange, copy: bytes, read_bytes: int) -> None:
         """Answer a file that a lookup has fetched, ``read_bytes`` of it from the file server."""
