@@ -28,6 +28,8 @@ from swarmcache.run.workspace.removal import remove_tree
 from swarmcache.run.workspace.view_locks import take_view
 
 _DAEMON_WAIT_MAX_S = 120.0
+# Sticky like the daemon's directories, so that ``cp`` does not take it for one that the job closed.
+_DIRECTORY_MODE = 0o1700
 _RESERVED_PREFIX = OWN_DIRECTORY.encode() + b"-"
 _NO_HARD_LINKS = (
     "--data: the node's daemon makes no hard links for jobs, so a large file is a symbolic link,"
@@ -54,7 +56,7 @@ class View:
         except DaemonRefused:  # that of 0.5.0 knows no views
             self.has_hard_links = False
             remove_tree(Path(os.fsdecode(self.top)))
-            os.mkdir(self.top, 0o700)
+            os.mkdir(self.top, _DIRECTORY_MODE)
 
     def path_of(self, copy: bytes) -> bytes:
         return self.top + copy.removeprefix(self.user_directory)
@@ -160,7 +162,7 @@ def _make_directory(path: bytes) -> None:
     if os.path.islink(path):
         os.unlink(path)
     with suppress(FileExistsError):
-        os.mkdir(path, 0o700)
+        os.mkdir(path, _DIRECTORY_MODE)
 
 
 def _is_free(path: bytes) -> bool:
