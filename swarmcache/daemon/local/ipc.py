@@ -49,6 +49,8 @@ from swarmcache.runtime.executor import BulkheadPool
 log = logging.getLogger(__name__)
 
 CLIENTS_MAX = 4096
+# The length of the socket's queue. So clients that keep connecting cannot hold up the event loop.
+ACCEPTS_MAX = 1024
 CLIENTS_PER_USER_MAX = 1024
 # A client call uses up to 16 connections (REQUESTS_MAX in exchanges.py), so 64 calls reach the
 # limit above. A further process still gets one connection, which is enough for any call.
@@ -429,17 +431,22 @@ class LocalServer:
         return min(self._descriptors_per_user_max - count, self._descriptors_max - needed)
 
     def _accept(self) -> None:
-        try:
-            sock, _ = self._listener.accept()
-        except BlockingIOError:
-            return
-        except OSError as error:
-            # Out of descriptors: the client stays in the queue and is taken when one is free.
-            log.warning("cannot accept a local client: %s", error)
-            self.loop.remove_reader(self._listener.fileno())
-            self.loop.call_later(0.1, self._accept_again)
-            return
+        """Accept the waiting clients, which get no keepalive while they are in the queue."""
+        for _ in range(ACCEPTS_MAX):
+            try:
+                sock, _ = self._listener.accept()
+            except BlockingIOError:
+                return
+            except OSError as error:
+                # Out of descriptors: the client stays in the queue and is taken when one is free.
+                log.warning("cannot accept a local client: %s", error)
+                self.loop.remove_reader(self._listener.fileno())
+                self.loop.call_later(0.1, self._accept_again)
+                return
+            self._admit(sock)
 
+    def _admit(self, sock: socket.socket) -> None:
+        """Begin to serve a new connection, or refuse it."""
         sock.setblocking(False)
         pid, uid = process_behind(sock)
         connection = LocalConnection(self, sock, pid, uid)
@@ -519,7 +526,7 @@ def _listen(path: Path) -> socket.socket:
         _remove_stale(path)
         listener.bind(os.fspath(path))
         os.chmod(path, 0o666 if shared else 0o600)
-        listener.listen(1024)
+        listener.listen(ACCEPTS_MAX)
     except OSError as error:
         listener.close()
         raise LocalError(f"cannot listen on {path}: {error}") from error

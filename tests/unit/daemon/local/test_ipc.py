@@ -583,3 +583,15 @@ async def test_a_user_with_too_many_hung_closes_is_refused(
         late = Client(daemon.path)
         assert "close() hangs" in str(await late.line())
         late.close()
+
+
+async def test_all_waiting_clients_are_accepted_in_one_turn_of_the_loop(daemon: Daemon) -> None:
+    clients = [Client(daemon.path) for _ in range(20)]
+
+    await asyncio.sleep(0)  # the loop notices the clients, but resumes this task first
+    await asyncio.sleep(0)
+    accepted = len(daemon.server.connections)
+
+    for client in clients:
+        client.close()
+    assert accepted == len(clients)
