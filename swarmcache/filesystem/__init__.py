@@ -15,10 +15,11 @@ import os
 import secrets
 import shutil
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from itertools import groupby
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
@@ -183,29 +184,35 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         raw, size_bytes = self._in_time(open_raw, path, mode, self._timeout_s)
         return writers.open_append(raw, self, path, size_bytes)
 
-    def _cache_small_files(self, paths: Iterable[str]) -> dict[str, str]:
-        """Cache the small files among these paths with one request, and return their copies.
+    def _cache_small_files(self, paths: dict[int, Any]) -> dict[int, str | None]:
+        """Cache the small files among numbered paths with one request; return each one's copy.
 
-        A path that fails is left out, so that its own read reports the cause or falls back.
+        One that fails has None, so that its own read reports the cause or falls back.
         """
         absolute = {}
-        for path in paths:
-            with suppress(ValueError):  # an hf:// name
-                absolute[self._strip_protocol(path)] = path
+        for index, path in paths.items():
+            with suppress(ValueError, AttributeError, TypeError):  # an hf:// name, or no path
+                absolute[index] = self._strip_protocol(path)
         if len(absolute) <= 1:
             return {}
 
-        small = small_files_among(list(absolute), self._timeout_s)
+        small = small_files_among(list(dict.fromkeys(absolute.values())), self._timeout_s)
         answers = zip(small, self.client.get_many(small, self._timeout_s), strict=True)
-        return {absolute[path]: answer.path for path, answer in answers if answer.cached}
+        copies = {path: answer.path if answer.cached else None for path, answer in answers}
+        return {index: copies[path] for index, path in absolute.items() if path in copies}
 
     def _read_many(self, paths: list[str], read: Callable[[int, str | None], Any]) -> list[Any]:
-        """Call ``read`` side by side with the index of each path, and its copy if that is known."""
-        results = []
+        """Call ``read`` with the index of each path, and its copy if that is known.
+
+        Only the calls for small files overlap. Each other file takes a request of its own.
+        """
+        results: list[Any] = []
         for indexes in batches(range(len(paths)), LOOK_AHEAD_MAX):
-            copies = self._cache_small_files(paths[index] for index in indexes)
-            arguments = [(index, copies.get(paths[index])) for index in indexes]
-            results += map_steps(lambda each: read(*each), arguments)
+            copies = self._cache_small_files({index: paths[index] for index in indexes})
+            for are_small, neighbours in groupby(indexes, copies.__contains__):
+                arguments = [(index, copies.get(index)) for index in neighbours]
+                apply = map_steps if are_small else map
+                results += apply(lambda each: read(*each), arguments)
         return results
 
     def _read(self, path: str, copy: str | None = None) -> Reader:
@@ -364,7 +371,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any
     ) -> Any:
         paths = self.expand_path(path, recursive, **options)
-        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+        if patterns.is_one_path(path) and paths == [self._strip_protocol(path)]:
             return self.cat_file(paths[0], **options)
 
         def content_or_error(index: int, copy: str | None) -> Any:
@@ -408,10 +415,14 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         }
 
         for batch in batches(zip(sources, targets, strict=False), LOOK_AHEAD_MAX):
-            unchanged = (each for each, _ in batch if self._strip_protocol(each) not in written)
+            unchanged = {
+                index: source
+                for index, (source, _) in enumerate(batch)
+                if self._strip_protocol(source) not in written
+            }
             copies = self._cache_small_files(unchanged)
-            for source, target in batch:
-                yield source, target, copies.get(source)
+            for index, (source, target) in enumerate(batch):
+                yield source, target, copies.get(index)
 
     # Given two lists, the inherited versions of these two expand nothing.
     def put(

@@ -14,6 +14,11 @@ from fsspec.utils import other_paths, stringify_path
 from swarmcache.filesystem.overlapping import map_steps
 
 
+def is_one_path(paths: Any) -> bool:
+    """Whether an argument is a single path. Otherwise it is any iterable of paths."""
+    return isinstance(paths, str | os.PathLike)
+
+
 def literal_part(fs: Any, path: str) -> str:
     """The longest start of ``path`` that exists although it looks like a pattern, or ""."""
     while glob.has_magic(path):
@@ -49,7 +54,7 @@ def expand(
     """
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
-    paths = fs._strip_protocol([paths] if isinstance(paths, str | os.PathLike) else list(paths))
+    paths = fs._strip_protocol([paths] if is_one_path(paths) else list(paths))
 
     def expand_one(path: str) -> set[str]:
         found: set[str] = set()
@@ -95,5 +100,5 @@ def pair(
     else:
         content_only = os.path.basename(source) in ("", "..")
         keeps_name = not content_only and (destination.endswith("/") or fs.isdir(destination))
-    targets = fs._strip_protocol(destination)
+    targets = fs._strip_protocol(destination if is_one_path(destination) else list(destination))
     return sources, other_paths(sources, targets, exists=keeps_name, flatten=not single)

@@ -10,6 +10,7 @@ from fsspec.tests import abstract
 
 from swarmcache.filesystem import SwarmcacheFileSystem
 from tests.support.local_daemons import LocalDaemons
+from tests.support.overlap import Overlap
 
 pytestmark = pytest.mark.slow
 
@@ -94,3 +95,23 @@ def test_missing_files_and_directories_raise_the_usual_errors(fs, tmp_path):
         fs.open(tmp_path / "missing")
     with pytest.raises(IsADirectoryError):
         fs.open(tmp_path)
+
+
+@pytest.mark.parametrize("is_small", [True, False])
+@pytest.mark.usefixtures("overlapping")
+def test_only_the_reads_of_small_files_overlap(fs, tmp_path, monkeypatch, is_small):
+    monkeypatch.setattr("swarmcache.filesystem.overlapping.SMALL_FILE_MAX_BYTES", int(is_small))
+    contents = {str(tmp_path / name): name.encode() for name in "abcdefgh"}
+    for path, content in contents.items():
+        Path(path).write_bytes(content)
+    overlap, read = Overlap(), SwarmcacheFileSystem._read
+
+    def slow_read(*arguments):
+        overlap.round_trip()
+        return read(*arguments)
+
+    monkeypatch.setattr(SwarmcacheFileSystem, "_read", slow_read)
+
+    assert fs.cat(list(contents)) == contents
+    assert fs.cat_ranges(list(contents), 0, 1) == list(contents.values())
+    assert (overlap.most > 1) == is_small

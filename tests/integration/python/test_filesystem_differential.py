@@ -182,6 +182,26 @@ CALLS = {
     },
     **{f"glob {each}": calling("glob", each) for each in ("*", "*/", "d/**", "**/*.txt", "[ab]")},
     **{f"cat {each}": calling("cat", each) for each in ("d/*.txt", "[ab]", "no*", ["a", "b"])},
+    **{
+        f"{name} of a {kind.__name__}": lambda fs, name=name, kind=kind: getattr(fs, name)(
+            kind([Path("a"), "d/x"])
+        )
+        for name in ("cat", "expand_path")
+        for kind in (list, tuple, set, dict.fromkeys, iter)
+    },
+    **{
+        f"{name} of a {kind.__name__}": lambda fs, name=name, kind=kind: getattr(fs, name)(
+            kind(["a", "d/x"]), "empty"
+        )
+        for name in ("get", "put", "copy")
+        for kind in (tuple, set, iter)
+    },
+    **{
+        f"{name} to a tuple": calling(name, ("a", "d/x"), ("new", "b"))
+        for name in ("get", "put", "copy")
+    },
+    "sizes of an iterator": lambda fs: fs.sizes(iter(["a", "b"])),
+    "cat_ranges with no path": calling("cat_ranges", ["a", None, Path("a")], 0, 2),
     "expand_path": calling("expand_path", ["d/*", "a"], recursive=True, maxdepth=2),
     "cat_ranges": calling("cat_ranges", ["a", "new"], [-3, 0], [None, 1]),
     "read_block": calling("read_block", "a", 2, 99),
