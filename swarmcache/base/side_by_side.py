@@ -37,7 +37,13 @@ WAIT_RATIO = 2
 ADDRESS_SPACE_SHARE = 1 / 8
 _ARENA_BYTES = 64 << 20
 _USUAL_STACK_BYTES = 8 << 20
+# ``ulimit -u`` counts the threads of all of a user's processes. With this share, the helpers of 128
+# ranks leave half of it to the job.
+PROCESS_LIMIT_SHARE = 1 / 256
+# After the kernel has refused a thread, all helpers end, and none starts for this long.
+SHORTAGE_S = 60.0
 
+_shortage_ends_s = 0.0
 _known_thread_bytes: int | None = None
 _helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until it ends
 os.register_at_fork(after_in_child=_helpers.clear)
@@ -71,13 +77,35 @@ def set_thread_size(size_bytes: int) -> None:
     _known_thread_bytes = size_bytes
 
 
+def can_have_helpers() -> bool:
+    """Whether the limits of this process allow any helper now."""
+    return _helpers_max() > 0
+
+
+def note_thread_shortage() -> None:
+    """Record that the kernel has refused a thread. Each helper ends after its current call."""
+    global _shortage_ends_s  # noqa: PLW0603 (it describes the process)
+    _shortage_ends_s = time.monotonic() + SHORTAGE_S
+
+
+def _are_threads_short() -> bool:
+    return time.monotonic() < _shortage_ends_s
+
+
 def _helpers_max() -> int:
     """How many helpers the process may have."""
-    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
-    if limit_bytes == resource.RLIM_INFINITY:
-        return HELPERS_MAX
+    if _are_threads_short():
+        return 0
 
-    return min(HELPERS_MAX, int(ADDRESS_SPACE_SHARE * limit_bytes) // _thread_size_bytes())
+    most = HELPERS_MAX
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if limit_bytes != resource.RLIM_INFINITY:
+        most = min(most, int(ADDRESS_SPACE_SHARE * limit_bytes) // _thread_size_bytes())
+
+    processes_max, _ = resource.getrlimit(resource.RLIMIT_NPROC)
+    if processes_max != resource.RLIM_INFINITY:
+        most = min(most, int(PROCESS_LIMIT_SHARE * processes_max))
+    return most
 
 
 def _thread_size_bytes() -> int:
@@ -106,6 +134,10 @@ class _Loop:
 
     def work(self) -> None:
         while self._waiting:
+            self._call_next()
+
+    def _work_while_threads_last(self) -> None:
+        while self._waiting and not _are_threads_short():
             self._call_next()
 
     def work_until_slow(self) -> None:
@@ -151,12 +183,13 @@ class _Loop:
                 _thread.start_new_thread(self._help, (run, running))
             except RuntimeError:  # the job's limit on processes or on address space
                 _helpers.discard(running)
+                note_thread_shortage()
                 return
             self.helpers.append(running)
 
     def _help(self, run: Callable[[Work], None], running: _thread.LockType) -> None:
         try:
-            run(self.work)
+            run(self._work_while_threads_last)
         finally:
             _helpers.discard(running)
             running.release()

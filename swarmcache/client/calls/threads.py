@@ -55,10 +55,11 @@ def note_exit() -> None:
     del _exiting[:-EXITING_MAX]
 
 
-def _await_exiting_threads() -> None:
-    """Before a fork, wait briefly for the threads of finished calls to end.
+def await_exiting_threads() -> None:
+    """Wait briefly for the threads of finished calls to end.
 
-    A thread outlives its call by microseconds, and Python 3.12 warns of a fork beside it.
+    A thread outlives its call by microseconds. Meanwhile it counts against the process limit, and
+    Python 3.12 warns of a fork beside it.
     """
     end_s = time.monotonic() + POLL_S
     threads, _exiting[:] = set(_exiting) - {_thread.get_native_id()}, []
@@ -67,7 +68,7 @@ def _await_exiting_threads() -> None:
             time.sleep(0.0001)
 
 
-os.register_at_fork(before=_await_exiting_threads, after_in_child=_running.clear)
+os.register_at_fork(before=await_exiting_threads, after_in_child=_running.clear)
 os.register_at_fork(after_in_child=_cancelled.clear)
 
 

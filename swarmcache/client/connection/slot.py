@@ -50,7 +50,7 @@ class Slot:
     """One slot of a directory's file server, from ``begin`` until ``close``.
 
     ``file_server``: its name, once the daemon has sent it. ``silent``: the daemon accepts requests
-    but does not reply.
+    but does not reply. ``lacks_thread``: the kernel has refused the thread that renews the slot.
     """
 
     def __init__(
@@ -62,6 +62,7 @@ class Slot:
         """
         self.file_server = ""
         self.silent = False
+        self.lacks_thread = False
         self.reason = fault
         self._connections = connections
         self._request = _ASK_FOR_SCAN if scan else _ASK
@@ -93,6 +94,7 @@ class Slot:
             self._listener.start()
         except RuntimeError as error:  # the job may have a process limit
             self._connection.close()
+            self.lacks_thread = True
             self.reason = f"cannot start the thread that renews the slot: {error}"
 
     def wait(self, on_wait: Callable[[], None], end_s: float = math.inf) -> bool:

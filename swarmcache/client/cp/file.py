@@ -33,7 +33,7 @@ from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
-from swarmcache.client.calls.threads import POLL_S, check_cancelled
+from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
 from swarmcache.client.cp.pipeline import Step, Turn
@@ -57,6 +57,7 @@ from swarmcache.fs.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
 _ZEROS = bytes(PIECE_BYTES)
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _CREATING = "create a temporary file in the destination directory"
 
 
@@ -118,7 +119,7 @@ class FileCopy:
                     fd = self._write_and_rename(stack, slot, source, place)
                     self.outcome.unsupervised = slot.reason
             except (SourceUnreadable, CopyFailed) as error:
-                self.outcome.record(error)
+                self._fail(error)
                 return
 
             self._turn.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
@@ -143,7 +144,7 @@ class FileCopy:
                         staged = staged_path(place.path)
                     self._write_staged(stack, slot, source, place, staged)
         except (SourceUnreadable, CopyFailed) as error:
-            self.outcome.record(error)
+            self._fail(error)
             return None
         return self._written(place.path, staged)
 
@@ -156,9 +157,16 @@ class FileCopy:
                 slot = self._begin(stack, source, place)
                 self._write_staged(stack, slot, source, place, staged)
         except (SourceUnreadable, CopyFailed) as error:
-            self.outcome.record(error)
+            self._fail(error)
             return None
         return self._written(self.outcome.destination, staged)
+
+    def _fail(self, error: Exception) -> None:
+        """Record an error. Raises Cancelled if other copies may hold the space that this needs."""
+        cause = error.__cause__
+        if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._turn.is_alone:
+            self._turn.give_way()
+        self.outcome.record(error)
 
     def _written(self, path: bytes, staged: bytes) -> Written:
         digest = Digest(self._digest.digest())
@@ -182,6 +190,9 @@ class FileCopy:
         """Wait for the slot, and look at source and destination again. Raises CopyFailed."""
         stack.enter_context(self._using_slot)
         slot = self._using_slot.enter_context(self._run.slot(place.directory))
+        if slot.lacks_thread:
+            self._turn.give_way()
+
         self._using_slot.enter_context(self._run.window.room_for(source.size_bytes))
         self._wait(slot)  # can take hours, in which source and destination may change
 
@@ -300,7 +311,7 @@ class FileCopy:
         try:
             self._write(slot, source, place, fd)
             self._settle(slot, source, place, fd)
-        except CopyFailed:
+        except (CopyFailed, Cancelled):
             with suppress(OSError):  # others may need the space
                 new_files.remove_staged(staged)
             raise

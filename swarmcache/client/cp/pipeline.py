@@ -3,6 +3,9 @@
 ``side_by_side`` begins the items in order, and an item waits only for earlier ones. So there is no
 deadlock, with any number of threads.
 
+An item that lacks what the others may hold, such as space or a thread, *gives way*: the later items
+are cancelled, and all that have no result run again, one at a time.
+
 Invariant: no item is running when the iterator of the results has ended or is closed.
 """
 
@@ -17,11 +20,12 @@ from enum import IntEnum, auto
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from swarmcache.base.side_by_side import HELPERS_MAX
+from swarmcache.base.side_by_side import HELPERS_MAX, can_have_helpers
 from swarmcache.client.calls.threads import (
     Call,
     Cancelled,
     Wakeup,
+    await_exiting_threads,
     check_cancelled,
     note_exit,
     side_by_side,
@@ -46,11 +50,15 @@ class Step(IntEnum):
     ENDED = auto()
 
 
+class _GaveWay(Cancelled):
+    """Ends an item that must run again, alone."""
+
+
 class _Sequencer:
     """Tracks which items have passed one step. ``count``: how many have, from the first on."""
 
-    def __init__(self) -> None:
-        self.count = 0
+    def __init__(self, count: int) -> None:
+        self.count = count
         self.waiters: dict[int, Wakeup] = {}  # by index
         self._ahead: set[int] = set()
         self._lock = threading.Lock()
@@ -71,8 +79,9 @@ class _Sequencer:
 class _Order:
     """The progress of all items. Those after the index ``last`` are cancelled."""
 
-    def __init__(self) -> None:
-        self.steps = {step: _Sequencer() for step in Step}
+    def __init__(self, passed_count: int = 0) -> None:
+        self.overlaps = False
+        self.steps = {step: _Sequencer(passed_count) for step in Step}
         self.last = math.inf
 
 
@@ -83,6 +92,7 @@ class Turn:
         self._order = order
         self.index = index
         self.is_last = is_last
+        self.overlaps = order.overlaps  # other items may be running
         self.is_alone = True  # no other item is writing
 
     def wait_for(self, step: Step) -> None:
@@ -112,6 +122,11 @@ class Turn:
             self.is_alone = False
             self.passed(Step.ADMITTED)
 
+    def give_way(self) -> None:
+        """Raise Cancelled and run again alone, unless the items run one at a time already."""
+        if self.overlaps:
+            raise _GaveWay
+
     def check_cancelled(self) -> None:
         """Raise Cancelled if the caller has left, or an earlier item has raised an exception."""
         check_cancelled()
@@ -120,23 +135,35 @@ class Turn:
 
 
 class Pipeline(Generic[Item, Result]):
-    """The calls of ``function(item, turn)`` for some items."""
+    """The calls of ``function(item, turn)`` for some items.
+
+    A call that is cancelled must undo its work, because it may be repeated.
+    """
 
     def __init__(self, function: Callable[[Item, Turn], Result], items: Sequence[Item]) -> None:
         self._function = function
         self._items = items
         self._order = _Order()
         self._arrivals: SimpleQueue[tuple[int, Result] | None] = SimpleQueue()  # None is the end
+        self._unyielded: dict[int, Result] = {}  # by index
+        self._yielded_count = 0
         self._ended = threading.Event()
         self._error: BaseException | None = None
 
     def results(self) -> Generator[Result, None, None]:
         """Yield the results in order, each as soon as it and those before it are known."""
-        indexes = range(len(self._items))
+        if _can_overlap(self._items):
+            yield from self._overlapped()
+
+        for index in range(self._yielded_count, len(self._items)):
+            self._order = _Order(passed_count=index)
+            yield self._unyielded.pop(index) if index in self._unyielded else self._run(index)
+
+    def _overlapped(self) -> Generator[Result, None, None]:
+        """Yield the results of items that run side by side, until one gives way."""
+        self._order.overlaps = True
         call = Call.for_branches(supervises=False)
-        is_started = _can_overlap(indexes) and start_thread(call.run_here, self._run_all)
-        if not is_started:
-            yield from map(self._run, indexes)
+        if not start_thread(call.run_here, self._run_all):
             return
 
         try:
@@ -144,18 +171,19 @@ class Pipeline(Generic[Item, Result]):
         finally:
             call.cancel()
             self._ended.wait()
-        if self._error is not None:
+
+        if isinstance(self._error, _GaveWay):
+            await_exiting_threads()
+        elif self._error is not None:
             raise self._error
 
     def _receive(self) -> Generator[Result, None, None]:
-        early: dict[int, Result] = {}
-        expected = 0
         while arrival := self._arrivals.get():
             index, result = arrival
-            early[index] = result
-            while expected in early:
-                yield early.pop(expected)
-                expected += 1
+            self._unyielded[index] = result
+            while self._yielded_count in self._unyielded:
+                yield self._unyielded.pop(self._yielded_count)
+                self._yielded_count += 1
 
     def _run_all(self) -> None:
         """Run the loop. It has its own thread, so that the results need not wait for its end."""
@@ -192,8 +220,8 @@ def for_each(function: Callable[[Item], Result], items: Sequence[Item]) -> list[
 
 
 def _can_overlap(items: Sequence[object]) -> bool:
-    """Whether there are several items, and enough free descriptors for all threads."""
-    if len(items) <= 1:
+    """Whether there are several items, and enough threads and free descriptors."""
+    if len(items) <= 1 or not can_have_helpers():
         return False
 
     try:

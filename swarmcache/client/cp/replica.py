@@ -31,7 +31,7 @@ _COPY_CHANGED = "another process has changed the copy"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Written:
     """A complete and closed copy, whose status was ``status``.
 

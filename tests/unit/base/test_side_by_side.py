@@ -10,6 +10,11 @@ from swarmcache.base.side_by_side import CALLS_MAX, side_by_side
 from tests.support.overlap import Overlap
 
 
+@pytest.fixture(autouse=True)
+def _no_lasting_shortage(monkeypatch):
+    monkeypatch.setattr(loops, "_shortage_ends_s", 0.0)
+
+
 def test_calls_that_wait_overlap_up_to_the_limit_and_keep_their_order():
     overlap, all_there = Overlap(), threading.Barrier(CALLS_MAX, timeout=30)
 
@@ -81,9 +86,52 @@ def test_nested_loops_share_the_limit_of_the_process(monkeypatch):
 
 def test_helpers_take_little_of_a_limited_address_space(monkeypatch):
     limits = {resource.RLIMIT_AS: 2 << 30, resource.RLIMIT_STACK: 8 << 20}
+    limits[resource.RLIMIT_NPROC] = resource.RLIM_INFINITY
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits[kind], limits[kind]))
     overlap = Overlap()
 
     side_by_side(overlap.round_trip, range(20))
 
     assert overlap.most <= 4
+
+
+@pytest.mark.parametrize(("processes_max", "threads"), [(256, 2), (1024, 5)])
+@pytest.mark.usefixtures("overlapping")
+def test_helpers_take_little_of_a_process_limit(monkeypatch, processes_max, threads):
+    limits = {resource.RLIMIT_AS: resource.RLIM_INFINITY, resource.RLIMIT_NPROC: processes_max}
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits[kind], limits[kind]))
+    monkeypatch.setattr(loops, "_helpers", set())
+    all_there = threading.Barrier(threads, timeout=30)
+
+    def meet(_):
+        all_there.wait()
+        return threading.get_ident()
+
+    assert len(set(side_by_side(meet, range(4 * threads)))) == threads
+
+
+@pytest.mark.usefixtures("overlapping")
+def test_after_a_refused_thread_the_helpers_end_and_none_starts_for_a_while(monkeypatch):
+    start, started, is_refused = _thread.start_new_thread, [], threading.Event()
+
+    def start_three(*arguments):
+        if len(started) == 3:
+            raise RuntimeError("can't start new thread")
+        started.append(start(*arguments))
+
+    def thread_of_call(_):
+        if threading.get_ident() == caller:
+            is_refused.set()
+        assert is_refused.wait(30)
+        time.sleep(0.001)
+        return threading.get_ident()
+
+    caller = threading.get_ident()
+    monkeypatch.setattr(_thread, "start_new_thread", start_three)
+
+    assert set(side_by_side(thread_of_call, range(30))[4:]) == {caller}
+    assert not loops.can_have_helpers()
+
+    later_s = time.monotonic() + loops.SHORTAGE_S
+    monkeypatch.setattr(time, "monotonic", lambda: later_s)
+    assert loops.can_have_helpers()

@@ -20,7 +20,7 @@ from swarmcache.client.files.source import real_path_of
 GROWING = "it is still being written, and is not a log"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Unit:
     """What one rename publishes: a new directory, or a file or link in an existing one.
 
@@ -73,6 +73,8 @@ class Leaf:
     path: bytes
     unit: Unit
     real_source: bytes
+    staged: bytes = b""  # where its copy is, if it has one
+    written: Written | None = None
 
 
 class Ledger:
@@ -106,6 +108,17 @@ class Ledger:
 
     def written(self) -> list[Written]:
         return [file for unit in self.units for file in unit.files]
+
+    def remove_leaf(self, real_target: bytes) -> Leaf:
+        """Drop the records of a file or link, so that the next listing has it again."""
+        leaf = self.leaves.pop(real_target)
+        self.done.discard((leaf.source, leaf.target))
+
+        if not leaf.unit.is_directory:
+            self.units.remove(leaf.unit)
+        elif leaf.written is not None:
+            leaf.unit.files.remove(leaf.written)
+        return leaf
 
     def skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
         """Report a source, and do not try it again."""

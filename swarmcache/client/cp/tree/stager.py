@@ -13,9 +13,9 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 
-from swarmcache.client.calls.threads import current_names
+from swarmcache.client.calls.threads import Cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.pipeline import Pipeline, Step, Turn
@@ -28,6 +28,7 @@ from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
 from swarmcache.client.cp.tree.listing import Entry, Paths, list_sources
 from swarmcache.client.files.source import is_directory, lexists
+from swarmcache.errors import CopyFailed
 
 
 class Stager:
@@ -39,6 +40,7 @@ class Stager:
         self._staging = staging
         self._listed_first: set[bytes] = set()
         self._entered: dict[Paths, Directory] = {}  # by the current listing
+        self._cancelled: list[bytes] = []  # the real targets of leaves
         self._files = 0
 
     def stage(self) -> Iterator[CopyOutcome]:
@@ -75,6 +77,8 @@ class Stager:
         self, entry: Entry, turn: Turn, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
         turn.wait_for(Step.ADMITTED)
+        if not turn.overlaps:
+            self._unstage_cancelled()
         if (entry.paths.source, entry.paths.target) in self._ledger.done:
             return
         if entry.parent and entry.parent not in self._entered:  # that directory has failed
@@ -85,6 +89,18 @@ class Stager:
             yield from self._stage_directory(entry, parent, turn)
         else:
             yield from self._stage_leaf(entry.paths, parent, turn, markers_only=markers_only)
+
+    def _unstage_cancelled(self) -> None:
+        """Undo the leaves that were cancelled when an earlier one gave way."""
+        while self._cancelled:
+            self.unstage(self._cancelled.pop())
+
+    def unstage(self, real_target: bytes) -> None:
+        """Remove a leaf from the ledger, and its copy from the file server."""
+        leaf = self._ledger.remove_leaf(real_target)
+        if leaf.staged:
+            with suppress(OSError, CopyFailed):  # a further copy of it reports the cause
+                self._run.new_files(os.path.dirname(leaf.staged)).remove_staged(leaf.staged)
 
     def _stage_directory(
         self, entry: Entry, parent: Directory | None, turn: Turn
@@ -172,10 +188,14 @@ class Stager:
             yield self._ledger.skip(source, target, TAKEN)
         elif earlier is None:
             leaf = self._add_leaf(paths, status, parent)
-            if is_file:
-                yield from self._stage_file(leaf, turn, follow=is_named)
-            else:
-                yield from self._stage_link(leaf, turn)
+            try:
+                if is_file:
+                    yield from self._stage_file(leaf, turn, follow=is_named)
+                else:
+                    yield from self._stage_link(leaf, turn)
+            except Cancelled:
+                self._cancelled.append(real_target)
+                raise
 
     def _add_leaf(self, paths: Paths, status: os.stat_result, parent: Directory | None) -> Leaf:
         """Record a file or link. Outside a new directory, it is a unit of its own."""
@@ -207,6 +227,7 @@ class Stager:
             written = copy.stage_at(leaf.path)
         else:
             written = copy.stage(leaf.path, self._staging.path_for)
+        leaf.staged = written.staged if written else b""
 
         turn.wait_for(Step.ENDED)
         cause = self._ledger.withheld_by(unit)  # an earlier file may have failed meanwhile
@@ -222,6 +243,7 @@ class Stager:
             yield copy.outcome
             return
 
+        leaf.written = written
         unit.files.append(written)
         if not unit.is_directory:
             unit.path = written.path
@@ -235,12 +257,14 @@ class Stager:
             text = os.readlink(leaf.source)
             if unit.is_directory:
                 os.symlink(text, leaf.path)
+                leaf.staged = leaf.path
             elif not os.path.islink(target) and os.path.isdir(target):
                 raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
             elif not os.path.islink(target) or os.readlink(target) != text:
                 unit.staged = self._staging.path_for(target)
                 unit.path = target
                 os.symlink(text, unit.staged)
+                leaf.staged = unit.staged
         except OSError as error:
             turn.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, target, reason_of(error), unit)

@@ -1,5 +1,6 @@
 """``cp`` overlaps the calls for small files, with the outcomes of copying one after another."""
 
+import errno
 import os
 import resource
 import threading
@@ -9,7 +10,7 @@ import pytest
 
 from swarmcache.base.clock import now_s
 from swarmcache.client.calls import threads
-from swarmcache.client.cp import copy, file, writeback
+from swarmcache.client.cp import copy, file, pipeline, writeback
 from swarmcache.client.cp.offers import Offers
 from swarmcache.client.cp.run import Run
 from swarmcache.client.cp.target import TAKEN
@@ -261,3 +262,74 @@ def test_a_hung_file_delays_no_earlier_outcome_and_no_later_file_appears(
     assert errors(early) == {}
     assert list(errors(late)) == [path.name for path in files[2:]]
     assert sorted(visible(remote)) == ["0", "1"]
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
+def test_room_for_one_more_file_is_enough_to_replace_all(files, remote, monkeypatch, code):
+    for path in files:
+        (remote / path.name).write_text("old")
+    all_created, first_tries = threading.Barrier(COUNT, timeout=PATIENCE_S), set()
+
+    def check_room(_, data, __):
+        is_crowded = len(hidden(remote)) > 1
+        if int(data) not in first_tries:
+            first_tries.add(int(data))
+            all_created.wait()
+            is_crowded = int(data) in (2, 5)
+        if is_crowded:
+            raise OSError(code, os.strerror(code))
+
+    before(monkeypatch, os, "pwrite", check_room)
+
+    outcomes = cp(files, remote)
+
+    assert [(each.source, each.error) for each in outcomes] == [(bytes(path), "") for path in files]
+    assert (visible(remote), hidden(remote)) == (visible(files[0].parent), [])
+
+
+@pytest.mark.parametrize("form", ["new directory", "existing directory"])
+def test_a_tree_goes_on_alone_with_one_outcome_for_each_source(files, remote, monkeypatch, form):
+    local = files[0].parent
+    (local / "4.link").symlink_to("4")
+    expected = visible(local)
+    os.mkfifo(local / "4.pipe")
+    if form == "existing directory":
+        (remote / "local").mkdir()
+    is_last_written = threading.Event()
+
+    def lack_room_once(_, data, __):
+        if data == b"7":
+            is_last_written.set()
+        elif data == b"2" and not refusals:
+            refusals.append(is_last_written.wait(PATIENCE_S))
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    refusals = []
+    before(monkeypatch, os, "pwrite", lack_room_once)
+
+    outcomes = cp([local], remote, recursive=True)
+
+    assert (refusals, list(errors(outcomes))) == ([True], ["4.pipe"])
+    assert [each.source for each in outcomes if not each.error] == list(map(bytes, files))
+    assert visible(remote / "local") == expected
+
+
+@both_forms
+def test_the_slot_gets_a_thread_before_the_helpers(files, remote, tmp_path, monkeypatch, recursive):
+    def refuse_beside_helpers(thread):
+        if thread.name == "write slot" and not has_gone_on_alone:
+            raise RuntimeError("can't start new thread")
+
+    def answer(asked):
+        if isinstance(asked.request, WriteSlot):
+            yield Slot(now_s() + PATIENCE_S, "nfs")
+
+    has_gone_on_alone = []
+    before(monkeypatch, threading.Thread, "start", refuse_beside_helpers)
+    before(monkeypatch, pipeline, "await_exiting_threads", lambda: has_gone_on_alone.append(True))
+
+    tmp_path.chmod(0o700)
+    with ScriptedDaemon(tmp_path, answer) as daemon:
+        outcomes = cp(files, remote, bytes(daemon.path), recursive=recursive, register=False)
+
+    assert [(each.error, each.unsupervised) for each in outcomes] == [("", "")] * COUNT
