@@ -13,7 +13,9 @@ from swarmcache.client.cp.pipeline import Pipeline, Turn
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.staging import Staging
+from swarmcache.client.cp.tree.catch_up import CatchUp
 from swarmcache.client.cp.tree.changes import check_sources, withhold_unfinished
+from swarmcache.client.cp.tree.late_copies import LateCopies
 from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
@@ -48,9 +50,13 @@ class TreeCopy:
 
         publishing = ExitStack()
         try:
-            yield from Stager(run, ledger, self._staging).stage()
+            stager = Stager(run, ledger, self._staging)
+            yield from stager.stage()
             run.close()
             yield from check_sources(ledger)
+            yield from CatchUp(run, ledger, LateCopies(ledger, stager, self._staging)).finish()
+            run.close()
+
             yield from withhold_unfinished(ledger)
             failures = mark_if_unfinished(ledger) + seal(ledger)
 

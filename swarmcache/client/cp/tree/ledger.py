@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 import os
 import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from swarmcache.client.cp.publication import publication_key
@@ -97,6 +99,7 @@ class Ledger:
 
         self.growing: set[bytes] = set()  # the sources that grow and are not logs
         self._has_skipped = False
+        self._ignores_failures = False
         self.missing = b""  # a named source that does not exist
         self.failed = b""  # the first source whose data is missing
         self._failed_ns = math.inf  # the earliest mtime of such a source
@@ -120,14 +123,41 @@ class Ledger:
             leaf.unit.files.remove(leaf.written)
         return leaf
 
+    def restore_leaf(self, real_target: bytes, leaf: Leaf) -> None:
+        """Undo ``remove_leaf``, for a leaf in a new directory."""
+        self.leaves[real_target] = leaf
+        self.done.add((leaf.source, leaf.target))
+        if leaf.written is not None:
+            leaf.unit.files.append(leaf.written)
+
+    def remove_directory(self, real_target: bytes) -> Directory:
+        """Drop the records of a new directory that has no entries left."""
+        directory = self.directories.pop(real_target)
+        if directory.unit is not None and directory.unit.staged == directory.path:
+            self.units.remove(directory.unit)
+        return directory
+
+    @contextmanager
+    def ignoring_failures(self) -> Iterator[None]:
+        """Record no failure during the block, because the caller will try those sources again."""
+        self._ignores_failures = True
+        try:
+            yield
+        finally:
+            self._ignores_failures = False
+
     def skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
         """Report a source, and do not try it again."""
-        self.done.add((source, target))
-        self._has_skipped = True
+        if not self._ignores_failures:
+            self.done.add((source, target))
+            self._has_skipped = True
         return CopyOutcome(source, target, error=error)
 
     def fail(self, source: bytes, target: bytes, error: str, unit: Unit | None) -> CopyOutcome:
         """Report a source whose data is missing, which withholds what may refer to it."""
+        if self._ignores_failures:
+            return self.skip(source, target, error)
+
         self.failed = self.failed or source
 
         listed = self.listed.get(source)
@@ -140,14 +170,18 @@ class Ledger:
 
     def note_growth(self, source: bytes, target: bytes, unit: Unit) -> None:
         """Record a growing file that is not a log. If it is part of a checkpoint, it has failed."""
+        if self.is_in_checkpoint(source):
+            self.fail(source, target, GROWING, unit)
+        elif not self._ignores_failures:
+            self.growing.add(source)
+
+    def is_in_checkpoint(self, source: bytes) -> bool:
+        """Whether the path of a file, from the directory that the user named, suggests that."""
         named_source, named_target = next(
             pair for pair in self.pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
         )
         names = [os.path.basename(real_path_of(path)) for path in (named_source, named_target)]
-        if any(map(names_checkpoint, [*names, source.removeprefix(named_source)])):
-            self.fail(source, target, GROWING, unit)
-        else:
-            self.growing.add(source)
+        return any(map(names_checkpoint, [*names, source.removeprefix(named_source)]))
 
     def withheld_by(self, unit: Unit) -> bytes:
         """The failed source because of which a unit is not published, if any."""

@@ -59,11 +59,18 @@ class Stager:
             yield from self._list_and_stage(markers_only=False)
 
     def _list_and_stage(self, *, markers_only: bool) -> Iterator[CopyOutcome]:
+        return self.stage_listed(list_sources(self._ledger), markers_only=markers_only)
+
+    def stage_listed(
+        self, entries: list[Entry], *, markers_only: bool = False
+    ) -> Iterator[CopyOutcome]:
+        """Stage the entries of one listing."""
+
         def stage(entry: Entry, turn: Turn) -> list[CopyOutcome]:
             return list(self._stage_entry(entry, turn, markers_only=markers_only))
 
         self._entered.clear()
-        with closing(Pipeline(stage, list_sources(self._ledger)).results()) as results:
+        with closing(Pipeline(stage, entries).results()) as results:
             for failures in results:
                 yield from failures
 

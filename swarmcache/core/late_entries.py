@@ -1,0 +1,61 @@
+"""Decides what ``cp -r`` leaves out when it has not caught up with a running job. Pure logic.
+
+An entry is *late* if it has appeared or changed after the main copy. A *gap* is a late entry that
+has no current copy. A *marker* declares other files complete. All paths are real paths at the
+destination.
+
+Invariant: no late directory with a gap is delivered, and no late marker that may refer to one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Set
+from typing import NamedTuple
+
+from swarmcache.core.finished_results import parents
+
+
+class LateCopy(NamedTuple):
+    """A late file or link that has a copy.
+
+    ``is_needed``: without this copy, a new directory would lack the name.
+    """
+
+    mtime_ns: int
+    may_be_marker: bool
+    is_needed: bool
+
+
+def left_out(
+    copies: Mapping[bytes, LateCopy], late_directories: Set[bytes], gaps: Mapping[bytes, float]
+) -> set[bytes]:
+    """The gaps, copies and directories to leave out. ``gaps`` has the mtime of each."""
+    incomplete = late_directories & {each for gap in gaps for each in (gap, *parents(gap))}
+
+    missing = dict(gaps)
+    for path, copy in copies.items():
+        if not incomplete.isdisjoint(parents(path)):
+            missing[path] = copy.mtime_ns
+
+    return {*missing, *incomplete, *_markers_of(missing, copies)}
+
+
+def _markers_of(missing: Mapping[bytes, float], copies: Mapping[bytes, LateCopy]) -> set[bytes]:
+    """The copies that may refer to something missing, because they were written after it.
+
+    One that its directory needs is taken to refer only to what is in that directory.
+    """
+    oldest_ns = min(missing.values(), default=math.inf)
+    oldest_below_ns: dict[bytes, float] = {}
+    for path, mtime_ns in missing.items():
+        for directory in parents(path):
+            oldest_below_ns[directory] = min(mtime_ns, oldest_below_ns.get(directory, math.inf))
+
+    markers = set()
+    for path, copy in copies.items():
+        directory = path.rpartition(b"/")[0]
+        since_ns = oldest_below_ns.get(directory, math.inf) if copy.is_needed else oldest_ns
+        if copy.may_be_marker and copy.mtime_ns >= since_ns:
+            markers.add(path)
+    return markers
