@@ -85,12 +85,11 @@ def test_an_input_that_is_a_link_has_the_neighbours_of_both_names(node, tmp_path
     assert done.stdout == "12" and "the job wrote 'a.bam.new' beside" in done.stderr
 
 
-def test_a_copy_of_the_directory_of_a_private_file_has_the_mode_of_the_original(node, tmp_path):
-    write(tmp_path / "d", {"a": "a"})
-    (tmp_path / "d").chmod(0o750)
-    task = "umask 0; swarmcache cp -r $(dirname {A})/. result"
+def test_a_copy_of_the_directory_of_a_private_file_has_the_mode_of_the_original(start, tmp_path):
+    (tmp_path / "set").chmod(0o750)
+    job = start("--data=A=set/a")
 
-    done = run(tmp_path, "--data=A=d/a", "sh", "-c", task, socket=node.socket)
+    assert job.ask("umask 0; swarmcache cp -r $(dirname $A)/. result; echo $?") == "0"
 
-    assert done.returncode == 0, done.stderr
+    job.end()
     assert (tmp_path / "result").stat().st_mode & 0o777 == 0o750
