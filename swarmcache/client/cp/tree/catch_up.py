@@ -11,7 +11,6 @@ Invariant: a new directory has all that the last listing found in it, or each ga
 
 from __future__ import annotations
 
-import itertools
 import math
 import os
 import stat
@@ -51,11 +50,10 @@ class CatchUp:
 
     def finish(self) -> Iterator[CopyOutcome]:
         """Copy the late entries, and yield an outcome for each that is left out."""
-        for passes in itertools.count():
+        passes = 0
+        while True:
             self._late.unstage_outdated()
-            entries = [
-                each for each in list_sources(self._ledger) if each.parent or each.is_directory
-            ]
+            entries = self._list_directories()
             listed = {entry.paths.real_target for entry in entries if entry.is_directory}
             yield from self._late.remove(self._late.directories() - listed)
 
@@ -63,10 +61,17 @@ class CatchUp:
             gaining = self._note_gains(gaps)
             if not gaps or passes >= (PASSES_MAX if gaining else PASSES):
                 break
+
             self._copy(entries)
+            passes += 1
 
         busy = {directory for directory in gaining if self._gains[directory] > 1}
         yield from self._settle(gaps, busy)
+
+    def _list_directories(self) -> list[Entry]:
+        """The directories among the sources, with what is not staged of them."""
+        entries = list_sources(self._ledger)
+        return [entry for entry in entries if entry.parent or entry.is_directory]
 
     def _gaps_among(self, entries: list[Entry]) -> dict[bytes, Entry]:
         """The gaps in the directories that will be published, by real target."""
