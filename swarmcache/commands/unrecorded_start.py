@@ -16,6 +16,10 @@ _NOT_RECORDED = (
     "cannot record its Python's libraries: LD_LIBRARY_PATH has wrong ones, lacks some, or has them"
     " where other users can write; jobs must keep that Python's module loaded"
 )
+_FOREIGN = (
+    "has recorded libraries that another account can change, in {}; root will not load them. If"
+    " Python does not need them, remove them from LD_LIBRARY_PATH and run 'swarmcache --version'"
+)
 
 
 def settle_libraries(command: str, record: str) -> None:
@@ -37,6 +41,8 @@ def settle_libraries(command: str, record: str) -> None:
         return
     if records:
         write_record(record, libraries)
+        if libraries.foreign:
+            report(_FOREIGN.format(", ".join(libraries.foreign)))
     if has_libraries:
         return
 

@@ -7,7 +7,8 @@ dynamic loader says which files it has loaded.
 The record's lines are the interpreter, ``Libraries.path``, and ``Libraries.required``.
 
 Invariant: a recorded directory or library has no writers but root and those of the installation,
-unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``.
+unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``. Root must not use
+such a directory, so ``bin/swarmcache`` repeats ``_foreign_writers`` each time that root starts it.
 """
 
 from __future__ import annotations
@@ -48,11 +49,13 @@ _ANYONE = ("anyone", 0)
 class Libraries(NamedTuple):
     """``path``: the value of ``LD_LIBRARY_PATH`` that this Python needs; often empty.
 
-    ``required``: what must exist on a node for that to be enough.
+    ``required``: what must exist on a node for that to be enough. ``foreign``: the directories of
+    ``path`` from which root loads nothing, because another account can change them.
     """
 
     path: str
     required: list[str]
+    foreign: list[str]
 
 
 def find_libraries() -> Libraries | None:
@@ -109,8 +112,9 @@ def _try(directories: list[Path]) -> Libraries | None:
 
     parents = {file.parent for file in from_path} - {system}
     used = [str(directory) for directory in directories if directory in parents]
-    from_system = sorted(str(file) for file in loaded if file.parent == system)
-    return Libraries(":".join(used), [*used, *from_system])
+    files = sorted(str(file) for file in loaded if file.parent in {system, *parents})
+    foreign = {str(file.parent) for file in from_path if _is_foreign(file)}
+    return Libraries(":".join(used), [*used, *files], [each for each in used if each in foreign])
 
 
 def _loaded_files(directories: list[Path]) -> set[Path]:
@@ -141,6 +145,17 @@ def _is_trusted(path: Path) -> bool:
     loaded = set(map(Path, callers_path().split(":")))
     is_chosen = os.geteuid() != 0 and not loaded.isdisjoint({path, path.parent})
 
+    others = _foreign_writers(path)
+    return _ANYONE not in others if is_chosen else not others
+
+
+def _is_foreign(library: Path) -> bool:
+    """Whether root refuses a library, for its own writers or those of its directory."""
+    return bool(_foreign_writers(library) or _foreign_writers(library.parent))
+
+
+def _foreign_writers(path: Path) -> set[Writer]:
+    """Who can change a path, apart from root and the installation's writers; anyone if unsure."""
     installation = [Path(sys.prefix), Path(sys.base_prefix)]
     try:
         trusted = {("user", 0)}.union(*map(_writers, installation))
@@ -148,10 +163,9 @@ def _is_trusted(path: Path) -> bool:
 
         # The installation already depends on the directories above it.
         own_steps = _steps_to(path).difference(*map(_steps_to, installation))
-        others = set[Writer]().union(*map(_writers, {path, *own_steps})) - trusted
-        return _ANYONE not in others if is_chosen else not others
+        return set[Writer]().union(*map(_writers, {path, *own_steps})) - trusted
     except (OSError, RuntimeError):  # the latter is for a loop of symlinks
-        return False
+        return {_ANYONE}
 
 
 def _steps_to(path: Path) -> set[Path]:

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.commands.cf import install as cf_install
+from swarmcache.runtime.own_libraries import Libraries
 from tests.integration.commands.test_launcher import install, write_program
+from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +180,95 @@ def test_only_an_ordinary_user_records_a_module_that_other_admins_can_write(site
     site.call("--version", path=site.module)
 
     assert site.record.exists() == (os.geteuid() != 0)
+
+
+def test_an_ordinary_user_is_told_of_a_recorded_module_that_others_can_write(site):
+    site.module.chmod(0o755)
+    assert "another account" not in site.call("--version", path=site.module).stderr
+
+    site.module.chmod(0o775)
+    done = site.call("--version", path=site.module)
+
+    told = f"another account can change, in {site.module};" in done.stderr
+    assert told == (os.geteuid() != 0)
+
+
+def record_as_in_0_8(site, *directories):
+    """Write a record that names the directories, but none of their libraries."""
+    lines = [site.python, ":".join(map(str, directories)), *directories]
+    site.record.write_text("".join(f"{line}\n" for line in lines))
+
+
+def give_away(site, what):
+    """Let another account than the installation's change the module's library in some way."""
+    library = site.module / "libpython-module.so"
+    match what:
+        case "library":
+            os.chown(library, BEN, -1)
+        case "directory":
+            os.chown(site.module, BEN, -1)
+        case "parent":
+            os.chown(site.module.parent, BEN, -1)
+        case "group":
+            os.chown(site.module, -1, BEN)
+            site.module.chmod(0o775)
+        case "anyone":
+            library.chmod(0o757)
+        case "target of a link":
+            library.symlink_to(library.rename(site.other / "moved.so"))
+            os.chown(site.other, BEN, -1)
+
+
+@pytest.mark.as_root
+@pytest.mark.parametrize("is_old_record", [False, True])
+@pytest.mark.parametrize(
+    "what", ["library", "directory", "parent", "group", "anyone", "target of a link"]
+)
+def test_root_loads_no_recorded_library_that_another_account_can_change(
+    recorded, what, is_old_record
+):
+    if is_old_record:
+        record_as_in_0_8(recorded, recorded.module)
+    give_away(recorded, what)
+
+    for words in (["get", __file__], ["--version"]):
+        done = recorded.call(*words)
+
+        assert done.returncode == 127
+        (line,) = done.stderr.splitlines()
+        assert f"root loads no library from {recorded.module}," in line
+
+
+@pytest.mark.as_root
+def test_root_keeps_the_recorded_directories_of_the_installations_owner(site):
+    record_as_in_0_8(site, site.other, site.module)  # the first has a wrong libpython
+    for path in (site.root / "venv", site.record, site.module, *site.module.iterdir()):
+        os.chown(path, ANN, -1)
+    os.chown(site.other, BEN, -1)
+
+    done = site.call("get", __file__)
+
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.as_root
+def test_root_ignores_the_owner_of_a_library_that_its_python_does_not_load(recorded):
+    (recorded.module / "libunused.so").touch()
+    os.chown(recorded.module / "libunused.so", BEN, -1)
+
+    assert recorded.call("get", __file__).returncode == 0
+
+
+@pytest.mark.as_root
+def test_the_installed_cf_gives_root_no_directory_of_another_account(site, monkeypatch):
+    libraries = Libraries(f"{site.other}:{site.module}", [str(site.module)], [str(site.other)])
+    monkeypatch.setattr(cf_install, "find_libraries", lambda: libraries)
+    monkeypatch.setattr(sys, "executable", str(site.python))
+    cf_install.install(site.root)
+
+    done = site.call(__file__, program=site.root / "bin/cf")
+
+    assert done.stdout == f"{os.path.realpath(__file__)}\n", done.stderr
 
 
 def test_a_python_that_cannot_start_gets_one_line_with_cause_and_fix(site):
