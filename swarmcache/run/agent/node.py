@@ -23,7 +23,7 @@ from swarmcache.protocol.run import CacheUsers, Plan
 from swarmcache.run.agent.fetcher_process import FetcherProcess
 from swarmcache.run.agent.observer_process import ObserverProcess
 from swarmcache.run.agent.results_in_cache import leave_for_later_jobs, shared_names_of
-from swarmcache.run.agent.saving import run_name, save_added_files
+from swarmcache.run.agent.saving import report_uncompared, run_name, save_added_files
 from swarmcache.run.agent.server_process import ServerProcess
 from swarmcache.run.agent.shared_changes import report_shared_changes
 from swarmcache.run.agent.unsaved import Unsaved
@@ -286,8 +286,10 @@ class Node:
         copies = self.fetcher.copies
         own_cache = self._own_caches[0] if self._own_caches else b""
         late = [copy.path for copy in copies if not self._plan.options.awaits(copy.input)]
-        search = Search(copies, self._links, own_cache, self._began_ns, late)
+        is_alone = self._cache_users is CacheUsers.THIS_JOB
+        search = Search(copies, self._links, own_cache, self._began_ns, late, is_alone=is_alone)
         files = search.files(clean_up_pulse())
+        report_uncompared(search.uncompared)
 
         has_saved_all = self._save(files) if files else True
         if has_saved_all and self._plan.daemons and self._plan.options.keep_cache:

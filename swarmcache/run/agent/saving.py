@@ -255,6 +255,17 @@ def report_unsaved(files: Sequence[AddedFile], whereabouts: str) -> None:
         send(messages.Unsaved(f"{what}, and not all could be saved; {whereabouts}"))
 
 
+def report_uncompared(counts: Mapping[str, int]) -> None:
+    """Report the touched files that the search has left out, by the option of their input."""
+    for option, count in counts.items():
+        files = "1 touched file was" if count == 1 else f"{count:,} touched files were"
+        send_problem(
+            f"{option}: {files} not compared with the file server; an edit that kept a file's size"
+            " and mtime is not saved, so write such results to the file server",
+            kind=f"{option} uncompared",
+        )
+
+
 def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
     """For each input and zone, yield a key that groups messages, and a sentence on the files."""
     for option, zone in dict.fromkeys((file.option, file.zone) for file in files):

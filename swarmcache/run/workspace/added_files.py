@@ -11,8 +11,10 @@ the cache, and then the paths that jobs share.
 
 from __future__ import annotations
 
+import math
 import os
 import stat
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from enum import Enum
@@ -81,7 +83,11 @@ class Search:
 
     ``links``: the node's directories of links. ``own_cache``: the cache's directory, if its daemon
     is one of ``run``. All that was written there since ``began_ns`` then counts as this job's.
-    ``late``: the paths of the copies for which the command has not waited.
+    ``late``: the paths of the copies for which the command has not waited. ``is_alone``: no other
+    job uses the cache.
+
+    Afterwards ``uncompared`` counts, by the option of their input, the touched files that may hide
+    an edit but are too many or too large for a comparison.
     """
 
     def __init__(
@@ -91,7 +97,10 @@ class Search:
         own_cache: bytes,
         began_ns: int,
         late: Collection[bytes] = (),
+        *,
+        is_alone: bool = False,
     ) -> None:
+        self.uncompared: Counter[str] = Counter()
         self._late = late
         self._links = links
         self._own_cache = own_cache
@@ -101,6 +110,11 @@ class Search:
         self._on_progress: Callable[[], object] = lambda: None
         self._readers: dict[bytes, RecordReader] = {}  # by the user's directory on each disk
         self._resources = ExitStack()
+
+        # A request for a large file links it, and so changes its ctime. None has done so since:
+        self._last_request_ns: float = math.inf
+        if is_alone and not Surroundings(links).paths[REQUESTED]:
+            self._last_request_ns = max((copy.since_ns for copy in copies), default=0)
 
         # Copies by path. ``_roots`` are those outside views, ``_named`` the data and archives among
         # them to which the job has links, and ``_given`` all that it can reach from those.
@@ -183,11 +197,25 @@ class Search:
         for path, status in self._walk(copy.path, lambda path: path not in self._named, sift):
             if self._is_new(path, status, copy.since_ns):
                 yield _file_inside(copy, path, top)
-            elif copy.input.original and _may_hide_edit(status, copy.since_ns):
+            elif not (copy.input.original and self._is_touched(status, copy.since_ns)):
+                continue
+            elif status.st_size <= PACKED_FILE_MAX_BYTES and status.st_nlink == 1:
                 touched.append(path)
+            else:
+                self.uncompared[copy.input.option] += 1
 
         if len(touched) <= _TOUCHED_MAX:
             yield from (_file_inside(copy, path, top)._replace(is_touched=True) for path in touched)
+        else:
+            self.uncompared[copy.input.option] += len(touched)
+
+    def _is_touched(self, status: os.stat_result, since_ns: int) -> bool:
+        """Whether a job may have edited a file and then restored its mtime."""
+        if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
+            return False
+        if status.st_nlink > 1:
+            return status.st_ctime_ns > self._last_request_ns
+        return _has_changed(status, since_ns)
 
     def _without_old_files(
         self, since_ns: int, directory: bytes, entries: Iterable[os.DirEntry[bytes]]
@@ -381,13 +409,6 @@ def shared_start(one: bytes, other: bytes) -> int:
 
 def _is_reserved(path: bytes) -> bool:
     return os.path.basename(path).startswith(b".swarmcache-")
-
-
-def _may_hide_edit(status: os.stat_result, since_ns: int) -> bool:
-    """Whether a job may have edited a small file and then restored its mtime."""
-    is_own_file = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
-    is_small = status.st_size <= PACKED_FILE_MAX_BYTES
-    return is_own_file and is_small and status.st_nlink == 1 and _has_changed(status, since_ns)
 
 
 def _has_changed(status: os.stat_result, since_ns: int) -> bool:

@@ -48,6 +48,38 @@ def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
     assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
 
 
+@pytest.mark.parametrize(
+    ("files", "uncompared"),
+    [
+        (dict.fromkeys(map(str, range(100)), "old"), None),
+        (dict.fromkeys(map(str, range(101)), "old"), "101 touched files were"),
+        ({"large": LARGE}, "1 touched file was"),
+    ],
+)
+def test_touched_files_are_compared_or_else_reported(tmp_path, files, uncompared):
+    write(tmp_path / "d", files)
+    task = "for file in {D}/*; do printf N 1<>$file; touch -r d/${file##*/} $file; done"
+
+    done = run(tmp_path, "--data=D=d", "sh", "-ec", task)
+
+    assert done.returncode == 0, done.stderr
+    if uncompared:
+        assert f"--data D: {uncompared} not compared" in done.stderr
+    else:
+        assert "not compared" not in done.stderr
+        assert saved_below(tmp_path) == {f"D/{name}": "Nld" for name in files}
+
+
+@pytest.mark.parametrize("task", ["cat {D}/large {F}", "swarmcache get d/large d"])
+def test_the_links_that_requests_make_do_not_count_as_touches(tmp_path, task):
+    write(tmp_path / "d", {"large": LARGE})
+
+    done = run(tmp_path, "--data=D=d", "--data=F=d/large", "sh", "-ec", task)
+
+    assert done.returncode == 0, done.stderr
+    assert "not compared" not in done.stderr
+
+
 def test_get_of_a_file_resets_an_edit_only_if_the_source_was_written_later(tmp_path):
     write(tmp_path / "d", {"earlier": "old", "later": "old"})
     task = """printf source > d/earlier; sleep 0.05; printf mine | tee {D}/earlier {D}/later >&2
