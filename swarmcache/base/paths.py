@@ -10,6 +10,11 @@ def is_within(path: bytes, directory: bytes) -> bool:
     return path == directory or path.startswith(directory.rstrip(b"/") + b"/")
 
 
+def overlap(one: bytes, other: bytes) -> bool:
+    """Whether two paths are the same, or one lies below the other."""
+    return is_within(one, other) or is_within(other, one)
+
+
 def is_below(path: bytes, directory: bytes) -> bool:
     """Whether a path lies below a directory, which has no final slash: the root is ``b""``."""
     return path.startswith(directory + b"/")

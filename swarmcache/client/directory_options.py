@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from swarmcache.errors import SwarmcacheError
-    from swarmcache.protocol.directories import Open, Quota
+    from swarmcache.protocol.directories import Done, Open, Quota
 
 WRITABLE_MAX = 64  # as in ``protocol/directories.py``, which is slow to import
 
@@ -33,6 +33,7 @@ class DirectoryOptions:
             raise ValueError(f"max_stale_s must not be negative: {max_stale_s!r}")
         self.max_stale_s = max_stale_s
         self.trusts_site_list = max_stale_s is None  # the setting ``site.max_stale`` applies
+        self.earlier_states: list[Done] = []  # collects the answers that rely on that setting
         self.writable = [os.fsencode(pattern) for pattern in writable]
         self.unneeded: list[bytes] = []  # globs of entries that are linked to instead of copied
         self.excluded: dict[bytes, list[bytes]] = {}  # further such globs, by requested path
@@ -43,6 +44,11 @@ class DirectoryOptions:
         self.daemon_fault: SwarmcacheError | None = None
         if len(self.writable) > WRITABLE_MAX:
             raise ValueError(f"writable: at most {WRITABLE_MAX} patterns are allowed")
+
+    def note_answer(self, done: Done) -> None:
+        """Record the daemon's answer for a copy that the call uses."""
+        if done.relies_on_site_list:
+            self.earlier_states.append(done)
 
     def request(self, left_s: float | None, selection: bytes = b"") -> Open:
         """Build the message that opens a session for a directory with these options."""

@@ -19,6 +19,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.config import Config
 from swarmcache.core.node.events import NodeEvent
 from swarmcache.core.node.state import NodeState
+from swarmcache.core.site_list.path_state import Confirmation
 from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -108,8 +109,9 @@ class Context:
     source_waits: SourceWaits = field(default_factory=SourceWaits)
     disk_restored: asyncio.Event = field(default_factory=asyncio.Event)  # pulsed, never left set
     own_pids: set[int] = field(default_factory=set)  # the clients that get the site list
-    # ``SiteKeeper.oldest_confirmed_s``, if this daemon keeps the list.
-    oldest_confirmed_s: Callable[[bytes, float], float] = lambda _, at_s: at_s
+    # These two lead to the ``SiteKeeper``, if this daemon keeps the list.
+    site_confirmation: Callable[[bytes, float], Confirmation | None] = lambda _root, _at_s: None
+    note_prefetch: Callable[[bytes], None] = lambda _path: None
     started_s: float = field(default_factory=now_s)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)

@@ -197,6 +197,9 @@ class Done(Message):
     left_out_bytes: int = 0
     scan_s: float = 0.0
     relies_on_site_list: bool = False  # ``site.max_stale`` has allowed an earlier scan
+    # Daemons of 0.8.0 do not send the details of that:
+    listed_root: bytes = b"/"  # the real path of the listed directory
+    state_age_s: float | None = None  # since the copy was last known to equal its source
 
 
 class Need(Struct, frozen=True):

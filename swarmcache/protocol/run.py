@@ -112,7 +112,7 @@ class Options(msgspec.Struct):
     working_directory: bytes = b""  # to which the globs may be relative
     recent_work: list[bytes] = []  # entries of projects in which the coordinator has found changes
     observe: bool = True  # the setting ``run.observe``
-    trusts_site_list: bool = False  # the user has not given ``--max-stale``
+    trusts_site_list: bool = False  # the job has one node, and no ``--max-stale``
 
     def is_project(self, directory: bytes) -> bool:
         """Whether the mounted directory with this real path is treated as a project.

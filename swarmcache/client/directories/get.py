@@ -125,6 +125,7 @@ def get_tree(request: Request) -> Answer:
                 return _no_room(original(root.path, result.reason, result.reason_code), result.need)
             return original(root.path, result.reason, result.reason_code)
         elif os.access(result.path, os.R_OK | os.X_OK):
+            options.note_answer(result)
             return _answer(request, result, snapshot, session.new_elsewhere)
         else:  # as in a container without the cache
             reason = f"cannot access its copy {os.fsdecode(result.path)!r}"

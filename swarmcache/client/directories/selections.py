@@ -50,6 +50,7 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
             done, data = Session(request.connections, root, names).run(opening, progress)
             if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
                 continue
+            options.note_answer(done)
             snapshot = Snapshot(data)
             changed_ns = _changed_directories(snapshot, done.path, began_ns)
             for name, file in _files(snapshot):

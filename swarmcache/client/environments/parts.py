@@ -27,12 +27,13 @@ _INSTALLED_INTO = (b"bin", b"conda-meta", b"lib/*/site-packages")
 def get_part(request: Request, unneeded: list[bytes], max_stale_s: float | None) -> Answer:
     """Cache the one path of a request. Raises ValueError, TypeError."""
     (path,) = request.paths
-    trusts_site_list = (request.options or DirectoryOptions(max_stale_s)).trusts_site_list
+    given = request.options or DirectoryOptions(max_stale_s)
 
     def get_within(stale_s: float | None) -> Answer:
         options = DirectoryOptions(stale_s)
         options.unneeded = unneeded
-        options.trusts_site_list = trusts_site_list
+        options.trusts_site_list = given.trusts_site_list
+        options.earlier_states = given.earlier_states
         return next(get_answers(request.replace(options=options, at_once=True)))
 
     if max_stale_s is None and prefetched.VARIABLE in os.environ:

@@ -96,12 +96,20 @@ class Surveyed(Struct, frozen=True):
     copies: dict[int, PinnedCopy | None]
 
 
+class Prefetched(Struct, frozen=True):
+    """A ``prefetch`` sends a real path from this node, or to it."""
+
+    path: bytes
+
+
 class TimePassed(Struct, frozen=True):
     """The time of ``wake_at_s`` has come."""
 
 
 StepEnded: TypeAlias = Got | Pinned | Failed | RoomMeasured
-SiteEvent: TypeAlias = Listed | TrackerChanged | GetAdvanced | StepEnded | Surveyed | TimePassed
+SiteEvent: TypeAlias = (
+    Listed | TrackerChanged | GetAdvanced | StepEnded | Surveyed | Prefetched | TimePassed
+)
 
 
 # --- effects ------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ from swarmcache.base.ids import VersionId
 from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.events import PinnedCopy, SiteEffect, SiteEvent
 from swarmcache.core.site_list.owners import owner_of
-from swarmcache.core.site_list.path_state import RETRY_MIN_S, PathState
+from swarmcache.core.site_list.path_state import RETRY_MIN_S, Confirmation, PathState
 from swarmcache.core.site_list.room import Room, giving_way
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import SiteCopy
@@ -92,6 +92,9 @@ class SiteKeeper:
                 self._step_ended(event, now_s, effects)
             case ev.Surveyed():
                 self._surveyed(event.copies, now_s, effects)
+            case ev.Prefetched():
+                for entry in self._entries.values():
+                    entry.note_prefetch(event.path, now_s)
             case ev.TimePassed():
                 self._abandon_silent(now_s, effects)
 
@@ -116,14 +119,17 @@ class SiteKeeper:
         at_s = min(times_s)
         return None if at_s == math.inf else at_s
 
-    def oldest_confirmed_s(self, root: bytes, stored: Container[VersionId], now_s: float) -> float:
-        """The earliest scan of a real directory that ``site.max_stale`` lets a request accept.
+    def confirmation(
+        self, root: bytes, stored: Container[VersionId], now_s: float
+    ) -> Confirmation | None:
+        """The check on which ``site.max_stale`` lets a request for a real directory rely.
 
-        ``stored``: the snapshots that the pinned copies have now. A prefetch may have updated one.
+        Of nested listed paths, the outermost with such a check counts. ``stored``: the snapshots
+        that the pinned copies have now. A ``get`` by root may have updated one.
         """
         entries = (it for it in self._entries.values() if it.copy and it.copy.snapshot_id in stored)
-        times_s = (entry.oldest_confirmed_s(root, self._max_stale_s, now_s) for entry in entries)
-        return min(times_s, default=now_s)
+        found = (entry.confirmation(root, self._max_stale_s, now_s) for entry in entries)
+        return min(filter(None, found), key=lambda each: len(each.root), default=None)
 
     def check(self) -> None:
         """Assert the invariants."""

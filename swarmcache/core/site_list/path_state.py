@@ -6,7 +6,7 @@ import math
 
 from msgspec import Struct
 
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, overlap
 from swarmcache.core.directories.site import PERMIT_AGE_MAX_S
 from swarmcache.core.site_list.events import Got, PinnedCopy
 from swarmcache.protocol.control import SITE_REASON_MAX, SiteCopy
@@ -15,6 +15,17 @@ from swarmcache.protocol.status import INCOMPLETE
 # The delay after a failure doubles from the first to the second, or to the interval.
 RETRY_MIN_S = 10.0
 RETRY_MAX_S = 600.0
+
+
+class Confirmation(Struct, frozen=True):
+    """What a recent check says about a listed directory, whose real path is ``root``.
+
+    Each scan from ``oldest_scan_s`` on shows its state at ``checked_s``, or a later one.
+    """
+
+    root: bytes
+    oldest_scan_s: float
+    checked_s: float
 
 
 class PathState(Struct):
@@ -30,7 +41,7 @@ class PathState(Struct):
     # Its copy:
     copy: PinnedCopy | None = None
     checked_s: float = 0.0  # when it last equalled the source
-    unchanged_s: float = math.inf  # all checks since this time have found the same state
+    unchanged_s: float = math.inf  # no check or prefetch has shown a change since this time
     mtime_ns: int = 0  # of the source's top, which no snapshot has
     is_outdated: bool = False
     is_incomplete: bool = False
@@ -73,20 +84,29 @@ class PathState(Struct):
         if self.failing_s is None:
             self.failing_s = now_s
 
-    def oldest_confirmed_s(self, root: bytes, max_stale_s: float, now_s: float) -> float:
-        """The earliest scan of a directory that shows its state of at most ``max_stale_s`` ago.
+    def note_prefetch(self, path: bytes, now_s: float) -> None:
+        """Record the prefetch of a real path, which may bring a change that no check has seen."""
+        if self.copy is not None and self.copy.root and overlap(path, self.copy.root):
+            self.unchanged_s = now_s
 
-        That is any scan since the last change, if the last check is so recent. Root's scans say
-        nothing about a user's access, so the user's own is repeated as often as a permit.
+    def confirmation(self, root: bytes, max_stale_s: float, now_s: float) -> Confirmation | None:
+        """What the last check confirms for a real directory, unless it is over ``max_stale_s`` old.
+
+        It confirms any scan since the last change. Root's scans say nothing about a user's access,
+        so the user's own is repeated as often as a permit.
         """
         copy = self.copy
         if copy is None or self.is_outdated or not (copy.root and is_within(root, copy.root)):
-            return now_s
+            return None
         if not max_stale_s or self.checked_s < now_s - max_stale_s:
-            return now_s
+            return None
+        if self.checked_s < self.scan_after_s:  # a reload has announced a change
+            return None
         if copy.originals:  # the checks do not see what changes behind those links
-            return now_s
-        return max(self.unchanged_s, now_s - PERMIT_AGE_MAX_S)
+            return None
+
+        oldest_scan_s = max(self.unchanged_s, now_s - PERMIT_AGE_MAX_S)
+        return Confirmation(copy.root, oldest_scan_s, self.checked_s)
 
     def described(self, path: bytes) -> SiteCopy:
         """What the tracker is told."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from dataclasses import replace
 
 from swarmcache.base.clock import now_s
@@ -57,12 +58,12 @@ class DirectoryGet:
         received_s = now_s()
         called_s = received_s - request.elapsed_s
         max_stale_s = request.max_stale_s or 0.0
-        confirmed_s = self._context.oldest_confirmed_s(directory.source.root, called_s)
-        self._relies_on_site_list = (
-            request.trusts_site_list and confirmed_s < called_s - max_stale_s
-        )
-        if self._relies_on_site_list:
-            max_stale_s = called_s - confirmed_s
+        self._oldest_allowed_s = called_s - max_stale_s  # by the client itself
+        self._confirmation = None
+        if request.trusts_site_list and not directory.immutable:
+            self._confirmation = self._context.site_confirmation(directory.source.root, called_s)
+        if self._confirmation is not None:
+            max_stale_s = max(max_stale_s, called_s - self._confirmation.oldest_scan_s)
 
         goal = Goal(
             called_s=called_s,
@@ -95,16 +96,27 @@ class DirectoryGet:
             return Fallback(str(error), reason_code=error.reason_code, need=error.need), b""
 
         done = self._driver.machine.totals
-        done.relies_on_site_list = self._relies_on_site_list
         copy = self._driver.copy
         if copy is not None:
             done.path = copy.path
             done.originals = copy.originals
             done.files = copy.files
             done.size_bytes = copy.size_bytes
+            self._describe_earlier_state(done, copy.scanned_s)
             hit_bytes = done.size_bytes if done.hit else self._driver.machine.large_hit_bytes
             self._context.count_hits(self._connection, self._request, done.hit, hit_bytes)
         return done, listing
+
+    def _describe_earlier_state(self, done: Done, scanned_wall_s: float) -> None:
+        """Enter into an answer whether only ``site.max_stale`` has allowed the copy's scan."""
+        at_s = now_s()
+        scanned_s = at_s - (time.time() - scanned_wall_s)
+        if self._confirmation is None or scanned_s >= self._oldest_allowed_s:
+            return
+
+        done.relies_on_site_list = True
+        done.listed_root = self._confirmation.root
+        done.state_age_s = at_s - max(scanned_s, self._confirmation.checked_s)
 
     def _progress(self) -> Tick:
         """The next progress report, with what the request waits for."""

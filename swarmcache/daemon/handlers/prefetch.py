@@ -154,6 +154,7 @@ class PrefetchHandler:
                 connection.send(Placed(number, reason=source))
                 continue
 
+            self._context.note_prefetch(source.version.path)
             size_bytes = source.version.size_bytes
             chunk_size_bytes = self._context.chunk_size_bytes(size_bytes)
             wanted.setdefault(
@@ -173,6 +174,8 @@ class PrefetchHandler:
         for number, file in enumerate(files):
             examine = partial(context.examiner.examine_directory, file.fd, user.uid)
             directory = await context.on_source(user.uid, file.fd, examine, connection.credentials)
+            context.note_prefetch(directory.source.root)
+
             offer = None
             if not directory.source.home:
                 offer = await context.threads.directories.run(
@@ -253,6 +256,8 @@ class PrefetchHandler:
 
     async def _place(self, channel: Channel[PlaceReplica], wanted: PlaceReplica) -> None:
         """Get one file or directory for the calling node, and always send it the result."""
+        self._context.note_prefetch(wanted.path if wanted.tree is None else wanted.tree.root)
+
         version = FileVersion(
             wanted.path,
             wanted.size_bytes,

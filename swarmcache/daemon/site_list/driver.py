@@ -18,6 +18,7 @@ from swarmcache.core.node.events import SiteReported
 from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.keeper import SiteKeeper
 from swarmcache.core.site_list.owners import owner_of
+from swarmcache.core.site_list.path_state import Confirmation
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.site_list.get_process import GetProcess
 from swarmcache.disk import User
@@ -44,7 +45,8 @@ class SiteList:
         self._running = running
         self._pins = SitePins(self._usable_disks)
         self._keeper = SiteKeeper()
-        context.oldest_confirmed_s = self._oldest_confirmed_s
+        context.site_confirmation = self._confirmation
+        context.note_prefetch = self._note_prefetch
         self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
             self._keeper, self._carry_out, ev.TimePassed()
         )
@@ -89,13 +91,17 @@ class SiteList:
         paths = tuple(map(os.fsencode, site.paths))
         self._handle(ev.Listed(paths, site.interval_s, site.max_stale_s))
 
-    def _oldest_confirmed_s(self, root: bytes, at_s: float) -> float:
+    def _note_prefetch(self, path: bytes) -> None:
+        if self._context.config.site.max_stale_s:  # spares each file an event
+            self._handle(ev.Prefetched(path))
+
+    def _confirmation(self, root: bytes, at_s: float) -> Confirmation | None:
         if not self._context.config.site.max_stale_s:  # spares each request the pass below
-            return at_s
+            return None
 
         records = (it.record for disk in self._context.cache.trees.disks() for it in disk.all())
         stored = {record.snapshot_id for record in records if record.pinned_by}
-        return self._keeper.oldest_confirmed_s(root, stored, at_s)
+        return self._keeper.confirmation(root, stored, at_s)
 
     def _handle(self, event: ev.SiteEvent) -> None:
         if not self._stopped:

@@ -310,6 +310,10 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
         else []
     )
 
+    is_alone = sum(len(launcher.nodes) for launcher in launchers) == 1
+    if not is_alone:  # each node may have another earlier state
+        options = msgspec.structs.replace(options, trusts_site_list=False)
+
     plan = Plan(
         name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
         job=job_of(os.environ),
@@ -317,7 +321,7 @@ def _prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]
         options=msgspec.structs.replace(
             options, inputs=resolved(options.inputs), recent_work=recent_work(options)
         ),
-        alone=sum(len(launcher.nodes) for launcher in launchers) == 1,
+        alone=is_alone,
         environ=[
             (variable, value)
             for variable, value in os.environb.items()

@@ -106,6 +106,7 @@ class _Fetcher:
                     self._events.put(rounds.Switched())
             case rounds.CloseRound():
                 self._report_unmatched_globs()
+                self._context.requests.earlier_states.report()
                 send(self._context.requests.stopwatch.report())
                 self._events.put(self._round.close())
             case rounds.ReportReady():

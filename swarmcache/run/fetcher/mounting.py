@@ -18,7 +18,7 @@ from dataclasses import replace
 from swarmcache.base.globs import literal_start
 from swarmcache.base.job_mounts import add_points, read_points
 from swarmcache.base.linux import O_PATH
-from swarmcache.base.paths import is_below, is_within
+from swarmcache.base.paths import is_below, is_within, overlap
 from swarmcache.base.procfs import read_mountinfo
 from swarmcache.base.quantities import rounded_size
 from swarmcache.client.answers import Answer, MountedAnswer
@@ -35,13 +35,14 @@ from swarmcache.run.fetcher import neighbours
 from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
+from swarmcache.run.fetcher.mount_arguments import meant_by
 from swarmcache.run.fetcher.public_modes import public_mode_warning
 from swarmcache.run.fetcher.requests import Query
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.projects import Projects
-from swarmcache.run.mounts.sources import Examined, Sources, examine, matches_of, outermost
+from swarmcache.run.mounts.sources import Sources, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
@@ -92,7 +93,7 @@ class Mounting:
     def _expand(self, paths: Sequence[bytes]) -> Sources:
         """Find the files and directories meant."""
         sources = Sources()
-        for path, matches in zip(paths, side_by_side(_meant_by, paths), strict=True):
+        for path, matches in zip(paths, side_by_side(meant_by, paths), strict=True):
             try:
                 sources.add(path, matches)
             except SourceUnreadable as error:
@@ -159,7 +160,9 @@ class Mounting:
         needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
         if needs_originals and not answer.left_out_bytes:
             excluded = {root: self._projects.unneeded(root)}
-            (complete,) = self._channel.get(Query(Kind.MOUNT, [root], excluded=excluded))
+            query = Query(Kind.MOUNT, [root], excluded=excluded)
+            query = replace(query, trusts_site_list=answer.relies_on_site_list)
+            (complete,) = self._channel.get(query)
             if isinstance(complete, DirectoryAnswer):
                 tree = self._plan(root, complete, budget)
 
@@ -284,16 +287,8 @@ class Mounting:
                 self._warn(warning)
 
 
-def _meant_by(argument: bytes) -> list[Examined]:
-    """What the argument of a ``--mount`` names. A missing path may be a prefix or a pattern."""
-    matches = []
-    if not os.path.lexists(argument):
-        matches = neighbours.members_of(argument) or matches_of(argument)
-    return side_by_side(examine, matches or [argument])
-
-
 def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
-    return any(is_within(path, directory) or is_within(directory, path) for path in paths)
+    return any(overlap(path, directory) for path in paths)
 
 
 def _may_match_in(root: bytes, glob: bytes) -> bool:

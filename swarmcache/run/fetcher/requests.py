@@ -18,10 +18,11 @@ from swarmcache.client.route import get_answers
 from swarmcache.core.run.stopwatch import Phase, Stopwatch
 from swarmcache.errors import ReasonCode, SwarmcacheError
 from swarmcache.protocol import run as messages
-from swarmcache.protocol.directories import Quota
+from swarmcache.protocol.directories import Done, Quota
 from swarmcache.protocol.local import Space
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.fetcher.earlier_states import EarlierStates
 from swarmcache.run.fetcher.progress import NodeProgress
 from swarmcache.run.reports import send
 from swarmcache.run.writes import Writes
@@ -40,6 +41,7 @@ class Query:
     excluded: dict[bytes, list[bytes]] = field(default_factory=dict)  # globs to omit, by path
     quota: Quota | None = None  # limits how much of a directory is cached
     exact: bool = False  # only a scan that begins after the request will do
+    trusts_site_list: bool = True  # ``site.max_stale`` applies, unless the job rules that out
 
 
 class Requests:
@@ -51,6 +53,7 @@ class Requests:
     def __init__(self, order: Fetch, exclusions: Exclusions, agent_began_s: float) -> None:
         self.progress = NodeProgress()
         self.stopwatch = Stopwatch()
+        self.earlier_states = EarlierStates(order.options.inputs)
         self._order = order
         self._exclusions = exclusions
         self._agent_began_s = agent_began_s
@@ -61,7 +64,7 @@ class Requests:
 
         Afterwards ``writes`` knows where the running job has written to their originals.
         """
-        answers = self._get_from_any_daemon(query)
+        answers = self._get_one_version(query)
         if writes is None:
             return answers
 
@@ -70,7 +73,7 @@ class Requests:
 
         # The watches see only later writes. A fresh scan finds those that came before.
         if any(os.path.isdir(answer.copy_path) for answer in answers):
-            answers = self._get_from_any_daemon(replace(query, exact=True))
+            answers = self._get_one_version(replace(query, exact=True))
 
         copies = {path: answer.copy_path for path, answer in zip(query.paths, answers, strict=True)}
         side_by_side(lambda path: writes.examine(copies[path], path), copies)
@@ -94,16 +97,29 @@ class Requests:
         """The size of all copies that the job has got."""
         return sum(list(self._cached.values()))
 
-    def _get_from_any_daemon(self, query: Query) -> list[Answer]:
-        """Send a query, and repeat it if it fails while another job replaces the daemon."""
+    def _get_one_version(self, query: Query) -> list[Answer]:
+        """Send a query, and repeat it with a scan if the job must not use an earlier state."""
+        answers, states = self._get_from_any_daemon(query)
+        if not self.earlier_states.are_allowed(states):
+            answers, states = self._get_from_any_daemon(replace(query, trusts_site_list=False))
+
+        self.earlier_states.note_used(query.paths, states)
+        return answers
+
+    def _get_from_any_daemon(self, query: Query) -> tuple[list[Answer], list[Done]]:
+        """Send a query, and repeat it if it fails while another job replaces the daemon.
+
+        Returns the answers, and the earlier states that they have.
+        """
         progress = self.progress.add_request()
         while True:
             with Client() as client, self.progress.attempt(progress) as on_progress:
                 sent_s = time.time()
                 began_s = time.monotonic()
                 request = Request(client.connections, query.paths, on_progress=on_progress)
+                options = self._directory_options(query)
                 try:
-                    answers = list(self._send(client, request, query))
+                    answers = list(self._send(client, request, options, query))
                 except SwarmcacheError:
                     if client.connections.has_new_daemon(sent_s):
                         continue
@@ -113,15 +129,27 @@ class Requests:
                 is_complete = all(answer.cached for answer in answers)
                 if is_complete or not client.connections.has_new_daemon(sent_s):
                     self._report_repeated(answers)
-                    return answers
+                    return answers, options.earlier_states
 
-    def _send(self, client: Client, request: Request, query: Query) -> Iterable[Answer]:
-        """Make one attempt at a query, with the client call for its kind of input."""
-        options = self._order.options
+    def _directory_options(self, query: Query) -> DirectoryOptions:
+        """Options that say how old a state the query accepts."""
+        if query.exact:
+            options = DirectoryOptions()
+            options.trusts_site_list = False
+            return options
+
+        given = self._order.options
         agent_age_s = time.monotonic() - self._agent_began_s
-        stale_s = None if query.exact else options.max_stale_s + agent_age_s
-        request.options = DirectoryOptions(stale_s)
-        request.options.trusts_site_list = options.trusts_site_list and not query.exact
+        options = DirectoryOptions(given.max_stale_s + agent_age_s)
+        options.trusts_site_list = given.trusts_site_list and query.trusts_site_list
+        return options
+
+    def _send(
+        self, client: Client, request: Request, options: DirectoryOptions, query: Query
+    ) -> Iterable[Answer]:
+        """Make one attempt at a query, with the client call for its kind of input."""
+        request.options = options
+        stale_s = options.max_stale_s
 
         match query.kind:
             case Kind.MOUNT:
@@ -138,6 +166,8 @@ class Requests:
             case Kind.ENVIRONMENT:
                 return [_get_environment(request, stale_s)]
             case Kind.PACKED_ENVIRONMENT:
+                # Without a value, the call would rely on the site list.
+                stale_s = stale_s or 0.0
                 return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]
             case Kind.ARCHIVE:
                 return [self._extract(request)]

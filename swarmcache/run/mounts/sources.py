@@ -48,6 +48,7 @@ class Sources:
         self.directories: list[bytes] = []
         self.aliases: set[bytes] = set()  # the links by which directories were named
         self.environments: list[bytes] = []
+        self.interpreters: set[bytes] = set()  # the programs of base Pythons, among the files
         # The libraries of base Pythons, each with the subdirectories that no venv needs.
         self.libraries: dict[bytes, list[bytes]] = {}
 
@@ -84,6 +85,7 @@ class Sources:
     def _add_base_python(self, venv: bytes) -> None:
         """Add the interpreter and the standard library that a venv is based on."""
         programs, libraries = base_python(venv)
+        self.interpreters.update(programs)
         for program in programs:
             self._add(examine(program), set_name=program)
         for library, unneeded in libraries.items():

@@ -5,14 +5,12 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import tempfile
 from pathlib import Path
 
 import pytest
 
 from swarmcache.base.path_expansion import user_name
-from swarmcache.core.run.mounts import BUDGET
 from testbed import fork_server
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
@@ -298,47 +296,6 @@ def test_a_copy_that_lacks_unreadable_files_is_a_gap(site):
     wait_for_log(node, "is cached and pinned", 2)
     assert "partial is on 0 of 1 nodes" in doctor()
     assert node.said().count("only in part") == 1
-
-
-@pytest.mark.as_root
-def test_a_user_relies_on_the_last_check_unless_told_to_scan(site):
-    tree = site.tree("data")
-    node = site.start("a", tree, more='max_stale = "2h"\n')
-    wait_for_log(node, "is cached and pinned")
-
-    def sees(name, *options):
-        (copy,) = node.get(*options, tree / "small", uid=ANN)
-        return name.encode() in os.listdir(copy)
-
-    assert sees("0")
-    put(tree / "small/new")
-    assert not sees("new")
-    assert sees("new", "--max-stale=0")
-
-    put(tree / "small/newer", 500_000)
-    node.process.send_signal(signal.SIGHUP)
-    wait_for_log(node, "is cached and pinned", 2)
-    assert sees("newer")
-
-
-def test_a_job_that_relies_on_the_last_check_sees_one_version(site, user_namespaces):
-    tree = site.sources / "data"
-    for name in ("labels", *(f"samples/{number}" for number in range(BUDGET + 1))):
-        put(tree / name, b"1")
-    node = site.start("a", tree, more='max_stale = "2h"\n')
-    wait_for_log(node, "is cached and pinned")
-
-    def job():
-        words = [*COMMAND, "run", "--mount", tree, "--", "cat", tree / "labels", tree / "samples/0"]
-        env = {"SWARMCACHE_SOCKET": node.socket, "PATH": os.defpath}
-        return subprocess.check_output(words, env=env, cwd="/", stdin=subprocess.DEVNULL)
-
-    node.get(tree)
-    put(tree / "samples/0", b"2")
-    assert job() == b"11"
-
-    put(tree / "labels", b"2")
-    assert job() == b"22"
 
 
 def test_a_path_that_does_not_fit_blocks_neither_the_others_nor_a_job(site):

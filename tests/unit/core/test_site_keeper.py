@@ -192,7 +192,8 @@ def test_a_recent_check_confirms_the_scans_since_the_last_change(found, oldest_s
     node.succeed(A, **found)
 
     def confirmed_s(root, now_s, stored=(b"1", b"2")):
-        return node.keeper.oldest_confirmed_s(root, stored, now_s)
+        confirmation = node.keeper.confirmation(root, stored, now_s)
+        return confirmation.oldest_scan_s if confirmation else now_s
 
     assert confirmed_s(A, 3650, stored=[b"of a prefetch"]) == 3650
     assert confirmed_s(A + b"/part", 3650) == oldest_s
@@ -200,12 +201,49 @@ def test_a_recent_check_confirms_the_scans_since_the_last_change(found, oldest_s
     assert confirmed_s(A, 3701) == 3701
 
 
-@pytest.mark.parametrize(("max_stale_s", "age_s"), [(0, 0), (10**9, 24 * 3600)])
-def test_no_scan_is_confirmed_by_default_and_none_for_more_than_a_day(max_stale_s, age_s):
-    node = Node(A, max_stale_s=max_stale_s)
+def test_no_scan_is_confirmed_by_default():
+    node = Node(A)
     node.succeed(A)
 
-    assert node.keeper.oldest_confirmed_s(A, [b"1"], 10**6) == 10**6 - age_s
+    assert node.keeper.confirmation(A, [b"1"], 1) is None
+
+
+def test_no_scan_is_confirmed_for_more_than_a_day():
+    node = Node(A, max_stale_s=10**9)
+    node.succeed(A)
+
+    assert node.keeper.confirmation(A, [b"1"], 10**6).oldest_scan_s == 10**6 - 24 * 3600
+
+
+def test_after_a_reload_only_a_later_check_confirms_a_scan():
+    node = Node(A, max_stale_s=10**9)
+    node.take()
+    node.succeed(A)
+    assert node.wait() == [get(A)]
+
+    node.now_s += 1
+    node.handle(ev.Listed((A,), INTERVAL_S, 10**9))
+    assert node.keeper.confirmation(A, [b"1"], node.now_s) is None
+
+    node.succeed(A, age_s=1)  # it began before the reload
+    assert node.keeper.confirmation(A, [b"1"], node.now_s) is None
+
+    node.wait()
+    node.succeed(A)
+    assert node.keeper.confirmation(A, [b"1"], node.now_s).oldest_scan_s == 0
+
+
+@pytest.mark.parametrize(
+    ("path", "oldest_s"), [(A, 50), (A + b"/labels", 50), (b"/", 50), (A + b"-other", 0)]
+)
+def test_a_prefetch_ends_the_earlier_scans_of_a_path_that_it_overlaps(path, oldest_s):
+    node = Node(A, max_stale_s=100)
+    node.succeed(A)
+
+    node.now_s = 50
+    node.handle(ev.Prefetched(path))
+
+    assert node.keeper.confirmation(A, [b"1"], 60).oldest_scan_s == oldest_s
 
 
 def test_a_retry_that_receives_data_no_longer_reports_the_old_problem():

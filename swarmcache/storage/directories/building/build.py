@@ -77,11 +77,13 @@ class FinishedCopy:
     size_bytes: int
     originals: list[tuple[bytes, str]]
     directory_id: DirectoryId = NO_DIRECTORY
+    scanned_s: float = 0.0  # when its scan began, by the wall clock
 
     @classmethod
     def of(cls, disk: Registry, record: Record) -> FinishedCopy:
         path = disk.copy_path(record)
-        return cls(path, record.files, record.size_bytes, record.originals, record.directory_id)
+        figures = (record.files, record.size_bytes)
+        return cls(path, *figures, record.originals, record.directory_id, record.scanned_s)
 
 
 class PackAt(NamedTuple):

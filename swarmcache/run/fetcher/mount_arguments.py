@@ -1,0 +1,17 @@
+"""Finds the paths that the argument of a ``--mount`` names."""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.client.calls.threads import side_by_side
+from swarmcache.run.fetcher import neighbours
+from swarmcache.run.mounts.sources import Examined, examine, matches_of
+
+
+def meant_by(argument: bytes) -> list[Examined]:
+    """What the argument of a ``--mount`` names. A missing path may be a prefix or a pattern."""
+    matches = []
+    if not os.path.lexists(argument):
+        matches = neighbours.members_of(argument) or matches_of(argument)
+    return side_by_side(examine, matches or [argument])
