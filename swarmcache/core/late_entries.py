@@ -5,6 +5,7 @@ has no current copy. A *marker* declares other files complete. All paths are rea
 destination.
 
 Invariant: no late directory with a gap is delivered, and no late marker that may refer to one.
+No late copy replaces an entry of a directory that has a gap.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from swarmcache.core.finished_results import parents
 class LateCopy(NamedTuple):
     """A late file or link that has a copy.
 
-    ``is_needed``: without this copy, a new directory would lack the name.
+    ``is_needed``: without this copy, a new directory would lack the name. ``replaces``: the
+    destination has an entry of that name.
     """
 
     mtime_ns: int
     may_be_marker: bool
     is_needed: bool
+    replaces: bool
 
 
 def left_out(
@@ -38,7 +41,10 @@ def left_out(
         if not incomplete.isdisjoint(parents(path)):
             missing[path] = copy.mtime_ns
 
-    return {*missing, *incomplete, *_markers_of(missing, copies)}
+    lacking = {directory for path in missing for directory in parents(path)}
+    mixed = {path for path, copy in copies.items() if copy.replaces and _parent(path) in lacking}
+
+    return {*missing, *incomplete, *mixed, *_markers_of(missing, copies)}
 
 
 def _markers_of(missing: Mapping[bytes, float], copies: Mapping[bytes, LateCopy]) -> set[bytes]:
@@ -54,8 +60,12 @@ def _markers_of(missing: Mapping[bytes, float], copies: Mapping[bytes, LateCopy]
 
     markers = set()
     for path, copy in copies.items():
-        directory = path.rpartition(b"/")[0]
+        directory = _parent(path)
         since_ns = oldest_below_ns.get(directory, math.inf) if copy.is_needed else oldest_ns
         if copy.may_be_marker and copy.mtime_ns >= since_ns:
             markers.add(path)
     return markers
+
+
+def _parent(path: bytes) -> bytes:
+    return path.rpartition(b"/")[0]

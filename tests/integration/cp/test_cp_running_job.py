@@ -235,3 +235,22 @@ def test_an_earlier_version_arrives_only_beside_the_files_of_its_time(
     else:
         assert errors(outcomes) == {} and visible(tmp_path / "copy") == {"model.pt": DATA}
         assert messages_about(outcomes, tmp_path / "copy/model.pt")
+
+
+def test_a_part_of_a_late_save_replaces_no_part_of_an_earlier_one(out, saving, tmp_path):
+    (last := tmp_path / "results/last").mkdir(parents=True)
+    for name in ("model.pt", "optimizer.pt"):
+        (last / name).write_text("earlier")
+    before = visible(last)
+
+    def save_last(progress):
+        if progress.source.endswith(b"2/model.pt"):
+            (out / "last").mkdir()
+            (out / "last/model.pt").write_bytes(DATA)
+        if (out / "last").exists():
+            append(out / "last/optimizer.pt", DATA)
+
+    outcomes = cp(f"{out}/.", last.parent, on_progress=save_last)
+
+    assert (errors(outcomes), visible(last)) == ({}, before)
+    assert messages_about(outcomes, last / "model.pt")

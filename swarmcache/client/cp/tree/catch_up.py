@@ -28,6 +28,7 @@ from swarmcache.client.cp.source_changes import (
 from swarmcache.client.cp.tree.late_copies import LateCopies, status_of
 from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.cp.tree.listing import Entry, list_sources
+from swarmcache.client.files.source import lexists
 from swarmcache.core import late_entries
 from swarmcache.core.finished_results import parents
 
@@ -129,14 +130,17 @@ class CatchUp:
         yield from self._restore_earlier_copies()
 
     def _left_out(self, gaps: dict[bytes, os.stat_result | None]) -> set[bytes]:
-        copies = {
-            path: late_entries.LateCopy(
+        def describe(path: bytes) -> late_entries.LateCopy:
+            leaf = leaves[path]
+            return late_entries.LateCopy(
                 mtime_ns=leaf.status.st_mtime_ns,
                 may_be_marker=may_be_marker(leaf.source, leaf.status),
                 is_needed=leaf.unit.is_directory and path not in self._late.set_aside,
+                replaces=not leaf.unit.is_directory and lexists(leaf.target),
             )
-            for path, leaf in self._late.leaves().items()
-        }
+
+        leaves = self._late.leaves()
+        copies = dict(zip(leaves, side_by_side(describe, leaves), strict=True))
         mtimes = {path: each.st_mtime_ns if each else math.inf for path, each in gaps.items()}
         return late_entries.left_out(copies, self._late.directories(), mtimes)
 
