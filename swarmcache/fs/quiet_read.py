@@ -10,9 +10,7 @@ after that page is evicted.
 
 from __future__ import annotations
 
-import ctypes
 import errno
-import mmap
 import os
 import platform
 from collections.abc import Callable, Iterator
@@ -21,7 +19,8 @@ from contextlib import contextmanager, nullcontext
 from blake3 import blake3
 
 from swarmcache.base.ids import Digest
-from swarmcache.base.libc import last_error, libc
+from swarmcache.base.libc import libc
+from swarmcache.base.page_cache import absent_pages
 
 # BLAKE3 is at full speed from 128 KiB on.
 PIECE_BYTES = 256 * 1024
@@ -33,22 +32,6 @@ _WHO_THREAD = 1  # IOPRIO_WHO_PROCESS, which with id 0 is the calling thread
 # glibc has no wrapper for this call. Numbers from the kernel's asm/unistd.h.
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30, "riscv64": 30, "ppc64le": 273, "s390x": 282}
 _ioprio_set = _IOPRIO_SET.get(platform.machine())
-# The mmap module does not expose the address of a read-only mapping.
-_mmap = getattr(libc, "mmap64", None) or libc.mmap
-_mmap.argtypes = (
-    ctypes.c_void_p,
-    ctypes.c_size_t,
-    ctypes.c_int,
-    ctypes.c_int,
-    ctypes.c_int,
-    ctypes.c_int64,
-)
-_mmap.restype = ctypes.c_void_p
-_MAP_FAILED = ctypes.c_void_p(-1).value
-_munmap = libc.munmap
-_munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
-_mincore = libc.mincore
-_mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
 
 
 def open_quietly(name: str, dir_fd: int) -> int:
@@ -89,41 +72,12 @@ def digest_quietly(
 
 def _read_quietly(fd: int, piece: memoryview, offset_bytes: int) -> int:
     """Fill ``piece``; returns the byte count, which is short only at end of file."""
-    absent = _absent_pages(fd, offset_bytes, len(piece))
+    absent = absent_pages(fd, offset_bytes, len(piece))
     with _idle_priority() if absent else nullcontext():
         count = os.preadv(fd, [piece], offset_bytes)
     for begin, length in absent:
         os.posix_fadvise(fd, begin, length, os.POSIX_FADV_DONTNEED)
     return count
-
-
-def _absent_pages(fd: int, offset_bytes: int, length_bytes: int) -> list[tuple[int, int]]:
-    """The parts (offset, length in bytes) of a range that are not in the page cache.
-
-    Uses mincore, because a read with RWF_NOWAIT starts read-ahead of the missing pages.
-    """
-    begin = offset_bytes - offset_bytes % mmap.PAGESIZE
-    mapped_bytes = offset_bytes + length_bytes - begin
-    address = _mmap(None, mapped_bytes, mmap.PROT_READ, mmap.MAP_SHARED, fd, begin)
-    if address == _MAP_FAILED:
-        raise last_error()
-    try:
-        pages = ctypes.create_string_buffer(-(-mapped_bytes // mmap.PAGESIZE))
-        if _mincore(address, mapped_bytes, pages) != 0:
-            raise last_error()
-    finally:
-        _munmap(address, mapped_bytes)
-
-    runs: list[tuple[int, int]] = []
-    for page, state in enumerate(pages.raw):
-        at = begin + page * mmap.PAGESIZE
-        if state & 1:  # the page is cached
-            continue
-        if runs and sum(runs[-1]) == at:  # the last run ends here
-            runs[-1] = (runs[-1][0], runs[-1][1] + mmap.PAGESIZE)
-        else:
-            runs.append((at, mmap.PAGESIZE))
-    return runs
 
 
 @contextmanager

@@ -26,12 +26,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Protocol
 
 from swarmcache.base.ids import VersionId
 from swarmcache.base.linux import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
 from swarmcache.base.units import HostPort
-from swarmcache.chunks import DIGEST_BYTES, ChunkLayout, SmallFile
+from swarmcache.chunks import DIGEST_BYTES, SmallFile
 from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.core.node.torrenting.upload_slots import Upload, UploadSlots, idle_after_s
 from swarmcache.errors import (
@@ -44,6 +43,7 @@ from swarmcache.errors import (
 )
 from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.net.rate_limit import RateLimit
+from swarmcache.net.source_bytes import ChunkSource, read_range, read_range_ahead, send_range
 from swarmcache.net.unauthenticated import Unauthenticated
 from swarmcache.protocol.auth import NONCE_BYTES, Acceptor, Keyring, SessionKeys
 from swarmcache.protocol.data import (
@@ -69,7 +69,6 @@ from swarmcache.protocol.data import (
 from swarmcache.protocol.records import Records, sealed_bytes
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.runtime.lifecycle import bind
-from swarmcache.storage.layout.chunk_sources import BufferedSource
 
 HANDSHAKE_S = 5.0  # two round trips, under heavy load
 UNAUTHENTICATED_MAX = 256  # at the limit, the oldest is closed
@@ -94,23 +93,6 @@ OUT_OF_DESCRIPTORS_S = 1.0
 UNSENT_MAX_BYTES = 128 * 1024
 
 _log = logging.getLogger(__name__)
-
-
-class ChunkSource(Protocol):
-    """An open file, complete or partial, whose chunks can be served."""
-
-    @property
-    def layout(self) -> ChunkLayout:
-        """The offsets and lengths of the chunks."""
-
-    def has(self, chunk: int) -> bool:
-        """Whether the chunk exists, is on disk and is verified."""
-
-    def extent(self, offset_bytes: int) -> tuple[int, int, int]:
-        """The file descriptor and offset of a byte, and how many bytes follow it in that file."""
-
-    def close(self) -> None:
-        """Release the file; called once."""
 
 
 class _OpenSource:
@@ -522,11 +504,12 @@ class ChunkServer:
         connection.send_header(OK, length, socket.MSG_MORE)
         offset = source.layout.offset_bytes(request.chunk)
         try:
+            read_range_ahead(source, offset, length)
             if (records := connection.records) is None:
                 self._send_plain(connection.sock, source, offset, offset + length)
             else:
                 send = partial(self._send_paced, connection.sock)
-                send_encrypted(records, length, partial(_read, source, offset), send)
+                send_encrypted(records, length, partial(read_range, source, offset), send)
         except EOFError as error:
             _log.error("the cached copy of %s is truncated", version_id.hex())
             raise ConnectionAbortedError("nothing left to send") from error
@@ -541,7 +524,7 @@ class ChunkServer:
         while offset < end:
             piece_bytes = self._rate.piece_bytes(end - offset)
             self._rate.wait_for(piece_bytes)
-            sent = _send(sock, source, offset, piece_bytes)
+            sent = send_range(sock, source, offset, piece_bytes)
             if sent == 0:
                 raise EOFError
             offset += sent
@@ -582,40 +565,6 @@ class ChunkServer:
         else:
             send_encrypted(records, len(data), lambda at, part: data[at : at + len(part)], send)
         self._on_uploaded(request.batch_id, length, connection.identity)
-
-
-def _in_memory(source: ChunkSource, offset_bytes: int) -> memoryview | None:
-    """The source's bytes from this offset on, if it has them in memory."""
-    return source.view(offset_bytes) if isinstance(source, BufferedSource) else None
-
-
-def _send(sock: socket.socket, source: ChunkSource, offset_bytes: int, size_bytes: int) -> int:
-    """Send up to ``size_bytes``, from memory or with ``sendfile``. Returns the number sent."""
-    view = _in_memory(source, offset_bytes)
-    if view is not None:
-        return sock.send(view[:size_bytes])
-    fd, offset_bytes, following_bytes = source.extent(offset_bytes)
-    return os.sendfile(sock.fileno(), fd, offset_bytes, min(size_bytes, following_bytes))
-
-
-def _read(source: ChunkSource, start_bytes: int, offset_bytes: int, into: memoryview) -> memoryview:
-    """As many bytes as ``into`` holds, at this offset from ``start_bytes``. Raises EOFError."""
-    offset_bytes += start_bytes
-    filled = 0
-    while filled < len(into):
-        view = _in_memory(source, offset_bytes + filled)
-        if view is None:
-            fd, at_bytes, following_bytes = source.extent(offset_bytes + filled)
-            count = os.preadv(fd, [into[filled : filled + following_bytes]], at_bytes)
-        elif not filled and len(view) >= len(into):
-            return view[: len(into)]
-        else:
-            count = min(len(view), len(into) - filled)
-            into[filled : filled + count] = view[:count]
-        if count == 0:
-            raise EOFError
-        filled += count
-    return into
 
 
 @contextmanager

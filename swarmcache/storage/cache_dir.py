@@ -33,7 +33,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum
 from itertools import chain
 from pathlib import Path
@@ -47,6 +47,7 @@ from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.fs.durability import Durability
+from swarmcache.fs.read_ahead import Extent, read_ahead
 from swarmcache.fs.user_tree import User, UserTree
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.records.table import CopyTable
@@ -545,17 +546,25 @@ class CacheDir:
         Raises LocalError if the disk fails.
         """
         found = self.index.find_all(version_ids)
-        files = [self._read_file(replica) for replica in found.values()]
-        return [file for file in files if file is not None]
+        # In the order of the request, which is usually the order in which they were written.
+        replicas = [found[key] for key in dict.fromkeys(version_ids) if key in found]
+        replicas = [replica for replica in replicas if _is_served_whole(replica)]
+
+        read_ahead([replica for replica in replicas if replica.stamp.size_bytes], self._opened)
+        return list(filter(None, map(self._read_file, replicas)))
+
+    @contextmanager
+    def _opened(self, replica: Replica) -> Iterator[Extent]:
+        """The extent of a whole replica. Raises OSError."""
+        fd = self._objects.open(replica.version_id)
+        try:
+            yield fd, 0, replica.stamp.size_bytes
+        finally:
+            os.close(fd)
 
     def _read_file(self, replica: Replica) -> SmallFile | None:
-        """Read a replica whole; None if it has several chunks or differs from its index row.
-
-        ``open_source`` handles those cases.
-        """
-        layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)
-        if layout.chunk_count != 1 or not replica.trusted:
-            return None
+        """Read a replica whole; None if it differs from its index row; see ``open_source``."""
+        size_bytes = replica.stamp.size_bytes
         manifest = self.manifest(replica.version_id)
         with disk_errors("read a replica"):
             try:
@@ -563,11 +572,11 @@ class CacheDir:
             except FileNotFoundError:
                 return None
             try:
-                data = os.read(fd, layout.size_bytes)
+                data = os.read(fd, size_bytes)
                 as_expected = Stamp.of(os.fstat(fd)) == replica.stamp
             finally:
                 os.close(fd)
-        if manifest is None or not as_expected or len(data) != layout.size_bytes:
+        if manifest is None or not as_expected or len(data) != size_bytes:
             return None
         return SmallFile(replica.version_id, manifest.digests[0], data)
 
@@ -695,3 +704,9 @@ def _read_only(file: SharedFile) -> SharedFile:
             return SharedFile(os.open(f"/proc/self/fd/{file.fd}", os.O_RDONLY | os.O_CLOEXEC))
     finally:
         file.release()
+
+
+def _is_served_whole(replica: Replica) -> bool:
+    """Whether ``read_files`` serves a replica: it is trusted, and a single chunk."""
+    layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)
+    return replica.trusted and layout.chunk_count == 1

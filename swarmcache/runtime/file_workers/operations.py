@@ -19,6 +19,7 @@ from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.confined import UNREACHABLE, link_descriptor, open_within
 from swarmcache.base.linux import O_TMPFILE
+from swarmcache.base.page_cache import request_pages
 from swarmcache.runtime.server_stat import refresh_attributes
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -129,6 +130,19 @@ def _read_source(
     return status.st_dev
 
 
+def request_copies(
+    directory_fd: int, _buffer: memoryview, files: list[tuple[bytes, int, int]], step_bytes: int
+) -> Iterator[None]:
+    """Start reading the files of a following ``read_copies`` into the page cache."""
+    for path, _, size_bytes in files:
+        fd = open_within(path, FILE, directory_fd)
+        try:
+            request_pages(fd, 0, size_bytes, step_bytes)
+        finally:
+            os.close(fd)
+        yield
+
+
 def read_copies(
     directory_fd: int, buffer: memoryview, files: list[tuple[bytes, int, int]]
 ) -> Iterator[bool]:
@@ -208,5 +222,6 @@ def _set_mode(fd: int, mode: int, unmasked: set[int]) -> None:
 
 
 BY_NAME: dict[str, Operation] = {
-    operation.__name__: operation for operation in (examine, read_sources, read_copies, create)
+    operation.__name__: operation
+    for operation in (examine, read_sources, request_copies, read_copies, create)
 }

@@ -33,8 +33,9 @@ from swarmcache.fs.disk_calls import (
     links_nameless_files_slowly,
     unlink_if_there,
 )
+from swarmcache.fs.read_ahead import Extent, queue_to_read
 from swarmcache.fs.user_tree import User, UserTree
-from swarmcache.runtime.file_workers.operations import FILE, create, read_copies
+from swarmcache.runtime.file_workers.operations import FILE, create, read_copies, request_copies
 from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.layout.cache_root import CacheRoot
 
@@ -186,7 +187,9 @@ class UserFiles:
         items = [(entry.name, offset, entry.size_bytes) for offset, entry in files]
         were_read = [False] * len(files)
         with _Ignoring(*UNREACHABLE):
-            slices = file_workers().run(read_copies, self.directory(top), items, buffer=buffer)
+            directory_fd = self.directory(top)
+            _read_ahead(directory_fd, items)
+            slices = file_workers().run(read_copies, directory_fd, items, buffer=buffer)
             were_read = list(chain.from_iterable(slices))
 
         for (offset, entry), was_read in zip(files, were_read, strict=True):
@@ -436,3 +439,20 @@ class _Ignoring:
 
     def __exit__(self, kind: object, error: object, traceback: object) -> bool:
         return isinstance(error, OSError) and error.errno in self._codes
+
+
+def _read_ahead(directory_fd: int, files: list[tuple[bytes, int, int]]) -> None:
+    """``read_ahead`` for the items of ``read_copies``, in a file worker if they are up."""
+
+    @contextmanager
+    def opened(file: tuple[bytes, int, int]) -> Iterator[Extent]:
+        path, _, size_bytes = file
+        fd = open_within(path, FILE, directory_fd)
+        try:
+            yield fd, 0, size_bytes
+        finally:
+            os.close(fd)
+
+    if queue := queue_to_read(files, opened):
+        with queue.lock, suppress(OSError):
+            list(file_workers().run(request_copies, directory_fd, files, queue.step_bytes))
