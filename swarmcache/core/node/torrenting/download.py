@@ -339,6 +339,10 @@ class Download:
         """Request the peer's rarest chunks until the stream has the peer's depth."""
         if not peer.source or peer.not_before_s > now_s:
             return []
+        offered = self._chunks.wanted(self.availability.picker.available)
+        if peer.streams > 1 and self._peer_picker.untried(offered, now_s):
+            return []  # so that a stream ends, and goes to that peer
+
         wanted = self._chunks.wanted(self.availability.picker.available & peer.mask)
         if wanted and not peer.near:
             wanted = self._peer_picker.wanted_elsewhere(wanted, now_s)

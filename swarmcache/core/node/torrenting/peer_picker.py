@@ -48,16 +48,30 @@ class PeerPicker:
     def pick(self, wanted: int, now_s: float) -> tuple[PeerView, int] | None:
         """The preferred peer or else the least loaded one, and the chunks that it may be asked for.
 
-        A peer that was busy and has not delivered yet ranks below the others.
+        A peer that was busy and has not delivered yet ranks below the others. An untried peer
+        ranks above a preferred one that still has a stream.
         """
         elsewhere = self.wanted_elsewhere(wanted, now_s)
         peer, self._preferred = self._preferred, None
+        if peer is not None and peer.streams:
+            peer = self.untried(wanted, now_s) or peer
         if peer is None or not peer.mask & (wanted if peer.near else elsewhere):
             usable = self.usable(wanted, elsewhere, now_s)
             if not usable:
                 return None
             peer = self._least_loaded(usable)
         return peer, wanted if peer.near else elsewhere
+
+    def untried(self, wanted: int, now_s: float) -> PeerView | None:
+        """A usable peer that has had no request yet, if there is one.
+
+        The first holder to announce gets all streams. Without this it would keep them, however
+        much faster another holder is.
+        """
+        if not any(peer.is_untried for peer in self._peers.values()):
+            return None
+        usable = self.usable(wanted, self.wanted_elsewhere(wanted, now_s), now_s)
+        return next((peer for peer in usable if peer.is_untried), None)
 
     def wanted_elsewhere(self, wanted: int, now_s: float) -> int:
         """The wanted chunks that no partner in this rack has or is fetching."""

@@ -64,3 +64,8 @@ class PeerView:
     announced: int = 0
     turns: int = ALL
     waiting_since_s: float = math.inf
+
+    @property
+    def is_untried(self) -> bool:
+        """It has had no request."""
+        return not (self.streams or self.responsive or self.error)

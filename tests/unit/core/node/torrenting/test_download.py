@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import Counter
 from random import Random
@@ -333,6 +334,31 @@ def test_a_slow_peer_is_not_preferred() -> None:
         slow_again += [node for _, node in asked(download, 10.0)] == [slow]
 
     assert slow_again < 25  # only at random, as one of five idle peers
+
+
+@pytest.mark.parametrize("turnaround_s", [0.0, 0.5], ids=["plain", "pipelined"])
+@pytest.mark.parametrize("seed", range(3))
+def test_most_chunks_come_from_the_faster_holder_even_if_it_announces_last(seed, turnaround_s):
+    chunk_s = {"a": 1.0, "b": 0.1}
+    download = fresh(200, seed=seed, peers="ab")
+    announce(download, "a", *range(200))
+    arrivals, free_s, delivered = [], Counter(), Counter()
+
+    def ask(now_s):
+        for request in download.requests(now_s, WINDOW):
+            node, stream = request.address.node, request.stream
+            free_s[stream] = max(free_s[stream], now_s) + chunk_s[node]
+            heapq.heappush(arrivals, (free_s[stream], request.chunk, node))
+
+    ask(0.0)
+    announce(download, "b", *range(200))
+    while not download.complete:
+        now_s, chunk, node = heapq.heappop(arrivals)
+        download.chunk_arrived(chunk, node, now_s, turnaround_s)
+        delivered[node] += 1
+        ask(now_s)
+
+    assert delivered["b"] > 2 * delivered["a"]
 
 
 def test_a_removed_or_distrusted_peer_gets_no_requests() -> None:
