@@ -20,6 +20,7 @@ from benchmarks.cases import (
     directories,
     directory_costs,
     directory_swarm,
+    disk_cost,
     encryption,
     hit,
     job_start,
@@ -74,6 +75,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "api": api.measure,
     "sizes": sizes.measure,
     "serial_cost": serial_cost.measure,
+    "disk_cost": disk_cost.measure,
     "round_trips": round_trips.measure,
     "cp_cephfs": cp_cephfs.measure,
     "compare_directory": compare_directory.measure,
@@ -100,6 +102,7 @@ FOR_ANY_INSTALLATION = (
     "listed_venv",
     "sizes",
     "serial_cost",
+    "disk_cost",
     "round_trips",
     "cp_cephfs",
     "run_few",
@@ -109,6 +112,7 @@ FOR_ANY_INSTALLATION = (
 CASES = (
     *SHAPES,
     *serial_cost.SHAPES,
+    *disk_cost.CASES,
     *compare_directory.CONDITIONS,
     *whole_job.JOBS,
     *round_trips.CASES,
@@ -205,7 +209,8 @@ def _parse() -> argparse.Namespace:
         choices=CASES,
         default=(),
         help="datasets of width, directory_swarm, tracker_restart and serial_cost;"
-        " conditions of compare_directory; jobs of whole_job; ways and states of round_trips",
+        " conditions of compare_directory; jobs of whole_job; ways and states of round_trips;"
+        " cases of disk_cost",
     )
     parser.add_argument(
         "--installation",

@@ -40,7 +40,7 @@ class SlowServer:
         self.backing, self.mount_point = directory / "backing", directory / "mount"
         self.backing.mkdir()
         self.mount_point.mkdir()
-        program = _compile(directory / "slowfs")
+        program = compile_fuse_program(directory / "slowfs")
         self._command = [str(program), str(self.backing), str(self.mount_point), str(latency_us)]
         if writable:
             self._command.append("rw")
@@ -99,12 +99,13 @@ class SlowServer:
         return total
 
 
-def _compile(program: Path) -> Path:
-    source = Path(__file__).with_name("slowfs.c")
+def compile_fuse_program(program: Path) -> Path:
+    """Build a program from the testbed's C file of the same name."""
+    source = Path(__file__).with_name(f"{program.name}.c")
     script = 'cc -O2 -o "$0" "$1" $(pkg-config --cflags --libs fuse3)'
     done = subprocess.run(["sh", "-c", script, program, source], capture_output=True, check=False)
     if done.returncode:
         raise SlowServerUnavailable(
-            "cannot build slowfs.c: it needs cc, pkg-config and libfuse3-dev"
+            f"cannot build {source.name}: it needs cc, pkg-config and libfuse3-dev"
         )
     return program

@@ -126,6 +126,11 @@ class Node:
         with Client(bytes(self.socket)) as client:
             return int(client.status()["node"]["read_bytes"])
 
+    def uploaded_bytes(self) -> int:
+        """What the node has sent to peers since it started."""
+        with Client(bytes(self.socket)) as client:
+            return int(client.status()["node"]["uploaded_bytes"])
+
     def wait_until_connected(self) -> None:
         """Poll until the daemon is connected to the tracker. Raises TimeoutError."""
         deadline_s = time.monotonic() + CONNECT_MAX_S
@@ -156,6 +161,7 @@ class LocalCluster:
     ``settings``: of ``[cache]``, such as ``{"max_usage": "1GiB"}``.
     ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
     ``file_server``: a local directory that counts as a file server's.
+    ``cache_dirs``: the caches that are elsewhere, by the node's number; set before entering.
     """
 
     def __init__(
@@ -172,6 +178,7 @@ class LocalCluster:
         self._encryption = encryption
         self._file_server_paths = [str(file_server)] if file_server else []
         self.nodes: list[Node] = []
+        self.cache_dirs: dict[int, Path] = {}
         self._settings = {"min_free": "0%", "max_usage": "100%", **(settings or {})}
         self._directory = directory
         self._node_count = nodes
@@ -220,7 +227,8 @@ class LocalCluster:
         place = self.place(number)
         place.mkdir(mode=0o700, exist_ok=True)
         socket = place / "run" / "daemon.sock"
-        places = ["--cache-dir", str(place / "cache"), "--socket", str(socket)]
+        cache_dir = self.cache_dirs.get(number, place / "cache")
+        places = ["--cache-dir", str(cache_dir), "--socket", str(socket)]
         daemon = ["daemon", *self._common, "--tracker", self._address, *places]
         return Node(self._run(started, f"node {number}", daemon), socket, self._client_command)
 
