@@ -169,6 +169,7 @@ def _import_everything():
     import swarmcache.cli
     import swarmcache.client.branches
     import swarmcache.client.bundle_get
+    import swarmcache.client.directories.agent
     import swarmcache.client.directory_options
     import swarmcache.client.lanes
     import swarmcache.commands.doctor.checks
