@@ -39,7 +39,6 @@ from swarmcache.storage.directories import single_files
 from swarmcache.storage.disk_set import OPEN_S, REOPEN_ATTEMPTS_MAX, DiskSet, wait_until_open
 from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.eviction.aliases import remove_dangling_aliases
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Surveyed
 from swarmcache.storage.layout.cache_places import check_places
 from swarmcache.storage.layout.chunk_sources import ChunkSource
@@ -652,10 +651,6 @@ class Cache:
         """
         more = self._disks.require(lambda disk: disk.retention.drop_unused(time.time(), now_s()))
         return any(list(more))
-
-    def remove_dangling_aliases(self) -> Iterator[None]:
-        """Sweep the users' directories, one directory or link per ``next``. Raises LocalError."""
-        return self._disks.chain(lambda disk: remove_dangling_aliases(disk.registry))
 
     @property
     def evictions(self) -> Evictions:

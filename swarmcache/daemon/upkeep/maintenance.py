@@ -22,6 +22,7 @@ from swarmcache.daemon.upkeep.shortages import Shortages
 from swarmcache.daemon.upkeep.spare_resources import release_when_due
 from swarmcache.disk import Partial, together
 from swarmcache.errors import LocalError
+from swarmcache.storage.eviction.aliases import remove_dangling_aliases
 from swarmcache.storage.eviction.retention import PASS_S
 
 log = logging.getLogger(__name__)
@@ -164,12 +165,17 @@ class Maintenance:
 
     async def _sweep_aliases(self) -> None:
         """Remove the aliases whose copies are gone: at the start, and then every ``PASS_S``."""
-        sweep = self._cache.remove_dangling_aliases()
+
+        def new_sweep() -> Iterator[None]:
+            disks = [disk for disk in self._cache.all_directories if not self._cache.lost(disk)]
+            return remove_dangling_aliases([disk.registry for disk in disks])
+
+        sweep = new_sweep()
         while True:
             advance = functools.partial(_advance, sweep)
             more = await self._attempt(advance, "cannot clean up the users' directories")
             if not more:
-                sweep = self._cache.remove_dangling_aliases()
+                sweep = new_sweep()
             await asyncio.sleep(SWEEP_PAUSE_S if more else PASS_S)
 
     async def _expire(self, interval_s: float) -> None:

@@ -11,11 +11,12 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from swarmcache.base.confined import UNREACHABLE, open_within, status_within
 from swarmcache.base.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX, OWN_DIRECTORY
+from swarmcache.errors import DiskFailed
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, disk_errors
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.registry import Registry
@@ -24,8 +25,18 @@ from swarmcache.storage.directories.registry import Registry
 _CHANGED_BY_USER = (*UNREACHABLE, errno.EBUSY, errno.EEXIST, errno.EINVAL, errno.ENOTEMPTY)
 
 
-def remove_dangling_aliases(disk: Registry) -> Iterator[None]:
-    """Sweep one cache directory. Each ``next`` handles one directory or link. Raises LocalError."""
+def remove_dangling_aliases(disks: Sequence[Registry]) -> Iterator[None]:
+    """Sweep the disks that work. Each ``next`` handles one directory or link. Raises LocalError."""
+    for disk in disks:
+        steps = _steps_on(disk)
+        with suppress(DiskFailed, StopIteration):
+            while True:
+                with disk.gate.visit():
+                    next(steps)
+                yield
+
+
+def _steps_on(disk: Registry) -> Iterator[None]:
     with disk_errors("remove dangling aliases"):
         for user in disk.replicas.tree.users():
             yield from _Sweep(disk, user).steps()

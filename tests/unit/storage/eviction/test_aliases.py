@@ -1,6 +1,7 @@
 """The sweep removes swarmcache's dangling aliases, and nothing else."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ import pytest
 from swarmcache.client.files import link_names
 from swarmcache.storage.eviction import aliases
 from tests.support.directory_caches import reopening
-from tests.support.disk_helpers import ME, a_file, publish
+from tests.support.disk_helpers import ME, a_file, open_cache, publish
 from tests.unit.storage.directories.test_directories import Link, Tree
 
 
@@ -29,7 +30,7 @@ def marked_link(path, target):
 
 
 def sweep(cache):
-    for _ in aliases.remove_dangling_aliases(cache.registry):
+    for _ in aliases.remove_dangling_aliases([cache.registry]):
         pass
 
 
@@ -86,9 +87,21 @@ def test_an_alias_that_is_renewed_during_the_sweep_stays(cache, top, copy, monke
     assert alias.samefile(copy)
 
 
+def test_the_sweep_passes_over_a_disk_that_hangs(cache, top, tmp_path):
+    alias = marked_link(top / "alias", top / "gone")
+    with closing(open_cache(tmp_path / "hung")) as hung:
+        publish(hung, *a_file(10))
+        untouched = marked_link(tmp_path / "hung/me/alias", tmp_path / "hung/me/gone")
+        hung.gate.shut_out("it hangs")
+
+        list(aliases.remove_dangling_aliases([hung.registry, cache.registry]))
+
+    assert untouched.is_symlink() and not alias.is_symlink()
+
+
 def test_the_sweep_goes_on_after_a_directory_has_vanished(cache, top):
     links = [marked_link(top / name / "alias", top / "gone") for name in "abc"]
-    steps = aliases.remove_dangling_aliases(cache.registry)
+    steps = aliases.remove_dangling_aliases([cache.registry])
     next(steps)
     links[1].unlink()
     links[1].parent.rmdir()
@@ -108,6 +121,6 @@ def test_a_copy_keeps_the_links_and_directories_that_it_has(tmp_path, selection,
         for name in ("a", "b", "listed/c"):
             marked_link(copy / name, copy / "gone")
 
-        list(cache.remove_dangling_aliases())
+        sweep(*cache.all_directories)
 
         assert sorted(os.listdir(copy)) == [*staying, "listed"]
