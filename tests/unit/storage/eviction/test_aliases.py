@@ -95,6 +95,7 @@ def test_the_sweep_passes_over_a_disk_that_hangs(cache, top, tmp_path):
         hung.gate.shut_out("it hangs")
 
         list(aliases.remove_dangling_aliases([hung.registry, cache.registry]))
+        hung.gate.open()
 
     assert untouched.is_symlink() and not alias.is_symlink()
 
