@@ -85,6 +85,8 @@ def test_each_large_file_of_an_unpinned_directory_gives_way(open_cache):
     cache = open_cache(room_mib=8, min_age_s=3600)
     pins = SitePins(lambda: cache.all_directories)
     unlisted = Tree("/nfs/release", {name: name.encode() * (3 << 20) for name in "ab"}).get(cache)
+    for name in (b"a", b"b"):  # a hit, which the index does not have yet
+        store(cache, b"/nfs/release/" + name, name * (3 << 20))
     pins.move(OWNER_MIN, bytes(unlisted), ME, from_server=True)
 
     pins.remove({OWNER_MIN})

@@ -12,6 +12,8 @@ from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.daemon_client import Client
+from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
+from swarmcache.daemon.handlers import replica_batch
 from swarmcache.daemon.handlers.replica_batch import ReplicaBatches, _File
 from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace
@@ -75,6 +77,24 @@ def test_each_file_of_a_batch_is_checked(clients, tmp_path, fault, position):
     assert kept.indexes == [index for index in range(3) if index != position]
     assert [answer.hit for answer in answers] == [index != position for index in range(3)]
     assert [Path(each).read_text() for each in answers] == [file.read_text() for file in files]
+
+
+def test_only_the_tiny_files_of_a_batch_are_read_and_all_are_closed(monkeypatch):
+    sizes = [0, 1, TINY_FILE_MAX_BYTES, TINY_FILE_MAX_BYTES + 1]
+    versions = [a_file(size_bytes)[0] for size_bytes in sizes]
+    claims = [(blake3(bytes(each.size_bytes)).digest(), each.mtime_ns) for each in versions]
+    closed = []
+    connection = SimpleNamespace(credentials=None, close_files_here=closed.extend)
+    monkeypatch.setattr(replica_batch, "side_by_side_as", lambda _, *loop: map(*loop))
+    monkeypatch.setattr(replica_batch, "written_version", lambda *_: versions.pop(0))
+    batches = ReplicaBatches(SimpleNamespace(examiner=None), None)
+
+    with open("/dev/zero", "rb") as zeros:
+        fds = [zeros.fileno()] * 2 * len(sizes)
+        files = batches._read_and_close(connection, OfferReplicas(claims), fds)
+
+    assert [len(file.data) for file in files] == sizes[1:3]
+    assert closed == fds
 
 
 def test_the_results_of_one_cp_share_requests_and_serve_a_peer(clients, tmp_path, monkeypatch):

@@ -1,0 +1,26 @@
+"""When the last check of a listed path spares a request its scan."""
+
+import pytest
+
+from swarmcache.core.site_list.events import PinnedCopy
+from swarmcache.core.site_list.path_state import PathState
+
+DIRECTORY = PinnedCopy(1, 1, 0, 0.0, root=b"/nfs/set")
+FILE = PinnedCopy(1, 1, 0, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("state", "max_stale_s", "is_confirmed"),
+    [
+        (PathState(copy=DIRECTORY, checked_s=90), 10, True),
+        (PathState(copy=DIRECTORY, checked_s=90), 9, False),
+        (PathState(copy=DIRECTORY, checked_s=100), 0, False),
+        (PathState(copy=DIRECTORY, checked_s=90, is_outdated=True), 10, False),
+        (PathState(copy=FILE, checked_s=90), 10, False),
+        (PathState(copy=None, checked_s=90), 10, False),
+    ],
+)
+def test_only_a_recent_check_of_a_current_directory_counts(state, max_stale_s, is_confirmed):
+    confirmation = state.confirmation(b"/nfs/set/part", max_stale_s, now_s=100)
+
+    assert (confirmation is not None) is is_confirmed
