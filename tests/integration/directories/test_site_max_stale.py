@@ -144,7 +144,9 @@ def test_a_job_with_two_nodes_scans(site, outdated):
 
     done = list_small(site, outdated, "--hosts=one,two")
 
-    assert "new" in done.stdout
+    # Two agents on one machine give the job the original, so only the copy shows the scan.
+    (copy,) = outdated.get(site.sources / "data/small")
+    assert b"new" in os.listdir(copy)
     assert "max_stale" not in done.stderr
 
 
