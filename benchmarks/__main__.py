@@ -92,6 +92,8 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "soak": soak.measure,
 }
 FOR_ANY_INSTALLATION = (
+    "swarm",
+    "pair",
     "compare_directory",
     "directory_swarm",
     "width",
@@ -111,7 +113,7 @@ FOR_ANY_INSTALLATION = (
 )
 CASES = (
     *SHAPES,
-    *serial_cost.SHAPES,
+    *serial_cost.CASES,
     *disk_cost.CASES,
     *compare_directory.CONDITIONS,
     *whole_job.JOBS,

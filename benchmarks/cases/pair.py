@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.tools import delayed_link
 from benchmarks.tools.delayed_link import Host, running
-from benchmarks.tools.local_cluster import children_cpu_s, console_script, run_timed
+from benchmarks.tools.local_cluster import children_cpu_s, run_timed
 from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread, in_turns
 from benchmarks.tools.used_memory import leave_memory
@@ -46,7 +46,7 @@ def measure(options: Options) -> list[Figure]:
     round_trips_ms = options.round_trips_ms or ROUND_TRIPS_MS[: 1 if options.quick else None]
     figures: list[Figure] = []
     with ExitStack() as stack:
-        pair = _Pair(stack, size_bytes)
+        pair = _Pair(stack, size_bytes, options.command)
         for round_trip_ms in round_trips_ms:
             with delayed_link.link(pair.holder, pair.receiver, round_trip_ms, pair.disk):
                 runs = in_turns(pair.get, pair.bare, options.choose_runs(RUNS))
@@ -71,14 +71,14 @@ def _figures(name: str, size_bytes: int, *ways: list[tuple[float, float]]) -> tu
 class _Pair:
     """A host with the tracker, a cached file and the baseline's server, and a host without."""
 
-    def __init__(self, stack: ExitStack, size_bytes: int) -> None:
+    def __init__(self, stack: ExitStack, size_bytes: int, command: Path) -> None:
         self.disk, self._memory = (
             Path(stack.enter_context(tempfile.TemporaryDirectory("", "swarmcache-pair-", parent)))
             for parent in (None, "/dev/shm")
         )
         self.holder = stack.enter_context(delayed_link.host("10.77.0.1"))
         self.receiver = stack.enter_context(delayed_link.host("10.77.0.2"))
-        self._script = console_script(self.disk)
+        self._script = command
         self._size_bytes = size_bytes
         self._file = self.disk / "file"
         with self._file.open("wb") as file:

@@ -23,7 +23,7 @@ enum { THREADS_MAX = 4096, CORES = 64, CLOCK_ROUNDS = 5, CLOCK_READS = 50 };
 
 /* Only the thread that has the GIL writes to it. Threads beyond the limit share slots. */
 static struct record {
-    int64_t parent, gil_ns, threads, thread_ns[THREADS_MAX];
+    int64_t parent, gil_ns, drops, threads, thread_ns[THREADS_MAX];
 } *record;
 
 static int (*real_signal)(pthread_cond_t *);
@@ -80,6 +80,7 @@ __attribute__((constructor)) static void begin(void) {
 static void on_drop(void) {
     int64_t now_ns = thread_time_ns();
     if (!own_ns) own_ns = &record->thread_ns[record->threads++ % THREADS_MAX];
+    record->drops++;
     record->gil_ns += now_ns - taken_at_ns - clock_cost_ns;
     *own_ns += now_ns - dropped_at_ns - 2 * clock_cost_ns;
     dropped_at_ns = now_ns;

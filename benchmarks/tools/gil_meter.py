@@ -43,15 +43,16 @@ for _ in range(3_000_000): pass
 print(os.getpid(), time.process_time())
 hashlib.pbkdf2_hmac("sha1", b"", b"", 400_000)
 """
-_HEADER = struct.Struct("3q")  # see ``struct record``
+_HEADER = struct.Struct("4q")  # see ``struct record``
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The CPU time of one process: with the GIL, and in each thread."""
+    """The CPU time of one process: with the GIL, and in each thread. ``drops``: of the GIL."""
 
     parent: int
     gil_s: float
+    drops: int
     threads_s: tuple[float, ...]
 
     @property
@@ -61,7 +62,7 @@ class Usage:
     def since(self, earlier: Usage) -> Usage:
         pairs = zip_longest(self.threads_s, earlier.threads_s, fillvalue=0.0)
         threads_s = tuple(now_s - before_s for now_s, before_s in pairs)
-        return Usage(self.parent, self.gil_s - earlier.gil_s, threads_s)
+        return Usage(self.parent, self.gil_s - earlier.gil_s, self.drops - earlier.drops, threads_s)
 
 
 def serial_s(usages: Mapping[int, Usage], pid: int) -> float:
@@ -133,6 +134,6 @@ class GilMeter:
 
 
 def _parse(record: bytes) -> Usage:
-    parent, gil_ns, threads = _HEADER.unpack_from(record)
+    parent, gil_ns, drops, threads = _HEADER.unpack_from(record)
     threads_ns = memoryview(record)[_HEADER.size :].cast("q")[:threads]
-    return Usage(parent, gil_ns / 1e9, tuple(each / 1e9 for each in threads_ns))
+    return Usage(parent, gil_ns / 1e9, drops, tuple(each / 1e9 for each in threads_ns))

@@ -148,10 +148,17 @@ class Node:
 
     def peak_rss_bytes(self) -> int:
         """The daemon's peak resident memory."""
+        return self._status_number("VmHWM") * 1024
+
+    def wake_ups(self) -> int:
+        """How often the thread of the event loop has slept, for an event or for the GIL."""
+        return self._status_number("voluntary_ctxt_switches")
+
+    def _status_number(self, wanted: str) -> int:
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             name, _, value = line.partition(":")
-            if name == "VmHWM":
-                return int(value.split()[0]) * 1024
+            if name == wanted:
+                return int(value.split()[0])
         raise ChildProcessError(f"a daemon has ended: {self.program.stderr_tail()}")
 
 
@@ -161,7 +168,9 @@ class LocalCluster:
     ``settings``: of ``[cache]``, such as ``{"max_usage": "1GiB"}``.
     ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
     ``file_server``: a local directory that counts as a file server's.
-    ``cache_dirs``: the caches that are elsewhere, by the node's number; set before entering.
+
+    Two attributes may be set before entering. ``cache_dirs``: the caches that are elsewhere, by the
+    node's number. ``server_command``: what runs the tracker and the daemons.
     """
 
     def __init__(
@@ -174,7 +183,7 @@ class LocalCluster:
         file_server: Path | None = None,
     ) -> None:
         self._client_command = command or console_script(directory)
-        self._server_command = (str(command),) if command else OWN_COMMAND
+        self.server_command: Sequence[str] = (str(command),) if command else OWN_COMMAND
         self._encryption = encryption
         self._file_server_paths = [str(file_server)] if file_server else []
         self.nodes: list[Node] = []
@@ -245,7 +254,7 @@ class LocalCluster:
         _end(node.program)
 
     def _run(self, started: ExitStack, name: str, arguments: list[str]) -> Program:
-        program = Program(name, arguments, os.environ, self._server_command)
+        program = Program(name, arguments, os.environ, self.server_command)
         started.callback(_end, program)
         return program
 
