@@ -21,6 +21,7 @@ from enum import Enum
 from functools import partial
 from typing import NamedTuple
 
+from swarmcache.base.common_start import common_start
 from swarmcache.base.copies import REPLACED_DIRECTORY, user_directory_of
 from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import RESULTS_DIRECTORY
@@ -404,7 +405,7 @@ def mark_unpacked(link_directory: bytes, copy: bytes) -> None:
 
 def shared_start(one: bytes, other: bytes) -> int:
     """How many bytes two names begin with alike."""
-    return len(os.path.commonprefix([one, other]))  # noqa: RUF071
+    return len(common_start([one, other]))
 
 
 def _is_reserved(path: bytes) -> bool:
