@@ -83,11 +83,10 @@ def _fail_to_load(error: ImportError) -> int:
     """Report an extension module that cannot be loaded, and return the exit code."""
     from swarmcache.base.console import EXIT_FAILED, report
 
-    for_root = " let no other account change its libraries," if os.geteuid() == 0 else ""
     report(
-        f"its Python cannot load {error.name} ({error}):{for_root} load that Python's module and"
-        " run 'swarmcache --version' once as the installation's owner, or install swarmcache with"
-        " a self-contained Python"
+        f"its Python cannot load {error.name} ({error}): load that Python's module and run"
+        " 'swarmcache --version' once as the installation's owner, or install swarmcache with a"
+        " self-contained Python"
     )
     return EXIT_FAILED
 

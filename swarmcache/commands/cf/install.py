@@ -79,11 +79,9 @@ from swarmcache.cli import run
 run()"""
 LIBRARIES = """\
 {save}
-    own={path} keeps=$LD_PRELOAD$LD_AUDIT{for_root}
-    [ -z "$keeps" ] && {all_exist} && LD_LIBRARY_PATH=
+    own={path}
+    [ -z "$LD_PRELOAD$LD_AUDIT" ] && {all_exist} && LD_LIBRARY_PATH=
     export LD_LIBRARY_PATH="$own${{own:+${{LD_LIBRARY_PATH:+:}}}}$LD_LIBRARY_PATH\""""
-FOR_ROOT = """
-    [ "$(id -u)" -gt 0 ] || {{ own={path}; keeps=yes; }}"""
 CFTOOLS = """\
 # {mark}
 # cf_exec marked the commands to skip at submission. swarmcache skips them without the mark.
@@ -150,17 +148,9 @@ def _library_commands() -> str:
     if libraries is None:
         return ""
 
-    for_root = ""
-    if libraries.foreign:
-        trusted = [each for each in libraries.path.split(":") if each not in libraries.foreign]
-        for_root = FOR_ROOT.format(path=shlex.quote(":".join(trusted)))
-
     tests = [f"[ -e {shlex.quote(path)} ]" for path in libraries.required]
     return LIBRARIES.format(
-        save=SAVE_COMMAND,
-        path=shlex.quote(libraries.path),
-        for_root=for_root,
-        all_exist=" && ".join(tests),
+        save=SAVE_COMMAND, path=shlex.quote(libraries.path), all_exist=" && ".join(tests)
     )
 
 
