@@ -17,8 +17,8 @@ _NOT_RECORDED = (
     " where other users can write; jobs must keep that Python's module loaded"
 )
 _FOREIGN = (
-    "has recorded libraries that another account can change, in {}; root will not load them. If"
-    " Python does not need them, remove them from LD_LIBRARY_PATH and run 'swarmcache --version'"
+    "its Python needs libraries that another account can change, in {}; that account can run code"
+    " as each user of this installation, also as root"
 )
 
 

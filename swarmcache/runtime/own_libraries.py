@@ -7,8 +7,8 @@ dynamic loader says which files it has loaded.
 The record's lines are the interpreter, ``Libraries.path``, and ``Libraries.required``.
 
 Invariant: a recorded directory or library has no writers but root and those of the installation,
-unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``. Root must not use
-such a directory, so ``bin/swarmcache`` repeats ``_foreign_writers`` each time that root starts it.
+unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``. Root avoids such
+a directory, so ``bin/swarmcache`` repeats ``_foreign_writers`` each time that root starts it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Libraries(NamedTuple):
     """``path``: the value of ``LD_LIBRARY_PATH`` that this Python needs; often empty.
 
     ``required``: what must exist on a node for that to be enough. ``foreign``: the directories of
-    ``path`` from which root loads nothing, because another account can change them.
+    ``path`` that another account can change.
     """
 
     path: str
@@ -61,15 +61,23 @@ class Libraries(NamedTuple):
 def find_libraries() -> Libraries | None:
     """The libraries with which this Python works; None if no candidate has them all.
 
-    The directories that Python was built with come first, because they depend on no job.
+    The directories that Python was built with come first, because they depend on no job. Those
+    that another account can change come last.
     """
-    built = _directories_of_build()
-    for candidate in (built, [*built, *own_path().split(":")]):
-        directories = [Path(each) for each in candidate if _PLAIN_PATH.fullmatch(each)]
-        libraries = _try(list(filter(_is_trusted, dict.fromkeys(directories))))
+    built = _trusted_among(_directories_of_build())
+    with_jobs = _trusted_among([*map(str, built), *own_path().split(":")])
+    without_foreign = tuple(each for each in with_jobs if not _foreign_writers(each))
+
+    for candidate in dict.fromkeys([built, without_foreign, with_jobs]):
+        libraries = _try(list(candidate))
         if libraries is not None:
             return libraries
     return None
+
+
+def _trusted_among(directories: list[str]) -> tuple[Path, ...]:
+    plain = [Path(each) for each in directories if _PLAIN_PATH.fullmatch(each)]
+    return tuple(filter(_is_trusted, dict.fromkeys(plain)))
 
 
 def write_record(record: str, libraries: Libraries) -> None:
@@ -150,7 +158,7 @@ def _is_trusted(path: Path) -> bool:
 
 
 def _is_foreign(library: Path) -> bool:
-    """Whether root refuses a library, for its own writers or those of its directory."""
+    """Whether another account can change a library, or its directory."""
     return bool(_foreign_writers(library) or _foreign_writers(library.parent))
 
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.cf import install as cf_install
-from swarmcache.runtime.own_libraries import Libraries
 from tests.integration.commands.test_launcher import install, write_program
 from tests.support.users import ANN, BEN
 
@@ -224,7 +222,7 @@ def give_away(site, what):
 @pytest.mark.parametrize(
     "what", ["library", "directory", "parent", "group", "anyone", "target of a link"]
 )
-def test_root_loads_no_recorded_library_that_another_account_can_change(
+def test_root_is_warned_of_a_needed_library_that_another_account_can_change(
     recorded, what, is_old_record
 ):
     if is_old_record:
@@ -234,13 +232,12 @@ def test_root_loads_no_recorded_library_that_another_account_can_change(
     for words in (["get", __file__], ["--version"]):
         done = recorded.call(*words)
 
-        assert done.returncode == 127
-        (line,) = done.stderr.splitlines()
-        assert f"root loads no library from {recorded.module}," in line
+        assert done.returncode == 0, done.stderr
+        assert done.stderr.count(f"from {recorded.module}, so another account can run code") == 1
 
 
 @pytest.mark.as_root
-def test_root_keeps_the_recorded_directories_of_the_installations_owner(site):
+def test_root_skips_another_accounts_directory_but_keeps_those_of_the_owner(site):
     record_as_in_0_8(site, site.other, site.module)  # the first has a wrong libpython
     for path in (site.root / "venv", site.record, site.module, *site.module.iterdir()):
         os.chown(path, ANN, -1)
@@ -249,6 +246,7 @@ def test_root_keeps_the_recorded_directories_of_the_installations_owner(site):
     done = site.call("get", __file__)
 
     assert done.returncode == 0, done.stderr
+    assert "another account" not in done.stderr
 
 
 @pytest.mark.as_root
@@ -256,19 +254,20 @@ def test_root_ignores_the_owner_of_a_library_that_its_python_does_not_load(recor
     (recorded.module / "libunused.so").touch()
     os.chown(recorded.module / "libunused.so", BEN, -1)
 
-    assert recorded.call("get", __file__).returncode == 0
+    done = recorded.call("get", __file__)
+
+    assert done.returncode == 0, done.stderr
+    assert "another account" not in done.stderr
 
 
-@pytest.mark.as_root
-def test_the_installed_cf_gives_root_no_directory_of_another_account(site, monkeypatch):
-    libraries = Libraries(f"{site.other}:{site.module}", [str(site.module)], [str(site.other)])
-    monkeypatch.setattr(cf_install, "find_libraries", lambda: libraries)
-    monkeypatch.setattr(sys, "executable", str(site.python))
-    cf_install.install(site.root)
+def test_a_directory_that_others_can_write_is_not_recorded_if_python_can_do_without(site):
+    shutil.copy(site.module / "libpython-module.so", site.other)
+    site.other.chmod(0o775)
 
-    done = site.call(__file__, program=site.root / "bin/cf")
+    done = site.call("--version", path=f"{site.other}:{site.module}")
 
-    assert done.stdout == f"{os.path.realpath(__file__)}\n", done.stderr
+    assert str(site.other) not in site.record.read_text()
+    assert "another account" not in done.stderr
 
 
 def test_a_python_that_cannot_start_gets_one_line_with_cause_and_fix(site):
