@@ -2,8 +2,8 @@
 
 The kernel's own read-ahead is 128 KiB per file by default. The reads of concurrent uploads would
 alternate in steps of that size, and a hard disk would seek for each. So an upload first queues all
-its reads, and then sends the data as it arrives. On a rotating disk, one upload at a time queues
-its reads. It does not wait for them meanwhile.
+its reads, and then sends the data as it arrives. On a slow disk, one upload at a time queues its
+reads. It does not wait for them meanwhile.
 
 Read-ahead is only advice. Errors are left to the read that follows.
 
@@ -16,30 +16,46 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
 from functools import cache
 from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
-from swarmcache.base.page_cache import is_in_memory, request_pages
+from swarmcache.base.page_cache import absent_pages, is_in_memory, request_pages
 
 Extent = tuple[int, int, int]  # a file descriptor, an offset and a length in bytes, not 0
 Part = TypeVar("Part")
+Opener = Callable[[Part], AbstractContextManager[Extent]]
 
 BLOCK_DEVICES = Path("/sys/dev/block")
 
 
-@dataclass(frozen=True, slots=True, eq=False)
 class DiskQueue:
     """The request queue of a block device.
 
-    ``lock``: held while an upload queues its reads. ``step_bytes``: the most that the kernel reads
-    ahead for one call.
+    ``step_bytes``: the most that the kernel reads ahead for one call.
     """
 
-    lock: AbstractContextManager[object]
-    step_bytes: int
+    def __init__(self, step_bytes: int, *, rotates: bool) -> None:
+        self.step_bytes = step_bytes
+        self._rotates = rotates
+        self._lags = True
+        self._lock = threading.Lock()
+
+    def turn(self) -> AbstractContextManager[object]:
+        """To be held while an upload queues its reads.
+
+        A fast disk reads faster than one thread can queue, so there all uploads queue at once.
+        """
+        return self._lock if self._rotates or self._lags else nullcontext()
+
+    def note_queued(self, first: Extent) -> None:
+        """An upload has queued all its reads. The disk lags if it has not delivered the first yet.
+
+        That also finds a hard disk which its controller does not report as rotating.
+        """
+        fd, offset_bytes, _ = first
+        self._lags = bool(absent_pages(fd, offset_bytes, 1))
 
 
 def queue_of(fd: int) -> DiskQueue | None:
@@ -69,45 +85,55 @@ def _queue_of_disk(disk: Path) -> DiskQueue:
         return int((disk / "queue" / name).read_text())
 
     step_kib = max(number("read_ahead_kb"), number("max_sectors_kb"))
-    lock = threading.Lock() if number("rotational") else nullcontext()
-    return DiskQueue(lock, 1024 * step_kib)
+    return DiskQueue(1024 * step_kib, rotates=bool(number("rotational")))
 
 
-def queue_to_read(
-    parts: Sequence[Part], opened: Callable[[Part], AbstractContextManager[Extent]]
-) -> DiskQueue | None:
-    """The disk that must be read for the first or the last part of an upload, if any.
+def read_ahead(
+    parts: Sequence[Part], opened: Opener[Part], request_all: Callable[[int], object] | None = None
+) -> None:
+    """Queue the reads for the parts of one upload, in order, unless they are in memory.
+
+    ``opened(part)`` gives the extent of a part, or raises OSError. ``request_all(step_bytes)``
+    queues the reads in another way, for parts that are all on one disk.
+    """
+    queue = _queue_to_read(parts, opened)
+    if queue is None:
+        return
+
+    with suppress(OSError):
+        if request_all is None:
+            _request_each(parts, opened)
+        else:
+            with queue.turn():
+                request_all(queue.step_bytes)
+
+        with opened(parts[0]) as first:
+            queue.note_queued(first)
+
+
+def _queue_to_read(parts: Sequence[Part], opened: Opener[Part]) -> DiskQueue | None:
+    """The disk that must be read for the first or the last part, if any.
 
     Asking about each of many small files would slow down the uploads from memory.
     """
-    for part in [*parts[:1], *parts[1:][-1:]]:
+    ends = parts if len(parts) <= 2 else (parts[0], parts[-1])
+    for part in ends:
         with suppress(OSError), opened(part) as extent:
             if not is_in_memory(*extent):
                 return queue_of(extent[0])
     return None
 
 
-def read_ahead(
-    parts: Sequence[Part], opened: Callable[[Part], AbstractContextManager[Extent]]
-) -> None:
-    """Queue the reads for the parts of one upload, in order, unless they are in memory.
-
-    ``opened(part)`` gives the extent of a part, or raises OSError.
-    """
-    if queue_to_read(parts, opened) is None:
-        return
-
-    with suppress(OSError):
-        for queue, extents in groupby(_extents(parts, opened), lambda extent: queue_of(extent[0])):
-            if queue is not None:
-                with queue.lock:
-                    for extent in extents:
-                        request_pages(*extent, queue.step_bytes)
+def _request_each(parts: Sequence[Part], opened: Opener[Part]) -> None:
+    """Queue the reads of each part, in a turn of the disk that has it."""
+    for queue, extents in groupby(_extents(parts, opened), lambda extent: queue_of(extent[0])):
+        if queue is not None:
+            with queue.turn():
+                for extent in extents:
+                    request_pages(*extent, queue.step_bytes)
 
 
-def _extents(
-    parts: Sequence[Part], opened: Callable[[Part], AbstractContextManager[Extent]]
-) -> Iterable[Extent]:
+def _extents(parts: Sequence[Part], opened: Opener[Part]) -> Iterable[Extent]:
     """The extent of each part, which stays open until the next is asked for."""
     for part in parts:
         with opened(part) as extent:

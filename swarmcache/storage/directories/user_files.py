@@ -33,7 +33,7 @@ from swarmcache.fs.disk_calls import (
     links_nameless_files_slowly,
     unlink_if_there,
 )
-from swarmcache.fs.read_ahead import Extent, queue_to_read
+from swarmcache.fs.read_ahead import Extent, read_ahead
 from swarmcache.fs.user_tree import User, UserTree
 from swarmcache.runtime.file_workers.operations import FILE, create, read_copies, request_copies
 from swarmcache.runtime.file_workers.pool import file_workers
@@ -453,6 +453,7 @@ def _read_ahead(directory_fd: int, files: list[tuple[bytes, int, int]]) -> None:
         finally:
             os.close(fd)
 
-    if queue := queue_to_read(files, opened):
-        with queue.lock, suppress(OSError):
-            list(file_workers().run(request_copies, directory_fd, files, queue.step_bytes))
+    def request_all(step_bytes: int) -> None:
+        list(file_workers().run(request_copies, directory_fd, files, step_bytes))
+
+    read_ahead(files, opened, request_all)

@@ -2,7 +2,6 @@
 
 import mmap
 import os
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
@@ -23,8 +22,9 @@ def advice(monkeypatch):
     """The ranges that the kernel is asked for. Odd descriptors are in memory, and each hundred
     descriptors are on one rotating disk."""
     asked = []
-    queues = [DiskQueue(threading.Lock(), 4 * PAGE) for _ in range(2)]
+    queues = [DiskQueue(4 * PAGE, rotates=True) for _ in range(2)]
     monkeypatch.setattr(module, "is_in_memory", lambda fd, *_: fd % 2 == 1)
+    monkeypatch.setattr(module, "absent_pages", lambda *_: [])
     monkeypatch.setattr(module, "queue_of", lambda fd: queues[fd // 100])
     monkeypatch.setattr(os, "posix_fadvise", lambda *call: asked.append(call[:3]))
     return asked
@@ -55,7 +55,7 @@ def test_nothing_is_asked_for_if_both_ends_are_in_memory(advice, fds, is_read):
 
 
 def test_a_disk_that_hangs_delays_only_its_own_cold_uploads(advice):
-    with ThreadPoolExecutor(2) as threads, module.queue_of(0).lock:
+    with ThreadPoolExecutor(2) as threads, module.queue_of(0).turn():
         # This upload passes the sound disk before it gets to the one that hangs.
         delayed = threads.submit(read_ahead, [(100, 0, PAGE), (0, 0, PAGE)], nullcontext)
         for fd in (102, 1):
@@ -97,13 +97,19 @@ def describe_disk(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("rotational", [0, 1])
-def test_uploads_take_turns_only_on_a_rotating_disk(tmp_path, describe_disk, rotational):
+@pytest.mark.parametrize("lags", [False, True])
+def test_uploads_take_turns_only_on_a_disk_that_rotates_or_lags(
+    tmp_path, describe_disk, monkeypatch, rotational, lags
+):
+    monkeypatch.setattr(module, "is_in_memory", lambda *_: False)
+    monkeypatch.setattr(module, "absent_pages", lambda *_: [(0, PAGE)] * lags)
     describe_disk(read_ahead_kb=128, max_sectors_kb=1280, rotational=rotational)
 
     with (tmp_path / "file").open("wb") as file:
+        read_ahead([(file.fileno(), 0, PAGE)], nullcontext)
         queue = queue_of(file.fileno())
 
-    assert isinstance(queue.lock, nullcontext) != rotational
+    assert isinstance(queue.turn(), nullcontext) != (rotational or lags)
     assert queue.step_bytes == 1280 * 1024
 
 
