@@ -90,15 +90,15 @@ def _queue_of_disk(disk: Path) -> DiskQueue:
 
 def read_ahead(
     parts: Sequence[Part], opened: Opener[Part], request_all: Callable[[int], object] | None = None
-) -> None:
-    """Queue the reads for the parts of one upload, in order, unless they are in memory.
+) -> bool:
+    """Queue the reads for the parts of one upload, in order. Returns False if none is needed.
 
     ``opened(part)`` gives the extent of a part, or raises OSError. ``request_all(step_bytes)``
     queues the reads in another way, for parts that are all on one disk.
     """
     queue = _queue_to_read(parts, opened)
     if queue is None:
-        return
+        return False
 
     with suppress(OSError):
         if request_all is None:
@@ -109,6 +109,7 @@ def read_ahead(
 
         with opened(parts[0]) as first:
             queue.note_queued(first)
+    return True
 
 
 def _queue_to_read(parts: Sequence[Part], opened: Opener[Part]) -> DiskQueue | None:

@@ -501,10 +501,10 @@ class ChunkServer:
             request.version_id,
             source.layout.run_bytes(request.chunk, request.count),
         )
-        connection.send_header(OK, length, socket.MSG_MORE)
         offset = source.layout.offset_bytes(request.chunk)
         try:
             read_range_ahead(source, offset, length)
+            connection.send_header(OK, length, socket.MSG_MORE)
             if (records := connection.records) is None:
                 self._send_plain(connection.sock, source, offset, offset + length)
             else:

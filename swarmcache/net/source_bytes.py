@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Protocol
 
 from swarmcache.chunks import ChunkLayout
@@ -30,7 +30,11 @@ class ChunkSource(Protocol):
 
 
 def read_range_ahead(source: ChunkSource, offset_bytes: int, size_bytes: int) -> None:
-    """Queue the disk reads for a range that is about to be sent. Raises EOFError."""
+    """Queue the disk reads for a range that is about to be sent, and wait for the first.
+
+    The receiver sizes its spans by the time from a response's header to its last byte. If that
+    included the wait for a busy disk, it would ask for short spans, each with such a wait.
+    """
     extents: list[Extent] = []
     end = offset_bytes + size_bytes
     while offset_bytes < end:
@@ -41,10 +45,13 @@ def read_range_ahead(source: ChunkSource, offset_bytes: int, size_bytes: int) ->
         else:
             following_bytes = len(view)
         if following_bytes == 0:
-            raise EOFError
+            return  # truncated, which the send reports
         offset_bytes += following_bytes
 
-    read_ahead(extents, nullcontext)
+    if read_ahead(extents, nullcontext):
+        fd, at_bytes, _ = extents[0]
+        with suppress(OSError):  # which the send reports
+            os.pread(fd, 1, at_bytes)
 
 
 def _in_memory(source: ChunkSource, offset_bytes: int) -> memoryview | None:

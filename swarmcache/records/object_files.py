@@ -13,8 +13,8 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.ids import Digest, VersionId
 from swarmcache.base.linux import O_PATH
@@ -24,6 +24,7 @@ from swarmcache.errors import LocalError
 from swarmcache.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
 from swarmcache.fs.process_scan import FileId
 from swarmcache.fs.quiet_read import digest_quietly, open_quietly
+from swarmcache.fs.read_ahead import Extent, read_ahead
 from swarmcache.records.manifest_files import SUFFIX, decode_manifest, manifest_in
 
 # Counted against ``max_usage`` for each copy: the file, its manifest and one directory.
@@ -162,6 +163,19 @@ class ObjectFiles:
         Raises OSError; FileNotFoundError also while it is being evicted.
         """
         return open_quietly(object_name(version_id), self.fd)
+
+    def read_ahead(self, version_ids: Iterable[VersionId], suffix: str = "") -> None:
+        """Queue the reads of whole objects, or with ``SUFFIX`` of their manifests. Never fails."""
+
+        @contextmanager
+        def opened(version_id: VersionId) -> Iterator[Extent]:
+            fd = open_quietly(object_name(version_id) + suffix, self.fd)
+            try:
+                yield fd, 0, max(os.fstat(fd).st_size, 1)
+            finally:
+                os.close(fd)
+
+        read_ahead(list(version_ids), opened)
 
     def open_in(self, stack: ExitStack, version_id: VersionId) -> tuple[int, Stamp | None]:
         """``open`` for the lifetime of ``stack``; (-1, None) if it is missing. Raises OSError."""

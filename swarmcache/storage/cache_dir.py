@@ -33,7 +33,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from enum import Enum
 from itertools import chain
 from pathlib import Path
@@ -47,9 +47,9 @@ from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.fs.durability import Durability
-from swarmcache.fs.read_ahead import Extent, read_ahead
 from swarmcache.fs.user_tree import User, UserTree
 from swarmcache.protocol.control import DiskStatus, ReplicaPlace
+from swarmcache.records.manifest_files import SUFFIX
 from swarmcache.records.table import CopyTable
 from swarmcache.storage.cache_listing import CacheListing
 from swarmcache.storage.directories.registry import Registry
@@ -550,17 +550,9 @@ class CacheDir:
         replicas = [found[key] for key in dict.fromkeys(version_ids) if key in found]
         replicas = [replica for replica in replicas if _is_served_whole(replica)]
 
-        read_ahead([replica for replica in replicas if replica.stamp.size_bytes], self._opened)
+        self._objects.read_ahead((replica.version_id for replica in replicas), SUFFIX)
+        self._objects.read_ahead(each.version_id for each in replicas if each.stamp.size_bytes)
         return list(filter(None, map(self._read_file, replicas)))
-
-    @contextmanager
-    def _opened(self, replica: Replica) -> Iterator[Extent]:
-        """The extent of a whole replica. Raises OSError."""
-        fd = self._objects.open(replica.version_id)
-        try:
-            yield fd, 0, replica.stamp.size_bytes
-        finally:
-            os.close(fd)
 
     def _read_file(self, replica: Replica) -> SmallFile | None:
         """Read a replica whole; None if it differs from its index row; see ``open_source``."""

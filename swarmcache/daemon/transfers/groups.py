@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial as bind
 
@@ -29,8 +30,9 @@ from swarmcache.daemon.sources.reader import Source, SourceAccess
 from swarmcache.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource, User
-from swarmcache.errors import LocalError, SourceChanged, SourceFailed
+from swarmcache.errors import DiskFailed, LocalError, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
+from swarmcache.records.manifest_files import SUFFIX
 from swarmcache.storage.downloads.group_files import (
     GroupFiles,
     GroupSource,
@@ -304,9 +306,7 @@ class GroupTransfers:
         """
         if (member_ids := self._offered.get(version_id)) is not None:
             try:
-                found = await self._context.on_all_disks(
-                    GroupFiles.of_replicas, member_ids, self._cache.manifest
-                )
+                found = await self._context.on_all_disks(self._describe, member_ids)
             except LocalError as error:
                 log.error("cannot read a manifest: %s", error)
             else:
@@ -318,6 +318,14 @@ class GroupTransfers:
             digests = tuple(digest for _, digest in sorted(files.digests.items()))
             loaded = events.ManifestLoaded(version_id, digests, files.layout.chunk_size_bytes)
         self._submit(loaded)
+
+    def _describe(self, member_ids: Sequence[VersionId]) -> GroupFiles | None:
+        """``GroupFiles.of_replicas``, which waits only once for a busy disk. Runs in a thread."""
+        for disk in self._cache.trees.disks():
+            with suppress(DiskFailed), disk.gate.visit():
+                listed = disk.replicas.index.listed_among(member_ids)
+                disk.replicas.objects.read_ahead(filter(listed.__contains__, member_ids), SUFFIX)
+        return GroupFiles.of_replicas(member_ids, self._cache.manifest)
 
 
 def _fragments_to_read(layout: GroupLayout, first: int, count: int) -> list[Fragment]:

@@ -26,6 +26,7 @@ INPUTS = {
     "packs": (240, 100 * KIB),
     "batch": (400, 20 * KIB),
     "busy-file": (1, 16 * MIB),
+    "busy-group": (60, 300 * KIB),
     "busy-packs": (120, 100 * KIB),
 }
 
@@ -99,7 +100,7 @@ def test_the_disk_seeks_once_per_request_and_reads_each_byte_once(site, name, se
     assert files * size_bytes <= work.read_bytes <= files * size_bytes + 2 * MIB
 
 
-@pytest.mark.parametrize("name", ["busy-file", "busy-packs"])
+@pytest.mark.parametrize("name", ["busy-file", "busy-group", "busy-packs"])
 def test_a_peer_gets_its_copy_from_a_holder_whose_job_keeps_the_disk_busy(site, name):
     impatient = site.start(name, settings='[cache]\nmin_free = "1MiB"\n')
     site.disk.drop_pages()
