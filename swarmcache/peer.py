@@ -216,6 +216,9 @@ class Daemon:
         def on_slot_free(peer: bytes, version_id: VersionId) -> None:
             self._context.submit(events.UploadSlotFree(version_id, peer.decode(errors="replace")))
 
+        def on_delayed(peer: bytes, version_id: VersionId) -> None:
+            self._context.submit(events.UploadDelayed(version_id, peer.decode(errors="replace")))
+
         self._chunk_server = ChunkServer(
             self._keyring,
             lambda version_id: self._router.serving(version_id).open_source(version_id),
@@ -225,6 +228,7 @@ class Daemon:
             on_uploaded=on_uploaded,
             on_unreadable=on_unreadable,
             on_slot_free=on_slot_free,
+            on_delayed=on_delayed,
         )
         data_port = await self._chunk_server.start(listen.host, port + 1 if listen.port else 0)
         stack.push_async_callback(self._chunk_server.stop)
@@ -267,7 +271,7 @@ class Daemon:
     def _build_parts(self, reader: SourceReader, stack: AsyncExitStack) -> None:
         """Create the transfers, the maintenance, and the links to peers and the tracker."""
         context = self._context
-        io = ChunkIO(context, reader)
+        io = self._io = ChunkIO(context, reader)
         self._files = FileTransfers(context, io)
         self._groups = GroupTransfers(context, self._files, io)
         self._packs = PackTransfers(context, self._files, io)
@@ -415,6 +419,8 @@ class Daemon:
                 self._router.carry_out(effect)
             case events.FetchFiles():
                 self._files.fetch_batch(effect)
+            case events.KeepWaiting():
+                self._io.keep_waiting(effect)
             case events.DetachReader():
                 self._groups.detach(effect)
             case events.KeepGroup(packs=True):

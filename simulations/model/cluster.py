@@ -61,6 +61,7 @@ from swarmcache.core.node.events import (
     ForgetGroup,
     HangUp,
     KeepGroup,
+    KeepWaiting,
     LoadManifest,
     NodeEffect,
     PeerMessage,
@@ -285,7 +286,7 @@ class Cluster(Runtime):
                 node.distrusted.add(effect.node)
             case WarnUnreachable() | WarnHung():
                 pass
-            case SendToPeer() | AnswerStatus():
+            case SendToPeer() | AnswerStatus() | KeepWaiting():
                 raise SimulationFailed(f"{node.name} emitted an unexpected {effect}")
             case AnswerSlot() | AnswerNoSlot():
                 self.writers.notify(node, effect)

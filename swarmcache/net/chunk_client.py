@@ -14,7 +14,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -54,6 +54,8 @@ from swarmcache.runtime.executor import SHUTDOWN_S, BulkheadPool
 # Receiving is the serial part of a stream. It is one of three passes over the data, of which
 # hashing and writing are the slower ones, so further threads would only wait.
 THREADS_PER_STREAM_MAX = 4
+
+_StreamKey = tuple[tuple[str, int], VersionId, int]  # the peer, and the number of the stream
 
 
 def threads_per_stream(cores: int, streams: int) -> int:
@@ -203,11 +205,13 @@ class _Stream:
     """A pipeline, and what the threads that serve it share.
 
     ``fetches``: those that no thread has taken yet. ``turn``: held while receiving.
+    ``timeout``: that of the latest response to be awaited.
     """
 
     pipeline: _Pipeline
     fetches: deque[_Fetch] = field(default_factory=deque)
     turn: threading.Lock = field(default_factory=threading.Lock)
+    timeout: Timeout | None = None
 
 
 class ChunkFetcher:
@@ -231,7 +235,7 @@ class ChunkFetcher:
         threads_max = STREAMS_MAX * threads
         self._threads = BulkheadPool("fetch", threads_max, threads, idle_max=threads_max)
         # A stream exists for as long as a call in the thread pool refers to it.
-        self._streams: WeakValueDictionary[Hashable, _Stream] = WeakValueDictionary()
+        self._streams: WeakValueDictionary[_StreamKey, _Stream] = WeakValueDictionary()
 
     def fetch(
         self,
@@ -280,6 +284,12 @@ class ChunkFetcher:
         except NoThread as error:
             _skip_last(stream, str(error)).set_exception(error)
         return fetch.future
+
+    def keep_waiting(self, peer: tuple[str, int], version_id: VersionId) -> None:
+        """Restart the stall timeouts of the fetches from a peer. Call it like ``fetch``."""
+        for (*target, _), stream in list(self._streams.items()):
+            if target == [peer, version_id] and stream.timeout is not None:
+                stream.timeout.extend(0.0)
 
     def fetch_files(
         self,
@@ -352,6 +362,7 @@ class ChunkFetcher:
                     stream.pipeline.skip(str(error))
                     raise
                 timeout = Timeout(fetch.deadline_s, fetch.stall_s, fetch.on_progress)
+                stream.timeout = timeout
                 round_trip_s = stream.pipeline.receive(timeout, read)
 
             received_s = time.monotonic()

@@ -83,7 +83,7 @@ class Timeout:
             self._on_progress()
 
     def extend(self, waited_s: float) -> None:
-        """Discount time spent waiting for this node's own rate limit."""
+        """Restart the stall timeout, and move the deadline by a wait that is this node's own."""
         self._moved_at_s = time.monotonic()
         self._deadline_at_s += waited_s
 

@@ -16,6 +16,7 @@ import asyncio
 import errno
 import fcntl
 import logging
+import math
 import os
 import select
 import socket
@@ -32,7 +33,12 @@ from swarmcache.base.linux import TCP_NOTSENT_LOWAT, TCP_USER_TIMEOUT
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import DIGEST_BYTES, SmallFile
 from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
-from swarmcache.core.node.torrenting.upload_slots import Upload, UploadSlots, idle_after_s
+from swarmcache.core.node.torrenting.upload_slots import (
+    DELAYED_S,
+    Upload,
+    UploadSlots,
+    idle_after_s,
+)
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
@@ -137,6 +143,7 @@ class _Inbound:
         self._keyring = keyring
         self.keys: SessionKeys | Records | None = None
         self.timer: asyncio.TimerHandle | None = None
+        self.upload: Upload | None = None  # the latest
         self._received = b""
         self._announced: tuple[VersionId, int] | None = (
             None  # digest and count of the ids that follow
@@ -198,6 +205,8 @@ class _Inbound:
 
     def send_header(self, status: int, length: int, flags: int) -> None:
         assert self.keys is not None, "answers come after the handshake"
+        if self.upload is not None:
+            self.upload.unanswered_since_s = math.inf
         self.send_small(self.keys.seal(RESPONSE.pack(status, length)), flags)
 
     def send_small(self, frame: bytes, flags: int) -> None:
@@ -253,8 +262,8 @@ class ChunkServer:
     the cached single-chunk files among them. ``on_uploaded(version_id, size_bytes, peer_identity)``
     follows each response, and ``on_unreadable(version_id)`` a disk read error.
 
-    ``on_slot_free(peer_identity, version_id)`` unchokes a peer. It runs in the event loop, where
-    all methods must be called.
+    ``on_slot_free(peer_identity, version_id)`` unchokes a peer, and ``on_delayed`` tells it to keep
+    waiting. These two run in the event loop, where all methods must be called.
     """
 
     def __init__(
@@ -268,6 +277,7 @@ class ChunkServer:
         on_uploaded: Callable[[VersionId, int, bytes], None],
         on_unreadable: Callable[[VersionId], None],
         on_slot_free: Callable[[bytes, VersionId], None],
+        on_delayed: Callable[[bytes, VersionId], None],
     ) -> None:
         assert uploads_max > 0, "a server needs a thread"
         if upload_rate_max_bytes_per_s is not None:
@@ -280,6 +290,8 @@ class ChunkServer:
         self._on_uploaded = on_uploaded
         self._on_unreadable = on_unreadable
         self._on_slot_free = on_slot_free
+        self._on_delayed = on_delayed
+        self._delay_timer: asyncio.TimerHandle | None = None  # runs while there are uploads
         self._slots = UploadSlots(uploads_max)
         self._expected = _Expected()
         self._rate = RateLimit(upload_rate_max_bytes_per_s)
@@ -307,6 +319,8 @@ class ChunkServer:
         for connection in [*self._unauthenticated, *self._idle]:
             self._close(connection)
         self._rate.stop()
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()
         for connection in self._busy:
             shut_down(connection.sock)
         await asyncio.to_thread(self._threads.shutdown)
@@ -382,7 +396,7 @@ class ChunkServer:
             request = connection.next_request()
             if request is None:
                 return
-            upload = _upload(request)
+            upload = connection.upload = _upload(connection, request)
             if not (self._admit(upload) and self._begin(connection, upload, request)):
                 connection.send_header(BUSY, 0, socket.MSG_DONTWAIT)
                 if isinstance(request, ChunkRequest):
@@ -418,7 +432,16 @@ class ChunkServer:
             connection.timer.cancel()  # it is not idle while a thread serves it
         self._busy[connection] = future
         future.add_done_callback(lambda future: self._served(connection, upload, future))
+        if self._delay_timer is None:
+            self._delay_timer = self._loop.call_later(DELAYED_S, self._report_delays)
         return True
+
+    def _report_delays(self) -> None:
+        for identity, version_id in self._slots.delayed(time.monotonic()):
+            self._on_delayed(identity, version_id)
+        self._delay_timer = None
+        if self._busy:
+            self._delay_timer = self._loop.call_later(DELAYED_S, self._report_delays)
 
     def _served(self, connection: _Inbound, upload: Upload, future: asyncio.Future[bool]) -> None:
         """Take a connection back from its thread, and offer the free slot to choked peers."""
@@ -470,9 +493,10 @@ class ChunkServer:
                     ):
                         request = connection.next_request()
                     if request is not None:
-                        following = _upload(request)
+                        following = _upload(connection, request)
                         upload.version_id = following.version_id
                         upload.held_chunks = following.held_chunks
+                        upload.unanswered_since_s = following.unanswered_since_s
         except (OSError, RemoteError) as error:
             _log.debug("an upload ended: %s", error)
             return False
@@ -583,7 +607,10 @@ def _unacknowledged_bytes(sock: socket.socket) -> int:
         return 0
 
 
-def _upload(request: ChunkRequest | FilesRequest) -> Upload:
+def _upload(connection: _Inbound, request: ChunkRequest | FilesRequest) -> Upload:
+    """The upload for a request that has just arrived."""
     if isinstance(request, ChunkRequest):
-        return Upload(request.version_id, request.held_chunks)
-    return Upload(request.batch_id, 0)
+        version_id, held_chunks = request.version_id, request.held_chunks
+    else:
+        version_id, held_chunks = request.batch_id, 0
+    return Upload(version_id, held_chunks, connection.identity, time.monotonic())

@@ -717,6 +717,7 @@ class Have(Message, tag="have", omit_defaults=True):
       before. (It sends no ``Gone`` to peers that sent one.)
     * ``spans``: the sender's data port serves several chunks in one request.
     * ``unchoke``: the sender has refused a request of the receiver, and now has a free upload slot.
+    * ``delayed``: the receiver's request, or the upload slot for it, waits for the sender's disk.
     """
 
     version_id: WireVersionId
@@ -729,6 +730,7 @@ class Have(Message, tag="have", omit_defaults=True):
     first: bool = False
     spans: bool = msgspec.field(default=False, name="runs")
     unchoke: bool = False
+    delayed: bool = False
 
 
 class Gone(Message, tag="gone"):

@@ -381,6 +381,13 @@ class UploadSlotFree(Struct):
     node: str
 
 
+class UploadDelayed(Struct):
+    """A request of ``node``, or the upload slot for it, waits for this node's disk."""
+
+    version_id: VersionId
+    node: str
+
+
 class PeerUnreachable(Struct):
     """The chunk request was refused, reset, stalled or missed its deadline."""
 
@@ -553,6 +560,7 @@ NodeEvent: TypeAlias = (
     | ChunkAbsent
     | PeerBusy
     | UploadSlotFree
+    | UploadDelayed
     | PeerUnreachable
     | SpanProgressed
     | FilesArrived
@@ -597,6 +605,13 @@ class HangUp(Struct):
     """Close the control connection with this peer. No ``PeerLost`` follows."""
 
     node: str
+
+
+class KeepWaiting(Struct):
+    """Restart the stall timeouts of the requests to this peer. Their deadlines stay."""
+
+    version_id: VersionId
+    address: NodeAddress
 
 
 class ReserveSpace(Struct):
@@ -889,4 +904,5 @@ NodeEffect: TypeAlias = (
     | KeepGroup
     | ForgetGroup
     | WarnHung
+    | KeepWaiting
 )

@@ -174,12 +174,18 @@ class Fetching:
         if self.joined:
             self.membership = Membership.WAITING_FOR_SLOT if waiting else Membership.JOINED
 
-    def receiving_from(self, node: str, now_s: float) -> None:
-        """A peer is slow but sends. That is progress, unless its requests keep failing."""
+    def receiving_from(self, node: str, now_s: float) -> bool:
+        """A peer is slow, but sends or waits for its disk. Returns whether that counts as progress.
+
+        It does not if the peer's requests keep failing.
+        """
         peer = self.download.peers.get(node) if self.download is not None else None
-        if peer is not None and not peer.error:
-            self.progress_at_s = now_s
-            self.postpone_reachability_check(now_s)
+        if peer is None or peer.error:
+            return False
+
+        self.progress_at_s = now_s
+        self.postpone_reachability_check(now_s)
+        return True
 
     def retry(self, now_s: float) -> Fetching:
         """A new attempt after a disk error. It takes over the waiting requests."""

@@ -130,7 +130,11 @@ class NodeState:
             case ev.TimePassed():
                 self._handle_time(now_s, effects)
             case ev.UploadSlotFree():
-                self.torrents.unchoke(event.node, event.version_id, effects)
+                notice = control.Have(event.version_id, [], b"", unchoke=True)
+                self.torrents.notify(event.node, notice, effects)
+            case ev.UploadDelayed():
+                notice = control.Have(event.version_id, [], b"", delayed=True)
+                self.torrents.notify(event.node, notice, effects)
             case ev.ReaderDetached():
                 if (lease := self.leases.detach(event.lease_id)) is not None:
                     self._downloads.end_io(lease.version_id, effects)
@@ -341,6 +345,8 @@ class NodeState:
                 if message.unchoke:
                     download.peer_unchoked(node)
                     self._downloads.advance(version_id, now_s, effects)
+                if message.delayed and self._fetching[version_id].receiving_from(node, now_s):
+                    effects.append(ev.KeepWaiting(version_id, download.peers[node].address))
                 if message.complete:
                     download.availability.mark_complete(node)
                 if message.coming is not None:

@@ -150,11 +150,11 @@ class Torrents:
             self._greet(partner, version_id, now_s, effects)
         return fetching.download
 
-    def unchoke(self, node: str, version_id: VersionId, effects: list[NodeEffect]) -> None:
-        """Tell a refused partner of a free upload slot, if both are still in the torrent."""
+    def notify(self, node: str, notice: Have, effects: list[NodeEffect]) -> None:
+        """Send a partner a notice about its request, if both are still in the torrent."""
         partner = self._partners.get(node)
-        if partner is not None and partner.up and version_id in partner.versions:
-            effects.append(SendToPeer(node, Have(version_id, [], b"", unchoke=True)))
+        if partner is not None and partner.up and notice.version_id in partner.versions:
+            effects.append(SendToPeer(node, notice))
 
     def part(self, node: str, version_id: VersionId, now_s: float) -> None:
         """Remove a partner from one torrent."""

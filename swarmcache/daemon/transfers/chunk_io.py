@@ -119,6 +119,10 @@ class ChunkIO:
             lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, future)
         )
 
+    def keep_waiting(self, effect: events.KeepWaiting) -> None:
+        peer = (_host_of(effect.address.node), effect.address.data_port)
+        self._fetcher.keep_waiting(peer, effect.version_id)
+
     def _chunk_ended(self, effect: events.FetchChunk, future: Future[Timing]) -> None:
         """Turn the outcome of a fetch into events for the state machine."""
         if future.cancelled():

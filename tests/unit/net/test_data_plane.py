@@ -24,6 +24,7 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
+from swarmcache.core.node.torrenting import upload_slots
 from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
 from swarmcache.errors import (
     ChunkAbsent,
@@ -36,7 +37,7 @@ from swarmcache.errors import (
 from swarmcache.net import chunk_server
 from swarmcache.net.buffer_pool import IDLE_MAX_BYTES, BufferPool
 from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, threads_per_stream
-from swarmcache.net.chunk_connections import Connection
+from swarmcache.net.chunk_connections import Connection, Timeout
 from swarmcache.net.chunk_server import ChunkServer
 from swarmcache.net.rate_limit import RATE_PIECE_MIN_BYTES, RateLimit
 from swarmcache.protocol.auth import (
@@ -106,6 +107,7 @@ async def serving(
     uploaded: list[tuple[bytes, int, bytes]] | None = None,
     unreadable: list[bytes] | None = None,
     on_slot_free: Callable[[bytes, bytes], None] = lambda peer, version_id: None,
+    on_delayed: Callable[[bytes, bytes], None] = lambda peer, version_id: None,
 ) -> AsyncIterator[tuple[str, int]]:
     server = ChunkServer(
         keyring,
@@ -116,6 +118,7 @@ async def serving(
         on_uploaded=lambda *what: None if uploaded is None else uploaded.append(what),
         on_unreadable=lambda what: None if unreadable is None else unreadable.append(what),
         on_slot_free=on_slot_free,
+        on_delayed=on_delayed,
     )
     port = await server.start("127.0.0.1", 0)
     try:
@@ -610,6 +613,29 @@ async def test_a_refused_peer_is_unchoked_when_the_slot_is_idle(path, monkeypatc
             await served
 
             assert await asyncio.wait_for(unchoked.get(), 20) == (b"node-1", VERSION)
+
+
+async def test_a_receiver_is_told_to_keep_waiting_for_a_slow_disk(path, monkeypatch):
+    resume, delayed, restarts = threading.Event(), asyncio.Queue(), []
+    monkeypatch.setattr(upload_slots, "DELAYED_MAX_S", 600)
+
+    async with serving(
+        lambda _: resume.wait(60) and Source(path, LAYOUT),
+        on_delayed=lambda *what: delayed.put_nowait(what),
+    ) as peer:
+        with fetching() as fetcher:
+            served = asyncio.wrap_future(fetch(fetcher, peer, deadline_s=60, stall_s=60))
+            for _ in range(2):
+                assert await asyncio.wait_for(delayed.get(), 20) == (b"node-1", VERSION)
+
+            with monkeypatch.context() as patch:
+                patch.setattr(Timeout, "extend", lambda _, by_s: restarts.append(by_s))
+                fetcher.keep_waiting(peer, bytes(32))
+                fetcher.keep_waiting(peer, VERSION)
+            resume.set()
+
+            assert await served == CHUNK_BYTES
+            assert restarts == [0.0]
 
 
 async def test_a_low_rate_limit_reduces_the_upload_slots(

@@ -15,11 +15,15 @@ the next free slot, and that slot's previous receiver asks another peer.
 A refused receiver is *choked*, as in BitTorrent. It is *unchoked*, and may ask again, when a slot
 has stayed free for longer than its last receiver needs to send another request.
 
+An upload is *delayed* if its response has not begun in time, which a busy disk causes. Its receiver
+and the choked ones are told so repeatedly, or they would take this node for dead.
+
 Invariant: at most ``uploads_max`` requests are served, and at most ``WAITING_MAX`` wait.
 """
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from swarmcache.base.ids import VersionId
@@ -36,6 +40,8 @@ IDLE_FRACTION = 0.25
 IDLE_MIN_S = 0.002
 IDLE_MAX_S = 0.1
 CHOKED_MAX = 256  # a receiver that is forgotten asks again when it has no other source
+DELAYED_S = 0.5  # also the interval of the notices; a quarter of a request's stall timeout
+DELAYED_MAX_S = 10.0  # after that the disk may hang, and the receiver had better go elsewhere
 
 
 def idle_after_s(upload_s: float) -> float:
@@ -45,10 +51,15 @@ def idle_after_s(upload_s: float) -> float:
 
 @dataclass(slots=True, eq=False)
 class Upload:
-    """A receiver that is served or waits. ``held_chunks``: as of its last request."""
+    """A receiver that is served or waits. ``held_chunks``: as of its last request.
+
+    ``unanswered_since_s``: when the request came whose response has not begun; infinite if none.
+    """
 
     version_id: VersionId
     held_chunks: int
+    receiver: bytes = b""
+    unanswered_since_s: float = math.inf
 
 
 class UploadSlots:
@@ -104,6 +115,15 @@ class UploadSlots:
         choked = list(self._choked)
         self._choked.clear()
         return choked
+
+    def delayed(self, now_s: float) -> list[tuple[bytes, VersionId]]:
+        """The receivers to tell of a delay, each with its file version."""
+        receivers = {
+            (upload.receiver, upload.version_id): None
+            for upload in self._uploads
+            if DELAYED_S <= now_s - upload.unanswered_since_s < DELAYED_MAX_S
+        }
+        return list(receivers | self._choked) if receivers else []
 
     def _may_wait(self, upload: Upload) -> bool:
         """Whether a receiver lags behind another of the same file, or is the only one for it."""

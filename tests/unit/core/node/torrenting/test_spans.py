@@ -7,7 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, chunks_in, range_mask
-from swarmcache.core.node.events import AnswerOriginal, SpanProgressed
+from swarmcache.core.node.events import (
+    AnswerOriginal,
+    KeepWaiting,
+    PeerMessage,
+    SendToPeer,
+    SpanProgressed,
+    UploadDelayed,
+)
 from swarmcache.core.node.torrenting.endgame import HEDGE_MIN_S
 from swarmcache.core.node.torrenting.spans import (
     SPAN_MAX_BYTES,
@@ -18,6 +25,7 @@ from swarmcache.core.node.torrenting.spans import (
     span_length,
 )
 from swarmcache.net.chunk_connections import Timeout
+from swarmcache.protocol.control import Have
 from tests.unit.core.node.test_state import LOWER, Bench, of, version
 from tests.unit.core.node.torrenting.test_download import CHUNK_BYTES, WINDOW, fresh, right
 
@@ -175,6 +183,22 @@ def test_bytes_from_a_peer_that_has_failed_are_no_progress():
     bench.wait_until(bench.now_s + 4)
     bench.apply(SpanProgressed(file.version_id, LOWER.node))
     assert of(AnswerOriginal, bench.wait_until(bench.now_s + 1.1))
+
+
+@pytest.mark.parametrize("error", ["", "too slow"])
+def test_a_peer_that_waits_for_its_disk_keeps_the_job_waiting_unless_it_has_failed(error):
+    bench, file = Bench(), version()
+    bench.begin(file)
+    bench.meet(LOWER, file)
+    bench.state.fetching(file.version_id).download.peers[LOWER.node].error = error
+
+    (sent,) = of(SendToPeer, bench.apply(UploadDelayed(file.version_id, LOWER.node)))
+    assert sent == SendToPeer(LOWER.node, Have(file.version_id, [], b"", delayed=True))
+
+    bench.wait_until(bench.now_s + 4)
+    waits = of(KeepWaiting, bench.apply(PeerMessage(LOWER.node, sent.message)))
+    assert waits == ([] if error else [KeepWaiting(file.version_id, LOWER)])
+    assert bool(of(AnswerOriginal, bench.wait_until(bench.now_s + 4))) == bool(error)
 
 
 def test_a_few_bytes_are_progress():

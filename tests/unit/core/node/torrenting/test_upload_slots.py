@@ -6,6 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.core.node.torrenting.upload_slots import (
+    DELAYED_MAX_S,
+    DELAYED_S,
     LAG_CHUNKS,
     WAITING_MAX,
     Upload,
@@ -111,3 +113,13 @@ def test_the_limit_holds_and_a_free_slot_is_never_refused(
             slots.leave(inside.pop(number % len(inside)))
         slots.check()
         assert slots.waiting == (len(inside) > uploads_max)
+
+
+def test_a_delay_is_reported_to_its_receiver_and_the_choked_until_the_disk_may_hang():
+    slots = full(1)
+    assert slots.admit(Upload(B, 0, b"waiting", unanswered_since_s=0.0))
+    slots.choke(b"refused", A)
+
+    assert not slots.delayed(DELAYED_S / 2)
+    assert slots.delayed(DELAYED_S) == [(b"waiting", B), (b"refused", A)]
+    assert not slots.delayed(DELAYED_MAX_S)
