@@ -1064,6 +1064,7 @@ def test_without_acls_only_the_daemons_own_user_is_served(root: Path) -> None:
         import sys
         sys.path.insert(0, sys.argv[1])
         from tests.support.disk_helpers import *
+        from tests.support.users import ANN
         from swarmcache.storage.layout.cache_root import open_cache_root
         from swarmcache.fs.user_tree import UserTree
         path, fd = open_cache_root(sys.argv[2])

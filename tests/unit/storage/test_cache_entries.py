@@ -231,13 +231,14 @@ def test_unlinking_an_unverified_replica_leaves_it_unverified(cache: CacheDir, r
 def test_a_kill_during_an_unlink_does_not_lose_the_file(root: Path, last: str) -> None:
     script = f"""
         version, data = a_file(10)
-        publish(cache, version, data, ANN, BEN)
+        ann, ben = User({ANN.uid}, "ann"), User({BEN.uid}, "ben")
+        publish(cache, version, data, ann, ben)
         whole = cache.index.{last}
         def once(*arguments):
             whole(*arguments)
             die()
         cache.index.{last} = once
-        cache.remove(version.version_id, ANN)
+        cache.remove(version.version_id, ann)
     """
     killed(root, script)
 
