@@ -42,6 +42,7 @@ SOME_MODULES = (
 
 
 @pytest.mark.mypyc
+@pytest.mark.timeout(900)  # the compiler needs a minute of CPU time, and shares its core in CI
 @pytest.mark.slow
 def test_a_compiled_simulation_has_the_same_trace(tmp_path: Path) -> None:
     if problem := compiled.missing():
