@@ -46,3 +46,11 @@ def test_nothing_is_replaced_beside_or_above_a_gap():
     copies = {path: late(1, replaces=True) for path in (b"/d/a", b"/d/e/a", b"/d/f/a")}
 
     assert left_out(copies, set(), {b"/d/e/gap": 2}) == {b"/d/a", b"/d/e/a", b"/d/e/gap"}
+
+
+def test_each_gap_and_each_directory_above_it_counts():
+    copies = {b"/d/e/a": late(1, replaces=True), b"/d/f/a": late(1, replaces=True)}
+    markers = {b"/d/f/g/marker": late(3, marker=True), b"/d/marker": late(3, marker=True)}
+    gaps = {b"/d/e/gap": 2, b"/d/f/g/gap": 2}
+
+    assert left_out(copies | markers, set(), gaps) == {*copies, *markers, *gaps}

@@ -24,3 +24,12 @@ def test_only_a_recent_check_of_a_current_directory_counts(state, max_stale_s, i
     confirmation = state.confirmation(b"/nfs/set/part", max_stale_s, now_s=100)
 
     assert (confirmation is not None) is is_confirmed
+
+
+@pytest.mark.parametrize("copy", [None, FILE])
+def test_a_prefetch_concerns_only_a_directory_that_has_a_copy(copy):
+    state = PathState(copy=copy)
+
+    state.note_prefetch(b"/nfs/set", now_s=100)
+
+    assert state == PathState(copy=copy)
