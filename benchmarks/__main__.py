@@ -196,7 +196,13 @@ def _parse() -> argparse.Namespace:
         default=(),
         help="of the links; of the operations of run_images, second_job and round_trips",
     )
-    parser.add_argument("--tools", nargs="+", choices=TOOLS, default=(), help="tools of compare")
+    parser.add_argument(
+        "--tools",
+        nargs="+",
+        choices=TOOLS,
+        default=(),
+        help=f"of compare; default: {' '.join(compare.USUAL_TOOLS)}",
+    )
     parser.add_argument(
         "--file-sizes",
         type=parse_size,

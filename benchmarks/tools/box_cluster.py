@@ -54,11 +54,15 @@ def delayed_box(
             yield box
 
 
-def start_swarmcache(box: Box, command: Path | None = None) -> Cluster:
-    """Start the tracker and the daemons with default settings, and wait until all are connected."""
+def start_swarmcache(box: Box, command: Path | None = None, nodes: Sequence[Host] = ()) -> Cluster:
+    """Start the tracker and the daemons with default settings, and wait until all are connected.
+
+    Without ``nodes``, each node of the box gets a daemon.
+    """
+    nodes = nodes or box.nodes
     cluster = Cluster(box, forked=False, installed=command)
-    cluster.start()
-    for node in box.nodes:
+    cluster.start(nodes)
+    for node in nodes:
         wait_until(partial(_is_connected, cluster, node), START_MAX_S, f"{node.name} to connect")
     return cluster
 

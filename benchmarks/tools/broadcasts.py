@@ -50,7 +50,7 @@ def by_tar(box: Box, dataset: Dataset) -> Broadcast:
     for copy in copies:
         copy.mkdir()
 
-    stages = start_pipeline(box, dataset.path)
+    stages = start_pipeline(box.nodes, dataset.path)
     broadcast = _measure(box, dataset, stages, lambda: stages[0].signal(signal.SIGUSR1))
 
     for copy in copies:

@@ -1,4 +1,4 @@
-"""The ways to put one file on every node of a box: swarmcache and its alternatives.
+"""The ways to put one file on several nodes of a box: swarmcache and its alternatives.
 
 Servers, allocations and torrent files are prepared before the clock starts.
 """
@@ -9,9 +9,9 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -22,6 +22,7 @@ from benchmarks.tools.box_cluster import (
     start_swarmcache,
     wait_for_all,
 )
+from benchmarks.tools.stopwatch import Stopwatch, Timing
 from testbed import slurm
 from testbed.box import Argument, Box, Gate, Host, Process, wait_until
 
@@ -31,17 +32,16 @@ PAYLOAD_SHARE = 1448 / 1514
 
 
 class Tool(ABC):
-    """``programs`` must be installed. A ``slow`` tool takes several times the link's time."""
+    """A way to put a file on ``nodes``. Its ``programs`` must be installed."""
 
     programs: ClassVar[tuple[str, ...]] = ()
-    slow: ClassVar[bool] = False
 
-    def __init__(self, box: Box) -> None:
-        self.box = box
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        self.box, self.nodes = box, nodes
 
     @abstractmethod
-    def distribute(self, file: Path) -> float:
-        """Copy ``file`` to all nodes; return the seconds until the last one has it."""
+    def distribute(self, file: Path) -> Timing:
+        """Copy ``file`` to the nodes, and time that until the last one has it."""
 
     def server_bytes(self, file: Path) -> float:
         """The file bytes that the file server sent during ``distribute``."""
@@ -49,7 +49,7 @@ class Tool(ABC):
 
     def check_and_remove(self, file: Path) -> None:
         """Compare each node's copy with ``file`` and delete it."""
-        for node in self.box.nodes:
+        for node in self.nodes:
             copy = from_outside(node, LOCAL / file.name)
             check_copy(copy, file)
             copy.unlink()
@@ -58,44 +58,44 @@ class Tool(ABC):
 class Swarmcache(Tool):
     """``swarmcache get`` on each node."""
 
-    def __init__(self, box: Box) -> None:
-        super().__init__(box)
-        self._cluster = start_swarmcache(box)
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        super().__init__(box, nodes)
+        self._cluster = start_swarmcache(box, nodes=nodes)
         self._copies: list[Path] = []
 
-    def distribute(self, file: Path) -> float:
+    def distribute(self, file: Path) -> Timing:
         with Gate(self.box.directory) as gate:
-            gets = [self._cluster.get(node, file, gate=gate) for node in self.box.nodes]
-            began_s = gate.open(gets)
+            gets = [self._cluster.get(node, file, gate=gate) for node in self.nodes]
+            stopwatch = Stopwatch(gate.open(gets))
             wait_for_all(gets)
-            elapsed_s = time.monotonic() - began_s
+            timing = stopwatch.stop()
         self._copies = [self._cluster.paths(get, 0)[0] for get in gets]
-        return elapsed_s
+        return timing
 
     def check_and_remove(self, file: Path) -> None:
         for copy in self._copies:
             check_copy(copy, file)
-        wait_for_all([self._cluster.command(node, "rm", file) for node in self.box.nodes])
+        wait_for_all([self._cluster.command(node, "rm", file) for node in self.nodes])
 
 
 class Pipeline(Tool):
     """The first node reads the mount, and each node forwards to the next (``pipeline.py``)."""
 
-    def distribute(self, file: Path) -> float:
-        stages = start_pipeline(self.box, file)
-        began_s = time.monotonic()
+    def distribute(self, file: Path) -> Timing:
+        stages = start_pipeline(self.nodes, file)
+        stopwatch = Stopwatch()
         stages[0].signal(signal.SIGUSR1)
         wait_for_all(stages)
-        return time.monotonic() - began_s
+        return stopwatch.stop()
 
 
-def start_pipeline(box: Box, source: Path) -> list[Process]:
+def start_pipeline(nodes: Sequence[Host], source: Path) -> list[Process]:
     """Start a stage on each node, to copy ``source`` into LOCAL. The first waits for SIGUSR1."""
     script = Path(__file__).with_name("pipeline.py")
     stages: list[Process] = []
     next_host = "-"
-    for node in reversed(box.nodes):
-        origin = source if node is box.nodes[0] else "-"
+    for node in reversed(nodes):
+        origin = source if node is nodes[0] else "-"
         stage = node.start([sys.executable, "-IS", script, origin, LOCAL / source.name, next_host])
         stage.wait_for_stderr("stage ready", START_MAX_S)
         stages.insert(0, stage)
@@ -122,20 +122,20 @@ class MpiBcast(Tool):
         "orte_leave_session_attached": "1",
     }
 
-    def __init__(self, box: Box) -> None:
-        super().__init__(box)
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        super().__init__(box, nodes)
         program = box.directory / "bcast"
         source = Path(__file__).with_name("bcast.c")
         subprocess.run(["mpicc", "-O2", "-o", program, source], check=True)
         agent = box.directory / "agent"
         agent.write_text(f'#!/bin/sh\nhost=$1; shift; echo "$*" >"{box.directory}/$host.fifo"\n')
         agent.chmod(0o755)
-        for node in box.nodes:
+        for node in nodes:
             node.run(["cp", program, agent, LOCAL])  # the box's directory may be noexec
             os.mkfifo(box.directory / f"{node.name}.fifo")
 
-    def distribute(self, file: Path) -> float:
-        box, (first, *others) = self.box, self.box.nodes
+    def distribute(self, file: Path) -> Timing:
+        box, (first, *others) = self.box, self.nodes
         env = {"TMPDIR": str(LOCAL)}
         processes = [
             node.start(["sh", box.directory / f"{node.name}.fifo"], env=env) for node in others
@@ -143,8 +143,9 @@ class MpiBcast(Tool):
         parameters = {**self._PARAMETERS, "plm_rsh_agent": f"{LOCAL}/agent"}
         command: list[Argument] = ["mpirun", "--allow-run-as-root", "--bind-to", "none"]
         command += [word for each in parameters.items() for word in ("--mca", *each)]
-        command += ["--host", ",".join(node.name for node in box.nodes)]
+        command += ["--host", ",".join(node.name for node in self.nodes)]
         command += [LOCAL / "bcast", file, LOCAL / file.name]
+        stopwatch = Stopwatch()
         processes.append(mpirun := first.start(command, env=env))
 
         def ended() -> bool:
@@ -153,20 +154,18 @@ class MpiBcast(Tool):
             return all(each.returncode == 0 for each in processes)
 
         wait_until(ended, TRANSFER_MAX_S, "mpirun")
-        return float(mpirun.stdout)
+        return replace(stopwatch.stop(), elapsed_s=float(mpirun.stdout))  # without MPI's start
 
 
 class Cp(Tool):
-    """``cp`` from the mount on each node."""
+    """No cache: ``cp`` from the mount on each node."""
 
-    slow = True
-
-    def distribute(self, file: Path) -> float:
+    def distribute(self, file: Path) -> Timing:
         with Gate(self.box.directory) as gate:
-            copies = [node.start(["cp", file, LOCAL], gate=gate) for node in self.box.nodes]
-            began_s = gate.open(copies)
+            copies = [node.start(["cp", file, LOCAL], gate=gate) for node in self.nodes]
+            stopwatch = Stopwatch(gate.open(copies))
             wait_for_all(copies)
-            return time.monotonic() - began_s
+            return stopwatch.stop()
 
 
 class Rsync(Tool):
@@ -176,26 +175,25 @@ class Rsync(Tool):
     """
 
     programs = ("rsync",)
-    slow = True
     _COMMAND = ("rsync", "--whole-file", "--inplace")
 
-    def __init__(self, box: Box) -> None:
-        super().__init__(box)
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        super().__init__(box, nodes)
         config = box.directory / "rsyncd.conf"
         config.write_text(f"use chroot = no\nreverse lookup = no\n[local]\npath = {LOCAL}\n")
-        for node in box.nodes:
+        for node in nodes:
             daemon = ["rsync", "--daemon", "--no-detach", "--log-file=/run/rsyncd.log"]
             node.start([*daemon, f"--config={config}", f"--address={node.address}"])
 
         def listening() -> bool:
-            lists = [box.head.run(["rsync", f"{n.address}::"], check=False) for n in box.nodes]
+            lists = [box.head.run(["rsync", f"{n.address}::"], check=False) for n in nodes]
             return not any(each.returncode for each in lists)
 
         wait_until(listening, START_MAX_S, "the rsync daemons")
 
-    def distribute(self, file: Path) -> float:
-        nodes = self.box.nodes
-        began_s = time.monotonic()
+    def distribute(self, file: Path) -> Timing:
+        nodes = self.nodes
+        stopwatch = Stopwatch()
         wait_for_all([nodes[0].start([*self._COMMAND, file, LOCAL])])
         done = 1
         while done < len(nodes):
@@ -205,7 +203,7 @@ class Rsync(Tool):
             ]
             wait_for_all(copies)
             done *= 2
-        return time.monotonic() - began_s
+        return stopwatch.stop()
 
 
 class Aria2(Tool):
@@ -224,15 +222,15 @@ class Aria2(Tool):
         *("--seed-ratio=0", "--file-allocation=none"),
     )
 
-    def __init__(self, box: Box) -> None:
-        super().__init__(box)
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        super().__init__(box, nodes)
         script = Path(__file__).with_name("torrent_tracker.py")
         address = (box.head.address, str(self._TRACKER_PORT))
         self._tracker = box.head.start([sys.executable, "-IS", script, *address])
         self._tracker.wait_for_stderr("tracker ready", START_MAX_S)
         self._link_bytes = 0
 
-    def distribute(self, file: Path) -> float:
+    def distribute(self, file: Path) -> Timing:
         box, torrent = self.box, self._make_torrent(file)
         announced = self._tracker.stderr.count("event=started")
         seed = box.fs.start([*self._COMMAND, "--bt-seed-unverified", "-d", file.parent, torrent])
@@ -244,19 +242,19 @@ class Aria2(Tool):
         hook = "--on-bt-download-complete=/bin/echo"
         command: list[Argument] = [*self._COMMAND, "--quiet", hook, "-d", LOCAL, torrent]
         with Gate(box.directory) as gate:
-            peers = [node.start(command, gate=gate) for node in box.nodes]
-            began_s = gate.open(peers)
+            peers = [node.start(command, gate=gate) for node in self.nodes]
+            stopwatch = Stopwatch(gate.open(peers))
             wait_until(
                 lambda: all(peer.stdout or peer.returncode is not None for peer in peers),
                 TRANSFER_MAX_S,
                 "aria2",
                 pause_max_s=0.01,
             )
-            elapsed_s = time.monotonic() - began_s
+            timing = stopwatch.stop()
         self._link_bytes = box.fs.bytes_sent() - before_bytes
-        for host, process in zip([box.fs, *box.nodes], [seed, *peers], strict=True):
+        for host, process in zip([box.fs, *self.nodes], [seed, *peers], strict=True):
             host.kill(process)
-        return elapsed_s
+        return timing
 
     def server_bytes(self, file: Path) -> float:
         """Estimated from the link's counter, because the seed does not use the mount."""
@@ -272,25 +270,24 @@ class Aria2(Tool):
 
 
 class Sbcast(Tool):
-    """Slurm's ``sbcast`` from the first node of a job that has all nodes."""
+    """Slurm's ``sbcast`` from the first node of a job that has the nodes."""
 
     programs = (*slurm.PROGRAMS, "sbcast")
-    slow = True
     OPTIONS = ("--fanout=2", "--size=256k")  # 1.6 times as fast as the defaults on 8 nodes
 
-    def __init__(self, box: Box) -> None:
-        super().__init__(box)
+    def __init__(self, box: Box, nodes: Sequence[Host]) -> None:
+        super().__init__(box, nodes)
         self._slurm = slurm.Slurm(box, {node.name: 1 for node in box.nodes}, "/bin/true")
-        nodes = f"--nodes={len(box.nodes)}"
-        self._job = self._slurm.sbatch(box.head, nodes, "--time=0", "--wrap", "sleep infinity")
+        where = [f"--nodes={len(nodes)}", f"--nodelist={','.join(node.name for node in nodes)}"]
+        self._job = self._slurm.sbatch(box.head, *where, "--time=0", "--wrap", "sleep infinity")
         wait_until(lambda: self._slurm.jobs()[self._job][0] == "RUNNING", START_MAX_S, "the job")
 
-    def distribute(self, file: Path) -> float:
+    def distribute(self, file: Path) -> Timing:
         command: list[Argument] = ["sbcast", f"--jobid={self._job}", *self.OPTIONS]
         command += [file, LOCAL / file.name]
-        began_s = time.monotonic()
-        wait_for_all([self.box.nodes[0].start(command, env=self._slurm.env, uid=slurm.UID)])
-        return time.monotonic() - began_s
+        stopwatch = Stopwatch()
+        wait_for_all([self.nodes[0].start(command, env=self._slurm.env, uid=slurm.UID)])
+        return stopwatch.stop()
 
 
 def from_outside(host: Host, path: Path) -> Path:

@@ -55,7 +55,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("cp_cephfs", 1, marks=pytest.mark.box),
         pytest.param("run_images --round-trip-ms 0.5", 4, marks=pytest.mark.box),
         pytest.param("run_few run_million", 7, marks=pytest.mark.box),
-        pytest.param("compare --tools swarmcache pipeline cp", 6, marks=pytest.mark.box),
+        pytest.param("compare --tools swarmcache pipeline cp", 15, marks=pytest.mark.box),
         pytest.param("compare_directory --cases slow_node", 4, marks=pytest.mark.box),
         pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
         ("width --cases small_files", 4),

@@ -1,0 +1,45 @@
+"""Elapsed time, together with the load of this machine's cores meanwhile."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+_IDLE_COLUMNS, _COUNTED_COLUMNS = slice(3, 5), slice(0, 8)  # see proc(5); the rest is counted twice
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """A measured period. ``ended_s`` is in seconds since the epoch."""
+
+    elapsed_s: float
+    ended_s: float
+    cores_busy_percent: float
+
+
+class Stopwatch:
+    """Measures from ``began_s`` of ``time.monotonic``, which is now or a moment ago."""
+
+    def __init__(self, began_s: float | None = None) -> None:
+        self._began_s = time.monotonic() if began_s is None else began_s
+        self._cpu_times = _cpu_times()
+
+    def stop(self) -> Timing:
+        """The period until now."""
+        elapsed_s = time.monotonic() - self._began_s
+        return Timing(elapsed_s, time.time(), busy_percent(self._cpu_times, _cpu_times()))
+
+
+def busy_percent(before: str, after: str) -> float:
+    """The mean load of all cores between two readings of the first line of /proc/stat."""
+    columns = zip(before.split()[1:], after.split()[1:], strict=True)
+    ticks = [int(end) - int(start) for start, end in columns]
+
+    all_ticks = sum(ticks[_COUNTED_COLUMNS])
+    busy_ticks = all_ticks - sum(ticks[_IDLE_COLUMNS])
+    return 100 * busy_ticks / max(1, all_ticks)  # the period may be shorter than a tick
+
+
+def _cpu_times() -> str:
+    return Path("/proc/stat").read_text().partition("\n")[0]
