@@ -563,8 +563,8 @@ class Cache:
     def room(self, files: Sequence[tuple[FileVersion, int]], user: str = "") -> tuple[int, int]:
         """The bytes that these files need, and the bytes that eviction could make available.
 
-        ``files``: each with its chunk size. An estimate (see ``Room``): files in use cannot be
-        evicted, and each file must fit on one disk. Slow. Raises LocalError.
+        ``files``: each with its chunk size. An estimate (see ``RoomEstimate``): files in use cannot
+        be evicted, and each file must fit on one disk. Slow. Raises LocalError.
         """
         needed_bytes = 0
         for version, chunk_size_bytes in files:

@@ -8,6 +8,7 @@ import os
 
 O_PATH = 0o10000000
 O_TMPFILE = 0o20000000 | os.O_DIRECTORY  # O_DIRECTORY differs between these architectures
+MAXSYMLINKS = 40  # the most symbolic links in one path lookup; no Python has it
 
 CLOCK_BOOTTIME = 7
 

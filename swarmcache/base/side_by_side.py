@@ -49,7 +49,7 @@ _helpers: set[_thread.LockType] = set()  # a lock for each, which it holds until
 os.register_at_fork(after_in_child=_helpers.clear)
 
 
-def side_by_side(
+def parallel_map(
     function: Callable[[Item], Result],
     items: Iterable[Item],
     run: Callable[[Work], None] = lambda work: work(),

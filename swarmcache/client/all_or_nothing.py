@@ -13,11 +13,12 @@ from contextlib import closing, suppress
 from functools import cache
 from itertools import chain
 
+from swarmcache.base.batches import batches
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Answer, NewCopy
-from swarmcache.client.batches import batches, looking_ahead, opened_sources
+from swarmcache.client.batches import looking_ahead, opened_sources
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.directories.get import DirectoryAnswer

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import islice
 from typing import TypeVar
 
+from swarmcache.base.batches import batches
 from swarmcache.base.side_by_side import CALLS_MAX
 from swarmcache.client.calls.threads import enter_directories_of, side_by_side
 from swarmcache.client.files.source import Source, open_source
@@ -17,12 +17,6 @@ LOOK_AHEAD_MAX = 4 * CALLS_MAX
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
-
-
-def batches(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
-    rest = iter(items)
-    while batch := list(islice(rest, size)):
-        yield batch
 
 
 def looking_ahead(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:

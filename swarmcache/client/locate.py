@@ -17,10 +17,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from swarmcache.base.batches import batches
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import default_cache_dir
 from swarmcache.base.path_expansion import user_name
-from swarmcache.client.batches import batches, looking_ahead, opened_sources
+from swarmcache.client.batches import looking_ahead, opened_sources
 from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import Connection, Connections
@@ -49,7 +50,7 @@ from swarmcache.protocol.local import (
     Notice,
     OfPlaces,
     PackLocationsOf,
-    Room,
+    RoomEstimate,
     RoomFor,
     decode_place_answer,
     encode_request,
@@ -188,13 +189,13 @@ def own_path(connections: Connections, path: bytes) -> bytes:
     return _copy_path(connections, CopyPathOf(real_path_of(path), opened=False))
 
 
-def room_for(connections: Connections, fds: Sequence[int]) -> Room:
+def room_for(connections: Connections, fds: Sequence[int]) -> RoomEstimate:
     """Query the space needed and available for up to ``LOCATIONS_FILES_MAX`` open files.
 
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
     answer = _ask(connections, RoomFor(len(fds)), fds)[-1]
-    if not isinstance(answer, Room):
+    if not isinstance(answer, RoomEstimate):
         raise BadMessage("the daemon's reply does not state the free space")
     return answer
 
@@ -499,6 +500,6 @@ def _receive(connection: Connection) -> list[OfPlaces]:
     answers: list[OfPlaces] = []
     for line in connection.lines(REPLY_MAX_BYTES):
         answers.append(decode_place_answer(line))
-        if isinstance(answers[-1], End | Failed | CopyPath | Room):
+        if isinstance(answers[-1], End | Failed | CopyPath | RoomEstimate):
             break
     return answers

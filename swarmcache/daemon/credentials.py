@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 from swarmcache.base.libc import libc
-from swarmcache.base.side_by_side import side_by_side
+from swarmcache.base.side_by_side import parallel_map
 from swarmcache.fs.disk_calls import SharedFile
 
 _SO_PEERGROUPS = 59  # Linux 4.13
@@ -92,7 +92,7 @@ def acting_as(client: Credentials | None) -> Iterator[None]:
 def side_by_side_as(
     client: Credentials | None, function: Callable[[_Item], _Result], items: Iterable[_Item]
 ) -> list[_Result]:
-    """``side_by_side``, with each thread ``acting_as`` a user.
+    """``parallel_map``, with each thread ``acting_as`` a user.
 
     Call it as the daemon itself, since a new thread inherits the credentials of its creator.
     """
@@ -102,7 +102,7 @@ def side_by_side_as(
         with acting_as(client):
             work()
 
-    return side_by_side(function, items, run)
+    return parallel_map(function, items, run)
 
 
 def is_acting_as(client: Credentials) -> bool:

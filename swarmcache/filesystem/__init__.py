@@ -31,8 +31,9 @@ from fsspec.transaction import Transaction
 from fsspec.utils import isfilelike, stringify_path
 
 from swarmcache.api import Client
+from swarmcache.base.batches import batches
 from swarmcache.client.answers import Answer
-from swarmcache.client.batches import LOOK_AHEAD_MAX, batches
+from swarmcache.client.batches import LOOK_AHEAD_MAX
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import HUB_NAME_REFUSED, is_directory

@@ -12,8 +12,9 @@ import stat
 import threading
 from collections.abc import Callable
 
+from swarmcache.base.linux import MAXSYMLINKS
+
 STALE_NAME_TYPES = {"lustre"}  # the file systems that have stale names
-_LINKS_MAX = 40  # linux/namei.h: MAXSYMLINKS
 
 
 def listed_inodes(directory: bytes, step: Callable[[], object] = lambda: None) -> dict[bytes, int]:
@@ -42,7 +43,7 @@ class StaleNames:
     def are_possible_on(self, device: int) -> bool:
         return self._type_of(device) in STALE_NAME_TYPES
 
-    def are_on(self, path: bytes, links_left: int = _LINKS_MAX) -> bool:
+    def are_on(self, path: bytes, links_left: int = MAXSYMLINKS) -> bool:
         """Whether the lookup of an absolute path passes a stale name. Raises OSError."""
         directory, name = os.path.split(b"/" + path.lstrip(b"/"))
         if directory not in self._directories:

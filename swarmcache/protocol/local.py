@@ -268,7 +268,7 @@ class CopyPathOf(Request, tag="copy_path"):
 class RoomFor(Request, tag="room"):
     """Ask whether the ``count`` attached files can fit. Nothing is reserved or evicted.
 
-    Reply: ``Room``.
+    Reply: ``RoomEstimate``.
     """
 
     count: Annotated[int, Meta(ge=1, le=LOCATIONS_FILES_MAX)]
@@ -655,7 +655,7 @@ class CopyPath(Struct, tag_field="answer", tag="copy_path"):
     path: bytes
 
 
-class Room(Struct, tag_field="answer", tag="room"):
+class RoomEstimate(Struct, tag_field="answer", tag="room"):
     """Final: the bytes that the files need, and the most that eviction could make available.
 
     A cached file counts as needed if it would otherwise be evicted.
@@ -734,7 +734,7 @@ AnyRequest = (
     | AboutDirectories
 )
 OfFiles = Cached | Found | Original | Progress | NodeStatus
-OfPlaces = Notice | Locations | CopyPath | Room | Space | Working | End | Failed
+OfPlaces = Notice | Locations | CopyPath | RoomEstimate | Space | Working | End | Failed
 OfOffers = Kept | Working | End | Failed
 OfWriting = Slot | NoSlot | OfOffers
 OfNodes = NodeReplicas | NodeForgot | NodeSilent | Working | End | Failed

@@ -11,11 +11,12 @@ import resource
 import signal
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
 
+from swarmcache.base.fs_encoding import fsdecoded, fsencoded
 from swarmcache.errors import LocalError
 from swarmcache.run.activation import activated
 from swarmcache.run.job import Context
@@ -62,7 +63,7 @@ def activated_on_node(
     # The umask can only be read by setting it.
     os.umask(umask := os.umask(0o077))
     descriptors = context.limits[resource.RLIMIT_NOFILE]
-    environ = _encoded(context.environ)
+    environ = fsencoded(context.environ)
     request = _Request(os.fsencode(prefix), os.fsencode(program), environ, descriptors, umask)
     result = msgspec.msgpack.decode(ask(msgspec.msgpack.encode(request)), type=_Result)
 
@@ -78,7 +79,7 @@ def activated_on_node(
         )
     limits = {kind: _allowed(kind, each) for kind, each in result.limits.items()}
     return context._replace(
-        environ=_decoded(result.environ), limits={**context.limits, **limits}, umask=result.umask
+        environ=fsdecoded(result.environ), limits={**context.limits, **limits}, umask=result.umask
     )
 
 
@@ -112,7 +113,7 @@ def _activate(request: _Request) -> _Result:
     with tempfile.TemporaryFile() as output:
         os.dup2(output.fileno(), 2)
         try:
-            context = activated(prefix, Context(_decoded(request.environ), {}))
+            context = activated(prefix, Context(fsdecoded(request.environ), {}))
         except LocalError as error:
             result = _Result(error=os.fsencode(str(error)))
         else:
@@ -122,7 +123,7 @@ def _activate(request: _Request) -> _Result:
             program = os.path.join(request.prefix, b"bin", request.program)
             has_program = b"/" not in request.program and os.access(program, os.X_OK)
             result = _Result(
-                b"", b"", _encoded(context.environ), limits, context.umask, has_program
+                b"", b"", fsencoded(context.environ), limits, context.umask, has_program
             )
         result.output = os.pread(output.fileno(), _OUTPUT_MAX_BYTES, 0)
     return result
@@ -134,11 +135,3 @@ def _allowed(kind: int, limits: tuple[int, int]) -> tuple[int, int]:
         return limits
     soft, hard = (most if each == resource.RLIM_INFINITY else min(each, most) for each in limits)
     return soft, hard
-
-
-def _encoded(environ: Mapping[str, str]) -> dict[bytes, bytes]:
-    return {os.fsencode(name): os.fsencode(value) for name, value in environ.items()}
-
-
-def _decoded(environ: Mapping[bytes, bytes]) -> dict[str, str]:
-    return {os.fsdecode(name): os.fsdecode(value) for name, value in environ.items()}

@@ -15,10 +15,12 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import CopyId, DirectoryId, VersionId
 from swarmcache.base.paths import is_within
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import DiskFailed
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.layers import LAYER_NAME
 from swarmcache.records.record import CachedDirectory, LargeFile, Record, Scope
@@ -26,7 +28,6 @@ from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.cache_listing import Forgotten, forget_among
 from swarmcache.storage.directories.extraction import verify_extraction
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
-from swarmcache.storage.eviction.victims import in_slices
 from swarmcache.storage.index.rows import Surveyed
 
 
@@ -271,10 +272,11 @@ class _Forgetting:
     def copies(self) -> Iterator[list[Surveyed]]:
         """Pages of the copies that are wanted as a whole."""
         records = [copy.record for copy in self._copies.values() if self._is_wanted(copy.record)]
-        return in_slices(
+        surveyed = (
             self._surveyed(record.directory_id, record.source or record.root, record.size_bytes)
             for record in records
         )
+        return batches(surveyed, FILES_MAX)
 
     def _is_wanted(self, record: Record) -> bool:
         return any(map(self._wanted, filter(None, [record.root, record.source])))

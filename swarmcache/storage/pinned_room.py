@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import VersionId
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.site_list.owners import OWNER_MIN, owner_of_pin
-from swarmcache.core.site_list.room import Room
+from swarmcache.core.site_list.room import CapacityAndPins
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import copies_for
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.eviction.victims import in_slices
 
 
-def room_on(disks: Sequence[Registry]) -> Room:
+def room_on(disks: Sequence[Registry]) -> CapacityAndPins:
     """The capacity and the pins of these disks together."""
     capacity = NOTHING
     pinned: defaultdict[frozenset[int], Size] = defaultdict(Size)
@@ -26,7 +27,7 @@ def room_on(disks: Sequence[Registry]) -> Room:
             for pins, stored_bytes, copies in _pinned(disk):
                 owners = frozenset(map(owner_of_pin, pins))
                 pinned[owners] += Size(measure.of(stored_bytes, copies), copies * INODES_PER_COPY)
-    return Room(capacity, dict(pinned))
+    return CapacityAndPins(capacity, dict(pinned))
 
 
 def listed_bytes(disk: Registry) -> int:
@@ -53,6 +54,6 @@ def _pinned(disk: Registry) -> Iterator[tuple[set[int], int, int]]:
             for version_id in list(cached.kept):
                 replica_pins[version_id] |= its_pins
 
-    for batch in in_slices(replica_pins):
+    for batch in batches(replica_pins, FILES_MAX):
         for version_id, replica in disk.replicas.index.find_all(batch).items():
             yield replica_pins[version_id], replica.stored_bytes, 1

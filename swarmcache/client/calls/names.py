@@ -19,13 +19,13 @@ import stat
 import time
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.linux import MAXSYMLINKS
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 BUNDLE_SUFFIX = b".bundle"
-LINKS_MAX = 40  # linux/namei.h: MAXSYMLINKS
 # How long the type of a device is remembered. The kernel reuses the number after an unmount.
 MOUNTS_KEPT_S = 2.0
 _NFS_TYPES = (b"nfs", b"nfs4")
@@ -56,7 +56,7 @@ class Names:
     def revalidate(self, path: bytes) -> None:
         """Make the next lookup of a path current. That lookup reports any error."""
         try:
-            self._resolve(absolute(path), [LINKS_MAX])
+            self._resolve(absolute(path), [MAXSYMLINKS])
         except (OSError, ValueError):
             return
 
@@ -64,7 +64,7 @@ class Names:
         """Like ``revalidate``, for all names in a directory."""
         try:
             if directory not in self._real:
-                self._enter(absolute(directory), [LINKS_MAX])
+                self._enter(absolute(directory), [MAXSYMLINKS])
         except (OSError, ValueError):
             return
 
@@ -150,7 +150,7 @@ class Mounts:
         """
         names = absolute(path).split(b"/")[::-1]
         trail = [(b"", self._by_point.get(b"/"))]  # the real directories so far, with their mounts
-        links_left = LINKS_MAX
+        links_left = MAXSYMLINKS
         while names and links_left:
             name = names.pop()
             if name == b".." and len(trail) > 1:

@@ -345,7 +345,7 @@ def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> l
     if len(items) <= 1:
         return list(map(function, items))
     with IMPORTING:
-        from swarmcache.base import side_by_side as loops
+        from swarmcache.base.side_by_side import parallel_map
 
     caller = _thread.get_ident()
     own = _running.get(caller) or Call(supervises=True)
@@ -355,7 +355,7 @@ def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> l
         if _thread.get_ident() != caller:
             note_exit()
 
-    return loops.side_by_side(function, items, run)
+    return parallel_map(function, items, run)
 
 
 def enter_directories_of(paths: Sequence[bytes], names: Names | None = None) -> None:

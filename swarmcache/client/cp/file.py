@@ -36,7 +36,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
-from swarmcache.client.cp.pipeline import Step, Turn
+from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
@@ -70,7 +70,7 @@ class FileCopy:
     def __init__(
         self,
         run: Run,
-        turn: Turn,
+        position: Position,
         index: int,
         source: bytes,
         target: bytes,
@@ -80,7 +80,7 @@ class FileCopy:
         self.outcome = CopyOutcome(source, target)
         self.source_grew = False  # and that is why the copy failed
         self._run = run
-        self._turn = turn
+        self._position = position
         self._using_slot = ExitStack()
         self._progress = CopyProgress(index, source, 0, 0)
         self._digest = blake3()
@@ -122,7 +122,7 @@ class FileCopy:
                 self._fail(error)
                 return
 
-            self._turn.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
+            self._position.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
             if self._run.register:
                 offer(self._run, self._written(place.path, b""), fd, source.fd)
                 self._is_offered = True
@@ -164,8 +164,8 @@ class FileCopy:
     def _fail(self, error: Exception) -> None:
         """Record an error. Raises Cancelled if other copies may hold the space that this needs."""
         cause = error.__cause__
-        if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._turn.is_alone:
-            self._turn.give_way()
+        if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._position.is_alone:
+            self._position.give_way()
         self.outcome.record(error)
 
     def _written(self, path: bytes, staged: bytes) -> Written:
@@ -191,7 +191,7 @@ class FileCopy:
         stack.enter_context(self._using_slot)
         slot = self._using_slot.enter_context(self._run.slot(place.directory))
         if slot.lacks_thread:
-            self._turn.give_way()
+            self._position.give_way()
 
         self._using_slot.enter_context(self._run.window.room_for(source.size_bytes))
         self._wait(slot)  # can take hours, in which source and destination may change
@@ -263,7 +263,7 @@ class FileCopy:
                 self._remove_abandoned(place, fd)
             self._write(slot, source, place, fd)
 
-            self._wait_for_turn(source)
+            self._wait_for_earlier_files(source)
             self._settle(slot, source, place, fd)
             self._renaming = True
             check_cancelled()
@@ -277,27 +277,27 @@ class FileCopy:
             raise
 
         self._in_place, self._temporary = True, ""
-        self._turn.passed(Step.RENAMED)
+        self._position.passed(Step.RENAMED)
         try:
             sync_directory(place.directory_fd)
         except OSError as error:
             self.outcome.notes.append(f"the directory could not be synced: {error.strerror}")
         return fd
 
-    def _wait_for_turn(self, source: Source) -> None:
+    def _wait_for_earlier_files(self, source: Source) -> None:
         """Wait until the earlier files have appeared, and are durable if this could be a marker.
 
         As in ``publication.py``, that is a small file after data, or the last file at any size.
         Raises CopyFailed after the deadline, at which an earlier file may have been given up.
         """
-        self._turn.wait_for(Step.RENAMED)
-        if self._turn.is_last:
-            self._turn.wait_for(Step.SYNCED)
+        self._position.wait_for(Step.RENAMED)
+        if self._position.is_last:
+            self._position.wait_for(Step.SYNCED)
         elif source.size_bytes <= MARKER_MAX_BYTES:
-            self._turn.wait_for(Step.DATA_SYNCED)
-            self._turn.passed(Step.DATA_SYNCED)
+            self._position.wait_for(Step.DATA_SYNCED)
+            self._position.passed(Step.DATA_SYNCED)
 
-        if self._turn.index and now_s() >= self._run.end_s:
+        if self._position.index and now_s() >= self._run.end_s:
             raise self._run.timeout_error()
 
     def _write_staged(
@@ -325,7 +325,7 @@ class FileCopy:
 
     def _writeback(self, source: Source, place: Place) -> Writeback:
         device = self._run.device_of(place.directory)
-        if self._turn.is_alone:
+        if self._position.is_alone:
             return self._run.writeback_for(device)
         has_become_large = source.size_bytes > TINY_FILE_MAX_BYTES
         return writeback_for(device, commits=has_become_large)

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.pipeline import Pipeline, Step, Turn
+from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
 
@@ -42,22 +42,22 @@ class ListCopy:
                 del self._unreported[index]
                 yield outcome
 
-    def _copy_file(self, pair: tuple[bytes, bytes], turn: Turn) -> CopyOutcome:
+    def _copy_file(self, pair: tuple[bytes, bytes], position: Position) -> CopyOutcome:
         source, target = pair
-        copy = FileCopy(self._run, turn, turn.index, source, target, follow=True)
-        self._unreported[turn.index] = copy
+        copy = FileCopy(self._run, position, position.index, source, target, follow=True)
+        self._unreported[position.index] = copy
 
         real_source = real_place(source, follow=True)
         real_target = real_place(target, follow=True)
         size_bytes = _size_of(source)
 
-        turn.wait_for(Step.ADMITTED)
+        position.wait_for(Step.ADMITTED)
         depends_on_earlier = not self._real_targets.isdisjoint([real_source, real_target])
         self._real_targets.add(real_target)
         if depends_on_earlier:
-            turn.wait_for(Step.ENDED)
+            position.wait_for(Step.ENDED)
         else:
-            turn.admit(size_bytes)
+            position.admit(size_bytes)
 
         earlier = self._outcomes.get(target)
         if earlier is not None and earlier.source == source:  # bundles may repeat a line

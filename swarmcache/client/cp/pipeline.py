@@ -85,7 +85,7 @@ class _Order:
         self.last = math.inf
 
 
-class Turn:
+class Position:
     """The position of one item in the order."""
 
     def __init__(self, order: _Order, index: int, *, is_last: bool) -> None:
@@ -135,12 +135,12 @@ class Turn:
 
 
 class Pipeline(Generic[Item, Result]):
-    """The calls of ``function(item, turn)`` for some items.
+    """The calls of ``function(item, position)`` for some items.
 
     A call that is cancelled must undo its work, because it may be repeated.
     """
 
-    def __init__(self, function: Callable[[Item, Turn], Result], items: Sequence[Item]) -> None:
+    def __init__(self, function: Callable[[Item, Position], Result], items: Sequence[Item]) -> None:
         self._function = function
         self._items = items
         self._order = _Order()
@@ -200,15 +200,15 @@ class Pipeline(Generic[Item, Result]):
         self._arrivals.put(None)
 
     def _run(self, index: int) -> Result:
-        turn = Turn(self._order, index, is_last=index == len(self._items) - 1)
+        position = Position(self._order, index, is_last=index == len(self._items) - 1)
         try:
-            turn.check_cancelled()
-            result = self._function(self._items[index], turn)
+            position.check_cancelled()
+            result = self._function(self._items[index], position)
         except BaseException:
             self._order.last = min(self._order.last, index)
             raise
 
-        turn.passed(*Step)
+        position.passed(*Step)
         return result
 
 

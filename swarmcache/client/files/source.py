@@ -11,9 +11,10 @@ import stat
 
 from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
-from swarmcache.client.calls.names import LINKS_MAX, Names, is_hub_name
+from swarmcache.client.calls.names import Names, is_hub_name
 from swarmcache.client.calls.threads import (
     check_cancelled,
     current_names,
@@ -230,7 +231,7 @@ def link_target_of(asked: bytes) -> bytes:
     """
     if not is_below_renamed_directory(asked):
         return os.path.realpath(asked)
-    for _ in range(LINKS_MAX):
+    for _ in range(MAXSYMLINKS):
         if not os.path.islink(asked):
             break
         asked = os.path.join(os.path.dirname(asked), os.readlink(asked))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from swarmcache.base.fs_encoding import fsencoded
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.calls.threads import call
 from swarmcache.client.hub import files
@@ -228,7 +229,9 @@ def _layout(resolved: Resolved, variables: Variables) -> _Layout:
 
     selected = {f"{snapshot}/{file}": resolved.place_of(file, "") for file in resolved.sizes}
     contents = {os.fsencode(name): files.read(f"{repository.cache}/{name}") for name in copied}
-    return _Layout(_encoded(selected), _encoded(links), contents, _library_variables_in(variables))
+    return _Layout(
+        fsencoded(selected), fsencoded(links), contents, _library_variables_in(variables)
+    )
 
 
 def _merge_layouts(
@@ -266,10 +269,6 @@ def _parents_of(names: list[bytes]) -> set[bytes]:
             parents.add(parent)
             parent = os.path.dirname(parent)
     return parents
-
-
-def _encoded(paths: dict[str, str]) -> dict[bytes, bytes]:
-    return {os.fsencode(key): os.fsencode(value) for key, value in paths.items()}
 
 
 def _link(path: bytes, target: bytes) -> None:

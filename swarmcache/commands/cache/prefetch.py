@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from swarmcache.base.batches import batches
 from swarmcache.base.console import EXIT_FAILED, EXIT_NOT_CACHED, report
 from swarmcache.base.units import rounded_size
 from swarmcache.client.answers import Progress
-from swarmcache.client.batches import batches, opened_sources
+from swarmcache.client.batches import opened_sources
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.daemon_client import Client

@@ -20,14 +20,17 @@ from msgspec import Struct
 
 from swarmcache.base.blocks import in_blocks
 from swarmcache.base.paths import parent_of
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, DIGEST_BYTES
 from swarmcache.core.directories.layout import layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Segment, Snapshot
 from swarmcache.protocol.directories import Quota
 
+# The digests in a manifest take at most one byte for this many bytes of the file.
+DATA_PER_DIGEST_BYTE = CHUNK_SIZE_MIN_BYTES // DIGEST_BYTES
+
 # An estimate of what ``storage/space.py`` charges. If it is too low, the request tries less.
 _INODE_BYTES = 1400
 _REPLICA_BYTES = 8192  # besides the blocks of its manifest
-_MANIFEST_SHARE = 8192
 _INLINE_LINK_MAX_BYTES = 59
 
 # An entry with a larger share of its directory comes last, so that it keeps out no smaller ones.
@@ -214,7 +217,7 @@ def stored_bytes(data_bytes: int, block_bytes: int, *, is_large: bool) -> int:
     """An estimate of the room for the copy of a file."""
     size_bytes = in_blocks(data_bytes, block_bytes) + _INODE_BYTES
     if is_large:
-        size_bytes += _REPLICA_BYTES + block_bytes + data_bytes // _MANIFEST_SHARE
+        size_bytes += _REPLICA_BYTES + block_bytes + data_bytes // DATA_PER_DIGEST_BYTE
     return size_bytes
 
 

@@ -24,7 +24,7 @@ RESERVE_SHARE = 0.1
 _SIGNIFICANT_BITS = 6
 
 
-class Room(Struct, frozen=True):
+class InputRoom(Struct, frozen=True):
     """The room when it is the turn of a bulky input.
 
     ``available_bytes``: what it could take, with what it has in the cache already.
@@ -56,7 +56,9 @@ def share_bytes(free_bytes: int, inputs: int) -> int:
     return int((1 - RESERVE_SHARE) * free_bytes / inputs)
 
 
-def quota_of_directory(room: Room, size_bytes: int, later_bytes: int, mounts_max: int) -> Quota:
+def quota_of_directory(
+    room: InputRoom, size_bytes: int, later_bytes: int, mounts_max: int
+) -> Quota:
     """The quota of a bulky directory. ``later_bytes``: the size of the inputs after it.
 
     One that fits whole may use the reserve, unless it is one of many that would fill the disk.
@@ -66,7 +68,7 @@ def quota_of_directory(room: Room, size_bytes: int, later_bytes: int, mounts_max
     return Quota(None if may_use_reserve else 0, room.portion_bytes, mounts_max)
 
 
-def files_that_fit(room: Room, sizes_bytes: Mapping[bytes, int]) -> list[bytes]:
+def files_that_fit(room: InputRoom, sizes_bytes: Mapping[bytes, int]) -> list[bytes]:
     """The files of a bulky input to request, in the order of a portion."""
     if len(sizes_bytes) == 1 or sum(sizes_bytes.values()) <= room.available_bytes:
         return list(sizes_bytes)  # the daemon decides, by its exact figures

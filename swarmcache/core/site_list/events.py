@@ -7,7 +7,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from swarmcache.base.ids import NO_VERSION, VersionId
-from swarmcache.core.site_list.room import Room
+from swarmcache.core.site_list.room import CapacityAndPins
 from swarmcache.protocol.control import SiteCopy
 from swarmcache.protocol.directories import Need
 
@@ -87,7 +87,7 @@ class RoomMeasured(Struct, frozen=True):
     """A ``MeasureRoom`` has succeeded."""
 
     path: bytes
-    room: Room
+    room: CapacityAndPins
 
 
 class Surveyed(Struct, frozen=True):

@@ -30,7 +30,7 @@ from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.events import PinnedCopy, SiteEffect, SiteEvent
 from swarmcache.core.site_list.owners import owner_of
 from swarmcache.core.site_list.path_state import RETRY_MIN_S, Confirmation, PathState
-from swarmcache.core.site_list.room import Room, giving_way
+from swarmcache.core.site_list.room import CapacityAndPins, giving_way
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import SiteCopy
 
@@ -260,7 +260,7 @@ class SiteKeeper:
         entry.due_s = max(entry.checked_s + self._interval_s, now_s + STALE_PART * self._interval_s)
 
     def _make_room(
-        self, failure: ev.Failed, room: Room, now_s: float, effects: list[SiteEffect]
+        self, failure: ev.Failed, room: CapacityAndPins, now_s: float, effects: list[SiteEffect]
     ) -> None:
         """Remove the pins that are in a path's way, and leave its check due; or else wait."""
         assert failure.need is not None

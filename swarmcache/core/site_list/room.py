@@ -17,7 +17,7 @@ from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.protocol.directories import Need
 
 
-class Room(Struct, frozen=True):
+class CapacityAndPins(Struct, frozen=True):
     """What a node's cache can hold, and what is pinned in it, by the owners that pin it."""
 
     capacity: Size
@@ -29,7 +29,9 @@ class Room(Struct, frozen=True):
         return sum(staying, size) - self.capacity == NOTHING
 
 
-def giving_way(room: Room, need: Need, owner: int, later: Sequence[int]) -> frozenset[int]:
+def giving_way(
+    room: CapacityAndPins, need: Need, owner: int, later: Sequence[int]
+) -> frozenset[int]:
     """The owners whose pins must go, so that ``owner`` gets the current version of its path.
 
     ``later``: the owners of the paths that follow it, in the order of the list.

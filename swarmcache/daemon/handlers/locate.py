@@ -68,7 +68,7 @@ from swarmcache.protocol.local import (
     LocationsOf,
     Notice,
     PackLocationsOf,
-    Room,
+    RoomEstimate,
     RoomFor,
 )
 from swarmcache.runtime.background import Spawn
@@ -182,13 +182,13 @@ class LocateHandler:
             path = await self._in_thread(user, self._cache.user_path, sources[0].version, user)
         return [CopyPath(os.fsencode(path))]
 
-    async def _space(self, sources: Sequence[SourceFile | str], user: User) -> Room:
+    async def _space(self, sources: Sequence[SourceFile | str], user: User) -> RoomEstimate:
         """The room that these files need and could get. Files that cannot be cached need none."""
         versions = [source.version for source in sources if isinstance(source, SourceFile)]
         files = [
             (version, self._context.chunk_size_bytes(version.size_bytes)) for version in versions
         ]
-        return Room(*await self._in_thread(user, self._cache.room, files, user.name))
+        return RoomEstimate(*await self._in_thread(user, self._cache.room, files, user.name))
 
     # --- where replicas are ---------------------------------------------------------------------
 

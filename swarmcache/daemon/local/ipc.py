@@ -26,7 +26,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.base.clock import now_s
-from swarmcache.base.side_by_side import side_by_side
+from swarmcache.base.side_by_side import parallel_map
 from swarmcache.base.socket_owners import process_behind
 from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.local.socket_directory import check_socket_directory
@@ -188,7 +188,7 @@ class LocalConnection:
 
         The client's user can make this block indefinitely, with a FUSE file or a lingering socket.
         """
-        side_by_side(self._close_file, fds)
+        parallel_map(self._close_file, fds)
 
     def _close_file(self, fd: int) -> None:
         try:

@@ -29,7 +29,7 @@ from swarmcache.api import Client
 from swarmcache.base.copies import is_alike
 from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
 from swarmcache.client.cp.copy import CopyProgress, copy_pairs
-from swarmcache.client.cp.pipeline import Pipeline, Turn, for_each
+from swarmcache.client.cp.pipeline import Pipeline, Position, for_each
 from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
@@ -221,7 +221,7 @@ class _Saver:
         self._on_progress(self._saved_bytes, self._total_bytes)
 
 
-def _copy_link(pair: tuple[bytes, bytes], _: Turn) -> bytes:
+def _copy_link(pair: tuple[bytes, bytes], _: Position) -> bytes:
     """Copy a symbolic link to its target path, and return its own. Raises OSError."""
     path, target = pair
     os.symlink(os.readlink(path), target)

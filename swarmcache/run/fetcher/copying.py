@@ -177,14 +177,14 @@ class Copying:
                 self._refused.add(each.name)
                 self._note_shortage(each.name, 0, unmet_bytes)
 
-    def _room_for(self, bulky: _Input) -> room.Room:
+    def _room_for(self, bulky: _Input) -> room.InputRoom:
         requests = self._channel.requests
         space = requests.space_at(side_by_side(os.path.realpath, bulky.files or [bulky.name]))
         if space is None:  # the request tries the whole, and reports what is wrong with the daemon
-            return room.Room(bulky.size_bytes, taken_bytes=0)
+            return room.InputRoom(bulky.size_bytes, taken_bytes=0)
 
         available_bytes = space.free_bytes + space.held_bytes
-        return room.Room(available_bytes, requests.cached_bytes(), space.block_bytes)
+        return room.InputRoom(available_bytes, requests.cached_bytes(), space.block_bytes)
 
     def _fetch_files(self, file_sets: list[_Input], paths: list[bytes]) -> None:
         """Cache these paths of some sets of files, in one request."""

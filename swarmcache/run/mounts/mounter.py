@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from swarmcache.base.copies import is_alike
 from swarmcache.base.linux import O_PATH
 from swarmcache.base.paths import with_ancestors
-from swarmcache.base.side_by_side import side_by_side
+from swarmcache.base.side_by_side import parallel_map
 from swarmcache.core.directories.layout import is_in_any
 from swarmcache.core.run.mount_modes import exposes, is_misleading
 from swarmcache.protocol.run import Mount, Serving
@@ -83,7 +83,7 @@ class Mounter:
         """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""
         above_mounts = {path for point in self._earlier_points for path in with_ancestors(point)}
         for _, level in groupby(sorted(set(paths) - above_mounts, key=_depth), _depth):
-            side_by_side(_mount_onto_itself, level)
+            parallel_map(_mount_onto_itself, level)
             send(Serving())
 
     def _mount_all(self, mounts: Sequence[Mount]) -> Outcome:
@@ -126,7 +126,7 @@ class Mounter:
             if next(finished) % _MOUNTS_PER_REPORT == 0:
                 send(Serving())
 
-        side_by_side(attempt, mounts)
+        parallel_map(attempt, mounts)
 
     def _is_covered(self, point: bytes) -> bool:
         """Whether the job sees a copy at this real path without a further mount."""

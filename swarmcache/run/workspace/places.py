@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, scheduler_and_id
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
@@ -39,7 +40,6 @@ _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
 # The entries that keep their rank if they are mounted noexec. Any other is then avoided, because an
 # environment that would run from /tmp could not run from there.
 _MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
-_LINKS_MAX = 40  # as in the kernel
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.
 _FREE_MIN_BYTES = 16 << 20
@@ -182,7 +182,7 @@ def _foreign_type(path: str, mounts: dict[bytes, Mount], *, strict: bool) -> str
 
     ``strict``: any unknown type counts too. Raises OSError, SourceUnreadable.
     """
-    for _ in range(_LINKS_MAX):
+    for _ in range(MAXSYMLINKS):
         normalised = Path(os.path.normpath("/" + path.lstrip("/")))
         mount = find_mount(mounts, bytes(normalised))
         is_unknown = strict and mount.fs_type not in LOCAL_FILE_SYSTEMS

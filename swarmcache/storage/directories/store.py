@@ -33,7 +33,7 @@ from swarmcache.records.record import (
 )
 from swarmcache.storage.directories import single_files
 from swarmcache.storage.directories.building.admission import NoRoom
-from swarmcache.storage.directories.building.build import Build, FinishedCopy, Room
+from swarmcache.storage.directories.building.build import Build, FinishedCopy, RoomSource
 from swarmcache.storage.directories.building.site_files import SiteFiles, is_site_copy
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
@@ -374,12 +374,12 @@ class DirectoryStore:
     def _admit(self, builds: list[Build], user: User) -> Build:
         """Choose a disk: first one with free room, then the one with the oldest victims."""
         refusal: NoSpace | None = None
-        for room in Room:
-            if room is Room.EVICTED:
+        for room in RoomSource:
+            if room is RoomSource.EVICTED:
                 by_disk = {build.directory: build for build in builds}
                 demands = {directory: build.demand for directory, build in by_disk.items()}
                 builds = [by_disk[directory] for directory in eviction_order(demands)]
-            if room is Room.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
+            if room is RoomSource.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
                 break
             for build in builds:
                 try:

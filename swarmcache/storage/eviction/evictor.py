@@ -24,17 +24,19 @@ from concurrent.futures import wait
 from dataclasses import dataclass
 from itertools import islice
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.records.record import copies_for
 from swarmcache.storage.directories.additions import Additions
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
-from swarmcache.storage.eviction.victims import Kept, Search, in_slices
+from swarmcache.storage.eviction.victims import Kept, Search
 from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.replicas.replica_store import ReplicaStore
@@ -271,7 +273,7 @@ class Evictor:
 
     def _idle_streamed(self, wanted: int, goal: _Goal) -> Iterator[VersionId]:
         """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
-        for batch in in_slices(list(self.hooks.streamed)):
+        for batch in batches(list(self.hooks.streamed), FILES_MAX):
             self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
             replicas = self._not_kept(batch, goal.limited)
             with self._store.unused(list(replicas)) as unused:
@@ -317,7 +319,7 @@ class Evictor:
             version_ids = [key for key in version_ids if user in charged.get(key, ())]
         return {
             version_id: replica
-            for batch in in_slices(version_ids)
+            for batch in batches(version_ids, FILES_MAX)
             for version_id, replica in self._index.find_all(batch).items()
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
         }
@@ -330,7 +332,7 @@ class Evictor:
         """
         replicas = self._not_kept(version_ids, goal.limited)
         going: set[VersionId] = set()
-        for batch in in_slices(replicas):
+        for batch in batches(replicas, FILES_MAX):
             with self._store.unused(batch) as unused:
                 going |= unused
 
@@ -366,7 +368,7 @@ class Evictor:
         old = [DirectoryId(copy.copy_id) for copy in search.directories()]
         dropped += len(self.take_directories_away(old, since_s))
         candidates = (VersionId(copy.copy_id) for copy in search.replicas())
-        for batch in in_slices(islice(candidates, files_max)):
+        for batch in batches(islice(candidates, files_max), FILES_MAX):
             examined += len(batch)
             dropped += len(self.take_away(batch, since_s, now_s))
         return dropped, examined
@@ -384,7 +386,7 @@ class Evictor:
         Those in use are marked as used at ``now_s``. Slow. Raises LocalError.
         """
         removed: list[Replica] = []
-        for batch in in_slices(version_ids):
+        for batch in batches(version_ids, FILES_MAX):
             with self._pass_lock:  # per slice, so that a download that needs space can get in
                 with self._store.unused(batch) as unused:
                     in_use = set(batch) - unused
@@ -524,7 +526,7 @@ class Evictor:
         replicas go regardless of their users.
         """
         taken: list[Replica] = []
-        for batch in in_slices(version_ids):
+        for batch in batches(version_ids, FILES_MAX):
             charged = self._index.charged(batch) if user else {}
             shared = [key for key in batch if set(charged.get(key, ())) - {user}]
             taken += self._evict([key for key in batch if key not in shared], newest_s)

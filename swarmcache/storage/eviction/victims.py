@@ -17,9 +17,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from itertools import islice
-from typing import TypeVar
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.base.units import rounded_size
 from swarmcache.core.eviction import Candidate, choose_victims
@@ -38,7 +37,6 @@ log = logging.getLogger(__name__)
 CHOICE_MIN = 256
 CHOICE_PER_USER_MIN = 32
 
-Item = TypeVar("Item")
 Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes on the disk
 
 
@@ -185,12 +183,13 @@ class Search:
         # Other replicas are in use if they were found open, or if only a hold protects them.
         reasons = dict.fromkeys(self._in_use, _Reason.USE) | reasons
         held = set(self._store.uses.all_held()) - reasons.keys()
-        for batch in in_slices(as_version_ids(held)):
+        for batch in batches(as_version_ids(held), FILES_MAX):
             old = set(batch) - self._index.wanted(batch, self.newest_s)
             reasons |= dict.fromkeys(old, _Reason.USE)
 
         # Count each unpinned replica under its reason, and no longer as young too.
-        for batch in in_slices(as_version_ids(key for key, reason in reasons.items() if reason)):
+        with_reason = (key for key, reason in reasons.items() if reason)
+        for batch in batches(as_version_ids(with_reason), FILES_MAX):
             pinned = self._index.wanted(batch, math.inf)
             for version_id, replica in self._index.find_all(batch).items():
                 if version_id not in pinned:
@@ -244,7 +243,7 @@ class Search:
             )
 
             asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
-            for batch in in_slices(as_version_ids(asked)):
+            for batch in batches(as_version_ids(asked), FILES_MAX):
                 with self._store.unused(batch) as found:
                     unused |= found
             idle = self._directories.without_used(list(map(DirectoryId, asked)), look)
@@ -333,10 +332,3 @@ class Search:
 
 def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
     return iter(heapq.merge(*sources, key=lambda candidate: candidate.last_used_s))
-
-
-def in_slices(items: Iterable[Item]) -> Iterator[list[Item]]:
-    """Slices that ``ReplicaStore.unused`` can check at once."""
-    rest = iter(items)
-    while batch := list(islice(rest, FILES_MAX)):
-        yield batch

@@ -6,7 +6,7 @@ import time
 import pytest
 
 from swarmcache.base import side_by_side as loops
-from swarmcache.base.side_by_side import CALLS_MAX, side_by_side
+from swarmcache.base.side_by_side import CALLS_MAX, parallel_map
 from tests.support.overlap import Overlap
 
 
@@ -25,7 +25,7 @@ def test_calls_that_wait_overlap_up_to_the_limit_and_keep_their_order():
         return 2 * number, threading.get_ident()
 
     numbers = range(1 + 3 * CALLS_MAX)
-    results, threads = zip(*side_by_side(double, numbers), strict=True)
+    results, threads = zip(*parallel_map(double, numbers), strict=True)
 
     assert list(results) == [2 * number for number in numbers]
     assert len(set(threads)) == CALLS_MAX
@@ -35,7 +35,7 @@ def test_calls_that_do_not_wait_start_no_thread(monkeypatch):
     monkeypatch.setattr(time, "perf_counter", time.thread_time)  # as on an idle machine
     monkeypatch.setattr(_thread, "start_new_thread", lambda *_: pytest.fail("a thread"))
 
-    assert side_by_side(abs, range(10_000)) == list(range(10_000))
+    assert parallel_map(abs, range(10_000)) == list(range(10_000))
 
 
 def test_the_earliest_error_is_raised_when_no_call_is_running():
@@ -55,7 +55,7 @@ def test_the_earliest_error_is_raised_when_no_call_is_running():
             ended.append(number)
 
     with pytest.raises(KeyError, match=r"^3$"):
-        side_by_side(fail, range(1000))
+        parallel_map(fail, range(1000))
 
     assert sorted(ended) == sorted(begun)
     assert len(begun) < 2 * CALLS_MAX
@@ -68,7 +68,7 @@ def test_without_threads_the_caller_makes_all_calls(monkeypatch):
     monkeypatch.setattr(_thread, "start_new_thread", refuse)
     overlap = Overlap()
 
-    side_by_side(overlap.round_trip, range(5))
+    parallel_map(overlap.round_trip, range(5))
 
     assert overlap.in_series == 5
 
@@ -78,7 +78,7 @@ def test_nested_loops_share_the_limit_of_the_process(monkeypatch):
     monkeypatch.setattr(loops, "_helpers", set())
     overlap = Overlap()
 
-    side_by_side(lambda _: side_by_side(overlap.round_trip, range(6)), range(6))
+    parallel_map(lambda _: parallel_map(overlap.round_trip, range(6)), range(6))
 
     assert overlap.calls.total() == 36
     assert overlap.most <= 2 * (1 + 4)  # Each thread may see the last place free.
@@ -90,7 +90,7 @@ def test_helpers_take_little_of_a_limited_address_space(monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda kind: (limits[kind], limits[kind]))
     overlap = Overlap()
 
-    side_by_side(overlap.round_trip, range(20))
+    parallel_map(overlap.round_trip, range(20))
 
     assert overlap.most <= 4
 
@@ -107,7 +107,7 @@ def test_helpers_take_little_of_a_process_limit(monkeypatch, processes_max, thre
         all_there.wait()
         return threading.get_ident()
 
-    assert len(set(side_by_side(meet, range(4 * threads)))) == threads
+    assert len(set(parallel_map(meet, range(4 * threads)))) == threads
 
 
 @pytest.mark.usefixtures("overlapping")
@@ -129,7 +129,7 @@ def test_after_a_refused_thread_the_helpers_end_and_none_starts_for_a_while(monk
     caller = threading.get_ident()
     monkeypatch.setattr(_thread, "start_new_thread", start_three)
 
-    assert set(side_by_side(thread_of_call, range(30))[4:]) == {caller}
+    assert set(parallel_map(thread_of_call, range(30))[4:]) == {caller}
     assert not loops.can_have_helpers()
 
     later_s = time.monotonic() + loops.SHORTAGE_S

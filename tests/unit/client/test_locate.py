@@ -23,7 +23,7 @@ from swarmcache.protocol.local import (
     Locations,
     LocationsOf,
     Notice,
-    Room,
+    RoomEstimate,
     Working,
 )
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -192,7 +192,9 @@ def test_a_file_that_the_daemon_refuses_does_not_cost_the_paths_of_the_others(
     assert b"file': not this one" in printed.err
 
 
-@pytest.mark.parametrize("answer", [CopyPath(b"relative"), CopyPath(b""), End(), Room(1, 2)])
+@pytest.mark.parametrize(
+    "answer", [CopyPath(b"relative"), CopyPath(b""), End(), RoomEstimate(1, 2)]
+)
 def test_a_reply_without_an_absolute_path_is_rejected(
     tmp_path: Path, file: bytes, answer: Answer
 ) -> None:
@@ -208,11 +210,11 @@ def test_the_connection_is_reused_for_other_requests(tmp_path: Path, file: bytes
     def answer(asked: Asked) -> list[Answer]:
         if isinstance(asked.request, Get):
             return [Cached(file, hit=True)]
-        return [Room(1, 2)]
+        return [RoomEstimate(1, 2)]
 
     tmp_path.chmod(0o700)
     with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
         with open(file, "rb") as source:
-            assert room_for(client.connections, [source.fileno()] * 3) == Room(1, 2)
+            assert room_for(client.connections, [source.fileno()] * 3) == RoomEstimate(1, 2)
         assert client.get(file.decode()).hit
         assert daemon.connections == 1

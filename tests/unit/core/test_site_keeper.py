@@ -9,7 +9,7 @@ from swarmcache.core.site_list import events as ev
 from swarmcache.core.site_list.keeper import CHECKS_MAX, RELOAD_DELAY_S, SILENT_S, SiteKeeper
 from swarmcache.core.site_list.owners import owner_of
 from swarmcache.core.site_list.path_state import RETRY_MAX_S, RETRY_MIN_S
-from swarmcache.core.site_list.room import Room, giving_way
+from swarmcache.core.site_list.room import CapacityAndPins, giving_way
 from swarmcache.protocol.directories import Need
 
 INTERVAL_S = 3600.0
@@ -63,7 +63,7 @@ class Node:
         self.handle(ev.Failed(path, "no_space", "full", need))
         assert self.take() == [ev.MeasureRoom(path)]
         pinned = {frozenset({owner}): Size(it.size_bytes) for owner, it in self.pins.items()}
-        self.handle(ev.RoomMeasured(path, Room(Size(capacity_bytes), pinned)))
+        self.handle(ev.RoomMeasured(path, CapacityAndPins(Size(capacity_bytes), pinned)))
 
 
 def get(path):
@@ -127,7 +127,9 @@ def test_failures_are_retried_ever_more_slowly_and_keep_the_pin():
 def test_just_the_pins_in_the_way_of_a_path_go(need, going):
     """The list is "abc". A user pins a copy too, which the last path shares."""
     sizes = {"a": Size(30), "b": Size(30, 2), "c": Size(10), "cu": Size(20)}
-    room = Room(Size(100, 10), {frozenset(owners): size for owners, size in sizes.items()})
+    room = CapacityAndPins(
+        Size(100, 10), {frozenset(owners): size for owners, size in sizes.items()}
+    )
 
     assert giving_way(room, need, "a", "bc") == set(going)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.deferred_signals import deferred_signals
-from swarmcache.client.cp.pipeline import Pipeline, Turn
+from swarmcache.client.cp.pipeline import Pipeline, Position
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.staging import Staging
@@ -82,9 +82,9 @@ class TreeCopy:
                 self._unregistered.popleft()
                 yield outcome
 
-    def _register(self, file: Written, turn: Turn) -> CopyOutcome:
+    def _register(self, file: Written, position: Position) -> CopyOutcome:
         if self._run.register:
-            turn.admit(file.outcome.size_bytes)
+            position.admit(file.outcome.size_bytes)
             offer_published(self._run, file)
         return file.outcome
 

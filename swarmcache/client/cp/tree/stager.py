@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 from swarmcache.client.calls.threads import Cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.pipeline import Pipeline, Step, Turn
+from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome, Run
@@ -66,8 +66,8 @@ class Stager:
     ) -> Iterator[CopyOutcome]:
         """Stage the entries of one listing."""
 
-        def stage(entry: Entry, turn: Turn) -> list[CopyOutcome]:
-            return list(self._stage_entry(entry, turn, markers_only=markers_only))
+        def stage(entry: Entry, position: Position) -> list[CopyOutcome]:
+            return list(self._stage_entry(entry, position, markers_only=markers_only))
 
         self._entered.clear()
         with closing(Pipeline(stage, entries).results()) as results:
@@ -81,10 +81,10 @@ class Stager:
         return is_new or is_rewritten(self._ledger.listed[source], file.source_status)
 
     def _stage_entry(
-        self, entry: Entry, turn: Turn, *, markers_only: bool
+        self, entry: Entry, position: Position, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
-        turn.wait_for(Step.ADMITTED)
-        if not turn.overlaps:
+        position.wait_for(Step.ADMITTED)
+        if not position.overlaps:
             self._unstage_cancelled()
         if (entry.paths.source, entry.paths.target) in self._ledger.done:
             return
@@ -93,9 +93,9 @@ class Stager:
 
         parent = self._entered[entry.parent] if entry.parent else None
         if entry.is_directory:
-            yield from self._stage_directory(entry, parent, turn)
+            yield from self._stage_directory(entry, parent, position)
         else:
-            yield from self._stage_leaf(entry.paths, parent, turn, markers_only=markers_only)
+            yield from self._stage_leaf(entry.paths, parent, position, markers_only=markers_only)
 
     def _unstage_cancelled(self) -> None:
         """Undo the leaves that were cancelled when an earlier one gave way."""
@@ -110,7 +110,7 @@ class Stager:
                 self._run.new_files(os.path.dirname(leaf.staged)).remove_staged(leaf.staged)
 
     def _stage_directory(
-        self, entry: Entry, parent: Directory | None, turn: Turn
+        self, entry: Entry, parent: Directory | None, position: Position
     ) -> Iterator[CopyOutcome]:
         paths = entry.paths
         reason = entry.error
@@ -124,7 +124,7 @@ class Stager:
         # An earlier listing may have staged the directory.
         holder = self._ledger.directories.get(paths.real_target, parent)
         unit = holder.unit if holder else None
-        turn.wait_for(Step.ENDED)
+        position.wait_for(Step.ENDED)
         yield self._ledger.fail(paths.source, paths.target, reason, unit)
 
     def _directory(self, paths: Paths, parent: Directory | None) -> Directory:
@@ -163,7 +163,7 @@ class Stager:
         return is_directory(path) if follow else is_real_directory(path, current_names())
 
     def _stage_leaf(
-        self, paths: Paths, parent: Directory | None, turn: Turn, *, markers_only: bool
+        self, paths: Paths, parent: Directory | None, position: Position, *, markers_only: bool
     ) -> Iterator[CopyOutcome]:
         """Stage a file or link. Without a ``parent``, the user has named it."""
         source, target, real_source, real_target = paths
@@ -173,7 +173,7 @@ class Stager:
         try:
             status = os.stat(source, follow_symlinks=is_named)
         except (OSError, ValueError) as error:
-            turn.wait_for(Step.ENDED)
+            position.wait_for(Step.ENDED)
             if is_named and isinstance(error, FileNotFoundError | ValueError):
                 self._ledger.missing = self._ledger.missing or source
                 yield self._ledger.skip(source, target, reason_of(error))
@@ -197,9 +197,9 @@ class Stager:
             leaf = self._add_leaf(paths, status, parent)
             try:
                 if is_file:
-                    yield from self._stage_file(leaf, turn, follow=is_named)
+                    yield from self._stage_file(leaf, position, follow=is_named)
                 else:
-                    yield from self._stage_link(leaf, turn)
+                    yield from self._stage_link(leaf, position)
             except Cancelled:
                 self._cancelled.append(real_target)
                 raise
@@ -222,12 +222,12 @@ class Stager:
         self._ledger.leaves[real_target] = leaf
         return leaf
 
-    def _stage_file(self, leaf: Leaf, turn: Turn, *, follow: bool) -> Iterator[CopyOutcome]:
+    def _stage_file(self, leaf: Leaf, position: Position, *, follow: bool) -> Iterator[CopyOutcome]:
         unit = leaf.unit
-        copy = FileCopy(self._run, turn, self._files, leaf.source, leaf.target, follow=follow)
+        copy = FileCopy(self._run, position, self._files, leaf.source, leaf.target, follow=follow)
         self._files += 1
 
-        turn.admit(leaf.status.st_size)
+        position.admit(leaf.status.st_size)
         if self._ledger.withheld_by(unit):
             written = None
         elif unit.is_directory:  # the directory has a temporary name, so the file needs none
@@ -236,7 +236,7 @@ class Stager:
             written = copy.stage(leaf.path, self._staging.path_for)
         leaf.staged = written.staged if written else b""
 
-        turn.wait_for(Step.ENDED)
+        position.wait_for(Step.ENDED)
         cause = self._ledger.withheld_by(unit)  # an earlier file may have failed meanwhile
         if cause:
             unit.lacks = cause
@@ -256,10 +256,10 @@ class Stager:
             unit.path = written.path
             unit.staged = written.staged
 
-    def _stage_link(self, leaf: Leaf, turn: Turn) -> Iterator[CopyOutcome]:
+    def _stage_link(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
         target = leaf.target
-        turn.admit(leaf.status.st_size)
+        position.admit(leaf.status.st_size)
         try:
             text = os.readlink(leaf.source)
             if unit.is_directory:
@@ -273,7 +273,7 @@ class Stager:
                 os.symlink(text, unit.staged)
                 leaf.staged = unit.staged
         except OSError as error:
-            turn.wait_for(Step.ENDED)
+            position.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, target, reason_of(error), unit)
 
 

@@ -95,7 +95,7 @@ class PackAt(NamedTuple):
     serve: bool = True
 
 
-class Room(Enum):
+class RoomSource(Enum):
     """Where a build finds its room, in order of preference."""
 
     FREE = "without eviction"
@@ -247,29 +247,29 @@ class Build:
                     held.add(key)
         return self._common.with_any(held)
 
-    def admit(self, room: Room) -> bool:
+    def admit(self, room: RoomSource) -> bool:
         """Reserve the room in the way that ``room`` names. Raises NoSpace.
 
         Returns False if this way offers no more than the preceding one.
         """
         plan = self._plan
         self._others_held.close()
-        if room is Room.UNSHARED and not self._common.sizes:
+        if room is RoomSource.UNSHARED and not self._common.sizes:
             return False
-        if room is Room.REUSED:
+        if room is RoomSource.REUSED:
             has_former = any(former for _, former in plan.downloads.values())
             self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
             if not self._reuses_room:
                 return False
         self._disk.holds.add(self._cached, plan.present)
-        if room is Room.RECLAIMED and not self._reclaim():
+        if room is RoomSource.RECLAIMED and not self._reclaim():
             return False
 
         self._downloads = {
-            path: 0 if room is Room.ON_ALL_DISKS else size_bytes - former * self._reuses_room
+            path: 0 if room is RoomSource.ON_ALL_DISKS else size_bytes - former * self._reuses_room
             for path, (size_bytes, former) in plan.downloads.items()
         }
-        if room is Room.UNSHARED:  # what it has already stays if the others go
+        if room is RoomSource.UNSHARED:  # what it has already stays if the others go
             shared = self._common.total.at_most(self._disk.charges.shared(self._old))
         else:
             shared = self._hold_others()
@@ -279,7 +279,7 @@ class Build:
             self._record,
             self._own.size_bytes + sum(self._downloads.values()),
             self._own.inodes + INODES_PER_COPY * len(plan.downloads),
-            may_evict=room is not Room.FREE,
+            may_evict=room is not RoomSource.FREE,
         )
         return True
 

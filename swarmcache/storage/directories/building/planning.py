@@ -13,6 +13,7 @@ from msgspec import structs
 
 from swarmcache.base.ids import NO_DIGEST, VersionId
 from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
+from swarmcache.core.directories.portion import DATA_PER_DIGEST_BYTE
 from swarmcache.core.directories.recency import Owner
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import (
@@ -44,9 +45,6 @@ from swarmcache.storage.directories.user_files import UserFiles, is_writable
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.ledgers.charges import entry_bytes
 from swarmcache.storage.ledgers.owners import ScanView, outdated
-
-# The manifest of a replica: 32 bytes for each chunk of at least 256 KiB.
-MANIFEST_SHARE = 8192
 
 
 class Plan:
@@ -336,7 +334,8 @@ class Plan:
                     if disk is self._disk and replica.version_id in self._cached.kept:
                         former_bytes = replica.stored_bytes
         data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
-        size_bytes = self._blocks(data_bytes) + self._blocks(entry.size_bytes // MANIFEST_SHARE)
+        manifest_bytes = entry.size_bytes // DATA_PER_DIGEST_BYTE
+        size_bytes = self._blocks(data_bytes) + self._blocks(manifest_bytes)
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:

@@ -24,6 +24,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.core.directories.snapshot import Kind
@@ -197,8 +198,7 @@ class Protection:
             if self.holders.get(large.version_id, 0) < 2  # or it stays for the other copy
         ]
 
-        for start in range(0, len(version_ids), FILES_MAX):
-            batch = version_ids[start : start + FILES_MAX]
+        for batch in batches(version_ids, FILES_MAX):
             with self._replicas.unused(batch) as unused:
                 if unused != set(batch):
                     return True

@@ -7,7 +7,7 @@ import pytest
 from swarmcache.core.directories import portion
 from swarmcache.core.directories.revision import OverQuota, Ration, Revision
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run.room import Room, files_that_fit
+from swarmcache.core.run.room import InputRoom, files_that_fit
 from swarmcache.protocol.directories import Quota
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
@@ -82,7 +82,7 @@ def test_half_of_a_dataset_of_one_and_a_half_disks_is_cached(sizes):
     whole = snapshot_of(sizes)
     disk_bytes = whole.size_bytes * 2 // 3
 
-    part = cut(whole, Room(disk_bytes, 0).portion_bytes)
+    part = cut(whole, InputRoom(disk_bytes, 0).portion_bytes)
 
     assert whole.size_bytes / 2 <= part.size_bytes <= 0.9 * disk_bytes
 
@@ -90,7 +90,7 @@ def test_half_of_a_dataset_of_one_and_a_half_disks_is_cached(sizes):
 @pytest.mark.parametrize("block_bytes", [4 * KIB, 64 * KIB])
 def test_tiny_files_take_a_whole_block_of_the_room(block_bytes):
     sizes = {f"{kind}/{number}": 100 for kind in range(20) for number in range(20)}
-    room = Room(200 * block_bytes, 0, block_bytes)
+    room = InputRoom(200 * block_bytes, 0, block_bytes)
 
     part = cut(snapshot_of(sizes), room.portion_bytes, block_bytes=block_bytes)
     named = files_that_fit(room, {b"huge": GIB} | {name.encode(): 100 for name in sizes})
