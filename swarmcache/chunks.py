@@ -98,7 +98,7 @@ class FileVersion:
 
     @property
     def owner_uid(self) -> int:
-        """The owner of the source. A malformed one gives a uid that no user has."""
+        """The uid of the source's owner. If the field is malformed, a uid that no user has."""
         uid = _number(self.origin_fields.owner)
         return _NO_UID if uid is None else uid
 
@@ -149,7 +149,7 @@ class FileVersion:
 
 
 def _number(text: str) -> int | None:
-    """The integer that is spelled exactly so; None for any other text."""
+    """Parse an integer in canonical form. None for any other text, such as ``+1`` or ``01``."""
     try:
         number = int(text)
     except ValueError:

@@ -67,7 +67,7 @@ def put_pythonpath_last() -> None:
 
 
 def _settle_library_path(command: str) -> None:
-    """Finish what ``bin/swarmcache`` has done about ``LD_LIBRARY_PATH``, if anything."""
+    """Restore the caller's ``LD_LIBRARY_PATH``, and find Python's libraries if that is needed."""
     if "_SWARMCACHE_SAVED_LIBRARY_PATH" in os.environ:
         from swarmcache.base.library_path import restore_callers_path
 
@@ -100,7 +100,7 @@ def _fit_address_space(command: str) -> None:
 
 
 def _is_address_space_limited() -> bool:
-    """Whether ``ulimit -v`` is set. Importing ``resource`` would cost a hit another file."""
+    """Whether ``ulimit -v`` is set. It avoids importing ``resource``, which slows a cache hit."""
     try:
         with open("/proc/self/limits", "rb") as file:
             _, _, values = file.read().partition(b"Max address space")

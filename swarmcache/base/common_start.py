@@ -1,4 +1,4 @@
-"""The common start of names. Python 3.15 deprecates ``os.path.commonprefix``."""
+"""The common prefix of names. It replaces ``os.path.commonprefix``, which 3.15 deprecates."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """The two values of ``LD_LIBRARY_PATH``: that of swarmcache's Python, and that of its caller.
 
-The dynamic loader reads the variable once, at the start. So a program that starts this Python
-with another value than the caller's saves that one in ``SAVED_VARIABLE``, and Python puts it back.
-Other programs then inherit the caller's value, and ``runtime/interpreter.py`` gives a further
-Python the own one.
+The dynamic loader reads the variable once, at the start. So a program that starts this Python with
+another value than the caller's saves that one in ``SAVED_VARIABLE``, and Python puts it back. Other
+programs then inherit the caller's value, and ``runtime/interpreter.py`` passes swarmcache's value
+to each Python that swarmcache starts.
 """
 
 from __future__ import annotations

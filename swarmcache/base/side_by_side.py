@@ -56,8 +56,9 @@ def parallel_map(
 ) -> list[Result]:
     """Return ``function(item)`` for each item, in order.
 
-    After an exception no further call begins, and that of the earliest item is raised.
-    Each thread passes its work to ``run``, which can set up the thread's state around it.
+    After an exception no further call begins, and that of the earliest item is raised. Each thread
+    calls ``run(work)``, which must call ``work()``, and can first set up the thread, for example
+    with a user's credentials.
     """
     loop = _Loop(function, list(items))
     try:
@@ -72,7 +73,7 @@ def parallel_map(
 
 
 def set_thread_size(size_bytes: int) -> None:
-    """Declare the address space of a thread, in a process that has changed glibc's defaults."""
+    """Record how much address space a thread takes, if the process has changed the defaults."""
     global _known_thread_bytes  # noqa: PLW0603 (it describes the process)
     _known_thread_bytes = size_bytes
 

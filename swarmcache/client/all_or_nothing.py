@@ -87,7 +87,7 @@ class Rollback:
                     self._note(member, place, is_cached)
 
     def _with_place(self, member: bytes) -> tuple[bytes, bytes | None]:
-        """A member, and where its copy would be."""
+        """Return a bundle's member with the path that its copy would have; None after an error."""
         try:
             return member, local_path(self._connections, member)
         except SwarmcacheError:  # its request reports the cause

@@ -46,7 +46,7 @@ class DirectoryOptions:
             raise ValueError(f"writable: at most {WRITABLE_MAX} patterns are allowed")
 
     def note_answer(self, done: Done) -> None:
-        """Record the daemon's answer for a copy that the call uses."""
+        """Remember the daemon's answer if ``site.max_stale`` has let it skip the scan."""
         if done.relies_on_site_list:
             self.earlier_states.append(done)
 

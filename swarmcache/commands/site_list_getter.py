@@ -72,7 +72,7 @@ def get(socket_path: bytes, path: bytes, max_stale_s: float, *, was_on_server: b
 
 
 def _need_of(refused: Answer, source: os.stat_result) -> Need | None:
-    """The room that a path needs. None for a directory that ran out of it while it was copied."""
+    """The disk space that a refused path needs; None if the disk filled up during the copy."""
     if stat.S_ISREG(source.st_mode):
         return Need((sparse_data_bytes(source) or source.st_size, 1))
     return refused.need if isinstance(refused, NoRoomAnswer) else None

@@ -64,7 +64,10 @@ def _has_libraries(command: str) -> bool:
 
 
 def _is_record_due(command: str, record: str) -> bool:
-    """Whether this command writes the record. A job keeps one that may be right for other nodes."""
+    """Whether this command writes the record of Python's libraries.
+
+    A job never replaces an existing record, which may be right for other nodes.
+    """
     if command == "--version":
         return True
     return command in _STARTS_DAEMONS and not os.path.lexists(record)

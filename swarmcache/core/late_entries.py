@@ -48,9 +48,9 @@ def left_out(
 
 
 def _markers_of(missing: Mapping[bytes, float], copies: Mapping[bytes, LateCopy]) -> set[bytes]:
-    """The copies that may refer to something missing, because they were written after it.
+    """The possible markers that are newer than a missing entry, and so may declare it complete.
 
-    One that its directory needs is taken to refer only to what is in that directory.
+    A copy with ``is_needed`` is compared only with the missing entries below its own directory.
     """
     oldest_ns = min(missing.values(), default=math.inf)
     oldest_below_ns: dict[bytes, float] = {}

@@ -43,16 +43,17 @@ class DiskQueue:
         self._lock = threading.Lock()
 
     def turn(self) -> AbstractContextManager[object]:
-        """To be held while an upload queues its reads.
+        """The lock to hold while an upload queues its reads; for a fast disk, one that is a no-op.
 
         A fast disk reads faster than one thread can queue, so there all uploads queue at once.
         """
         return self._lock if self._rotates or self._lags else nullcontext()
 
     def note_queued(self, first: Extent) -> None:
-        """An upload has queued all its reads. The disk lags if it has not delivered the first yet.
+        """Record that an upload has queued its reads, and whether the first is still pending.
 
-        That also finds a hard disk which its controller does not report as rotating.
+        If it is, the disk counts as slow. That also finds a hard disk which its controller does not
+        report as rotating.
         """
         fd, offset_bytes, _ = first
         self._lags = bool(absent_pages(fd, offset_bytes, 1))
@@ -126,7 +127,7 @@ def _queue_to_read(parts: Sequence[Part], opened: Opener[Part]) -> DiskQueue | N
 
 
 def _request_each(parts: Sequence[Part], opened: Opener[Part]) -> None:
-    """Queue the reads of each part, in a turn of the disk that has it."""
+    """Queue the reads of each part, while holding the lock of the disk that has it."""
     for queue, extents in groupby(_extents(parts, opened), lambda extent: queue_of(extent[0])):
         if queue is not None:
             with queue.turn():

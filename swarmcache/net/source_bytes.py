@@ -1,4 +1,4 @@
-"""How an upload gets at the bytes of its source, which are in files or in memory."""
+"""Reads the bytes that an upload sends, from files or from memory."""
 
 from __future__ import annotations
 

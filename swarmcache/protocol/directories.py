@@ -205,8 +205,8 @@ class Done(Message):
 class Need(Struct, frozen=True):
     """The room that a refused copy needs, in bytes and inodes.
 
-    ``whole``: for all of it, except what other pinned copies have. ``growth``: for an update in
-    place; None unless there is a pinned copy to update.
+    ``whole``: for the complete copy, without the files that it shares with other pinned copies.
+    ``growth``: for an update in place; None unless there is a pinned copy to update.
     """
 
     whole: tuple[int, int]

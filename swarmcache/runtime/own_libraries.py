@@ -108,7 +108,7 @@ def _directories_of_build() -> list[str]:
 
 
 def _try(directories: list[Path]) -> Libraries | None:
-    """What a Python takes from these directories and from the system; None if it fails."""
+    """The libraries that Python loads with this search path; None if unusable or untrusted."""
     loaded = _loaded_files(directories)
     system = next((file.parent for file in loaded if file.name == "libc.so.6"), None)
     if system is None:

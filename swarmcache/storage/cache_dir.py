@@ -590,8 +590,10 @@ class CacheDir:
         return max(0, room_bytes)
 
     def pinnable_bytes(self) -> int:
-        """How much more users may pin, of half of what the site list leaves; negative if that is
-        exceeded. Slow. Raises LocalError."""
+        """How many more bytes users may pin; negative if they have pinned too much.
+
+        Their limit is half of the space that the site list does not take. Slow. Raises LocalError.
+        """
         list_bytes = listed_bytes(self.registry)
         others_bytes = max(0, self.evictor.pinned_bytes() - list_bytes)
         return (self.account.usage_max_bytes() - list_bytes) // 2 - others_bytes

@@ -36,7 +36,10 @@ def listed_bytes(disk: Registry) -> int:
 
 
 def _pinned(disk: Registry) -> Iterator[tuple[set[int], int, int]]:
-    """Each pinned directory and replica: its pins, its bytes, and how many copies it counts as."""
+    """Yield for each pinned directory and replica its pins, its bytes and its count of copies.
+
+    The count measures inodes: a directory counts as so many single files.
+    """
     pins = disk.protection.pins()
     records = [cached.record for cached in disk.all()]
     disk.charges.settle()

@@ -112,9 +112,9 @@ class SitePins:
 
 
 def _end_youth(disk: CacheDir, cached: CachedDirectory) -> None:
-    """Let eviction take a site copy at once, unless another user has just used its files.
+    """Exempt a site copy from ``cache.min_age``, unless another user has just used its files.
 
-    Each check counts as a use, which would protect it for ``cache.min_age``.
+    Each check counts as a use, which would otherwise keep eviction from taking the copy.
     """
     registry = disk.registry
     borrowers = map(registry.get, registry.charges.borrowers_of([cached.record.directory_id]))

@@ -176,8 +176,11 @@ class SpaceAccount:
             return min(self._rooms_bytes())
 
     def room_if_empty(self) -> tuple[int, int, Measure]:
-        """The bytes and inodes that the limits would allow an empty cache, and how the tighter
-        limit counts bytes. Raises LocalError."""
+        """The bytes and inodes that the cache could take if it were empty. Raises LocalError.
+
+        The third value says how the bytes are counted, which depends on whether ``max_usage`` or
+        ``min_free`` is the tighter limit.
+        """
         with self.lock, disk_errors("query free space"):
             evicting = self.evicting_for
             allowed_bytes, free_bytes = self._rooms_bytes(evicting.version if evicting else None)

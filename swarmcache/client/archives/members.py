@@ -43,7 +43,7 @@ class Member:
 
 
 def disk_bytes(size_bytes: int, block_bytes: int) -> int:
-    """The space for an entry: the blocks of its data. One without data counts as a usual block."""
+    """The disk space for an entry: its size in whole blocks, at least ``USUAL_BLOCK_BYTES``."""
     return max(USUAL_BLOCK_BYTES, in_blocks(size_bytes, block_bytes))
 
 

@@ -102,7 +102,10 @@ class Unpacker:
             os.utime(self._root + name, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
     def _count(self, file: Member | None = None, *, inodes: int = 1) -> None:
-        """Count a regular file, or else an entry without data. Check the limit, and reserve."""
+        """Add an entry to the totals, check the size limit, and reserve the space.
+
+        ``file`` is None for an entry without data, such as a directory or link.
+        """
         self.size_bytes += _space_of(file, USUAL_BLOCK_BYTES) if file else USUAL_BLOCK_BYTES
         self._space_bytes += _space_of(file, self._block_bytes) if file else USUAL_BLOCK_BYTES
         self.inodes += inodes

@@ -339,7 +339,8 @@ def call(
 def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
     """Return ``function(item)`` for each item, in order, from calls that overlap if they wait.
 
-    This is ``base/side_by_side.py``, with threads that are part of the current call.
+    This is ``parallel_map`` of ``base/side_by_side.py``. Its threads join the current ``Call``, so
+    that cancelling that call cancels them too.
     """
     items = list(items)
     if len(items) <= 1:

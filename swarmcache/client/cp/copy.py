@@ -137,7 +137,7 @@ def _copy_all(
 
 
 def _not_begun(sources: list[bytes], destination: bytes, reason: str) -> list[CopyOutcome]:
-    """The outcomes if the call is stuck before its first copy."""
+    """An error for each source, for a ``cp`` that hangs before it has begun any copy."""
     return [CopyOutcome(source, destination, error=reason) for source in sources]
 
 

@@ -162,7 +162,11 @@ class FileCopy:
         return self._written(self.outcome.destination, staged)
 
     def _fail(self, error: Exception) -> None:
-        """Record an error. Raises Cancelled if other copies may hold the space that this needs."""
+        """Record an error in the outcome.
+
+        If the disk is full while other copies are running, it raises Cancelled instead, so that
+        this file is tried again alone.
+        """
         cause = error.__cause__
         if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._position.is_alone:
             self._position.give_way()
@@ -205,7 +209,7 @@ class FileCopy:
     def _keep_identical(
         self, stack: ExitStack, slot: Slot, source: Source, place: Target
     ) -> int | None:
-        """Take an identical destination as the copy; return its descriptor. Raises CopyFailed."""
+        """Keep an identical destination, and return its descriptor. Raises CopyFailed."""
         fd = self._same(stack, slot, source, place)
         if fd is None:
             return None
@@ -285,10 +289,11 @@ class FileCopy:
         return fd
 
     def _wait_for_earlier_files(self, source: Source) -> None:
-        """Wait until the earlier files have appeared, and are durable if this could be a marker.
+        """Wait until the earlier files have their final names; for a marker, until they are synced.
 
-        As in ``publication.py``, that is a small file after data, or the last file at any size.
-        Raises CopyFailed after the deadline, at which an earlier file may have been given up.
+        A marker declares other files complete. As in ``publication.py``, any small file after a
+        larger one may be a marker, and so may the last file. Raises CopyFailed after the deadline,
+        because an earlier file may then have been abandoned.
         """
         self._position.wait_for(Step.RENAMED)
         if self._position.is_last:
@@ -331,7 +336,7 @@ class FileCopy:
         return writeback_for(device, commits=has_become_large)
 
     def _settle(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
-        """Ensure an mtime that no earlier file at the destination shares."""
+        """Give the copy an mtime that differs from those of the files that it replaces."""
         while True:
             mtime_ns = self._status.st_mtime_ns
             place.recheck(source)  # another writer may have waited for the same tick

@@ -38,7 +38,7 @@ class NewFiles:
         self._paths: dict[int, bytes] = {}  # of the staged files, by inode
 
     def create(self, path: str, directory_fd: int) -> int:
-        """Create a private file whose name is random."""
+        """Create a private file under a temporary name, which the caller has chosen at random."""
         self.random_names.add(path)
         if self._is_exclusive:
             return _open(path, CREATE, directory_fd)
@@ -48,7 +48,11 @@ class NewFiles:
         return fd
 
     def create_staged(self, path: bytes) -> int:
-        """Create a private file whose name a server that ignores case may take for another."""
+        """Create a private file under its final name, in a staged directory.
+
+        On a server that ignores case, that name may lead to a file that was staged earlier. This
+        raises FileExistsError.
+        """
         if self._is_exclusive:
             return _open(path, CREATE, None)
 

@@ -57,7 +57,7 @@ class Offers:
         return offer.is_kept
 
     def _wait_for_batch(self, offer: Offer) -> list[Offer]:
-        """Return the offers that this thread must send; none if another has sent its own."""
+        """The offers that this thread must send; none if another thread has sent its offer."""
         with self._changed:
             self._waiting.append(offer)
             while self._sent and (offer in self._waiting or offer in self._sent):

@@ -55,7 +55,7 @@ class _GaveWay(Cancelled):
 
 
 class _Sequencer:
-    """Tracks which items have passed one step. ``count``: how many have, from the first on."""
+    """Tracks which items have passed one step. All with an index below ``count`` have."""
 
     def __init__(self, count: int) -> None:
         self.count = count
@@ -86,7 +86,7 @@ class _Order:
 
 
 class Position:
-    """The position of one item in the order."""
+    """An item's position in a ``Pipeline``, through which it waits for the earlier items."""
 
     def __init__(self, order: _Order, index: int, *, is_last: bool) -> None:
         self._order = order
@@ -111,7 +111,7 @@ class Position:
             self._order.steps[step].add(self.index)
 
     def admit(self, size_bytes: int) -> None:
-        """Let the next item begin beside a small file, or wait until a large one is alone.
+        """For a small file, let the next item begin. For a large one, wait for all earlier items.
 
         A large file fills the link by itself. Raises Cancelled.
         """
@@ -123,7 +123,7 @@ class Position:
             self.passed(Step.ADMITTED)
 
     def give_way(self) -> None:
-        """Raise Cancelled and run again alone, unless the items run one at a time already."""
+        """Raise Cancelled, so that this item is retried alone. Does nothing if it runs alone."""
         if self.overlaps:
             raise _GaveWay
 
@@ -213,7 +213,7 @@ class Pipeline(Generic[Item, Result]):
 
 
 def for_each(function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-    """``side_by_side`` for a function that opens files."""
+    """``side_by_side`` for a function that opens files: a plain loop if descriptors are scarce."""
     if _can_overlap(items):
         return side_by_side(function, items)
     return list(map(function, items))

@@ -76,9 +76,10 @@ class Run:
     """The state that the copies of one call share, in any of its threads.
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
-    daemon costs one timeout in all. ``register``: the copies become replicas. ``abandoned``: gives
-    the remaining outcomes if the work in progress is stuck, for a reason. The caller's thread calls
-    it. ``queueing``: held by the one copy that waits for the slot and reports so.
+    daemon costs one timeout in all. ``register``: the copies become replicas.
+    ``abandoned(reason)``: returns the remaining outcomes if the work in progress hangs. The
+    caller's thread calls it. ``queueing``: held by the one copy that waits for the slot and reports
+    so.
     """
 
     def __init__(self, client: Client, timeout_s: float | None, *, register: bool) -> None:
@@ -127,7 +128,7 @@ class Run:
         return self._devices[directory]
 
     def new_files(self, directory: bytes) -> NewFiles:
-        """What creates this run's files in a directory. Raises CopyFailed."""
+        """This run's ``NewFiles`` for a directory. Raises CopyFailed."""
         if directory not in self._new_files:
             self._new_files.setdefault(directory, NewFiles(self.device_of(directory)))
         return self._new_files[directory]
@@ -136,8 +137,8 @@ class Run:
     def slot(self, directory: bytes) -> Iterator[Slot]:
         """Use a slot of the directory's file server during the block. Raises CopyFailed.
 
-        Small files share a slot while its turn lasts, so that a thousand of them do not queue a
-        thousand times. A run has one slot at most, so a copy to another device waits.
+        Consecutive small files use the same slot for a limited time, so that a thousand of them do
+        not queue a thousand times. A run has one slot at most, so a copy to another device waits.
         """
         device = self.device_of(directory)
         with self._slot_lock:

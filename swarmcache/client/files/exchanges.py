@@ -452,7 +452,7 @@ class Exchanges:
                 self._missed.append(exchange)
 
     def _adapt_backlog(self, files: list[Exchange], found: Found) -> None:
-        """Tell the backlog whether at least half of a lookup were tiny files that it missed."""
+        """Tell the backlog whether at least half of these files are tiny and not cached."""
         missing = [each for each, copy in zip(files, found.copies, strict=True) if copy is None]
         tiny = [each for each in missing if each.source.size_bytes <= TINY_FILE_MAX_BYTES]
         self._backlog.adapt(scarce=2 * len(tiny) >= len(files))
@@ -654,6 +654,6 @@ class Exchanges:
 
 
 def _changed_among(exchanges: list[Exchange]) -> set[int]:
-    """The indexes of those whose paths no longer lead to the file versions that were opened."""
+    """The indexes of the exchanges whose sources have changed since they were opened."""
     same = side_by_side(lambda exchange: is_same(exchange.asked, exchange.source), exchanges)
     return {each.index for each, unchanged in zip(exchanges, same, strict=True) if not unchanged}

@@ -49,7 +49,11 @@ def show_locations(
     of_plain = locate_files(client.connections, plain, limit, _warn)
 
     def locate_next(real_path: bytes) -> Iterable[FileLocations]:
-        """Plain files share their requests, until an error ends ``of_plain``."""
+        """The locations for the next path.
+
+        ``of_plain`` asks about all plain files in batches. A bundle needs a request of its own, and
+        so does each file after an error has ended ``of_plain``.
+        """
         file = None if may_be_bundle(real_path, bundle) else next(of_plain, None)
         if file is None:
             return locate(client.connections, [real_path], limit, _warn, bundle)

@@ -99,7 +99,10 @@ def _possible_programs(options: list[_Option]) -> list[tuple[_Option, str]]:
 
 
 def _is_plain_path(option: str, word: str, previous: str, environment: str) -> bool:
-    """Whether a word names inputs or resembles the previous one, and could not be run."""
+    """Whether a word after an option's value is a further path, and not the job's program.
+
+    It must exist, be a pattern or an ``hf://`` name, or resemble the previous path.
+    """
     if option not in _PATH_OPTIONS or "{" in word:
         return False
 

@@ -332,7 +332,8 @@ def _site_reasons(
 ) -> Iterator[tuple[str, str]]:
     """A text and its style for each group of nodes that lack a path for the same problem.
 
-    Their reasons may differ, if only in figures. The text then has that of the first node.
+    The reasons within a group may differ, for example in a size. The text then quotes the first
+    node's.
     """
     groups: dict[tuple[str, bool, bool], list[Fields]] = {}
     for node in path["others"]:

@@ -54,7 +54,7 @@ def _is_attributed(found: Finding) -> bool:
 
 
 def _with_directories(attributed: set[bytes]) -> set[bytes]:
-    """These paths, and each directory that can stand for its entries with such paths."""
+    """These paths, plus each directory in which at least ``ENTRIES_MIN`` entries lead to one."""
     entries = {above for path in attributed for above in with_ancestors(path)}
     counts = Counter(map(parent_of, entries))
     return attributed | {directory for directory in counts if counts[directory] >= ENTRIES_MIN}
@@ -124,8 +124,10 @@ class _Reads:
     def _at(self, path: bytes) -> list[Finding]:
         """The findings at or below a directory.
 
-        A directory replaces those below it if it is offered, or if they are too many or none. One
-        that is not attributed to the job replaces only unattributed ones, from enough entries.
+        One finding for the whole directory replaces those below it if the directory can be offered
+        for mounting, or if there are none or too many below it. If the directory's reads are not
+        known to be the job's, it replaces only findings of which that is not known either, and only
+        if ``ENTRIES_MIN`` of its entries have such findings.
         """
         if self._read_bytes[path] < WEIGHT_MIN_BYTES:
             return []

@@ -15,7 +15,10 @@ _WAS, _SET = "_SWARMCACHE_WAS_", "_SWARMCACHE_SET_"
 
 
 def record_of(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str]:
-    """The record of the differences. Within another ``run``, it leads back to that one's caller."""
+    """The variables that record how ``after`` differs from ``before``.
+
+    In a nested ``run``, the former values are those from before the outer ``run``.
+    """
     callers = callers_variables(before)
 
     record = {}

@@ -513,8 +513,9 @@ class Coordinator:
 def _cache_bytes(node: _Node, totals: messages.Totals) -> int:
     """What a node's job has got from the cache, given the totals that have just arrived.
 
-    The hits of a daemon that jobs share are not all this job's. Its agent then sends totals first,
-    with the size of its inputs, of which the cache has supplied what was not transferred.
+    A daemon that several jobs share also counts the other jobs' hits. In that case the agent has
+    already sent the size of this job's inputs, and the result is that size minus the bytes that
+    were transferred.
     """
     if node.totals is None:
         return max(0, totals.cache_bytes - node.repeated_bytes)

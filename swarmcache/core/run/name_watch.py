@@ -4,8 +4,10 @@
 those that have changed. Lustre answers from its cache for a directory that has not.
 ``run/watch/watcher.py`` is the driver.
 
-Invariant: a parent is trusted only with a stamp that was already old when it was listed, since
-a second change within the same second leaves the stamp as it is.
+A *stamp* is a directory's inode number, mtime and ctime.
+
+Invariant: an unchanged stamp spares a parent its listing only if the stamp was already old at the
+last listing. Lustre's times are whole seconds, so two changes can give the same stamp.
 """
 
 from __future__ import annotations

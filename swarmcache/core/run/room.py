@@ -25,11 +25,11 @@ _SIGNIFICANT_BITS = 6
 
 
 class InputRoom(Struct, frozen=True):
-    """The room when it is the turn of a bulky input.
+    """The cache space for a bulky input, measured after the smaller inputs have got theirs.
 
-    ``available_bytes``: what it could take, with what it has in the cache already.
-    ``taken_bytes``: what the job's other inputs have got.
-    ``block_bytes``: the block size of the cache.
+    ``available_bytes``: the most that this input could occupy, including its part that is cached.
+    ``taken_bytes``: what the job's other inputs occupy. ``block_bytes``: the block size of the
+    cache.
     """
 
     available_bytes: int

@@ -46,7 +46,7 @@ def coverage(
 
 
 def has_gap(node: Reporter, path_count: int) -> bool:
-    """Whether a connected node has a gap, if all of them together list so many paths."""
+    """Whether a connected node has a gap. ``path_count``: how many paths all nodes list."""
     copies = (node.site or {}).values()
     return len(copies) < path_count or any(copy.failing_s is not None for copy in copies)
 

@@ -54,7 +54,8 @@ class GetAdvanced(Struct, frozen=True):
 class Got(Struct, frozen=True):
     """A ``Get`` has ended with a copy. ``from_server``: its source is on no local file system.
 
-    ``mtime_ns``: that of the source's top. ``lacks``: what the copy lacks, for display.
+    ``mtime_ns``: that of the listed file or directory itself. ``lacks``: what the copy lacks, for
+    display.
     """
 
     path: bytes
@@ -97,7 +98,7 @@ class Surveyed(Struct, frozen=True):
 
 
 class Prefetched(Struct, frozen=True):
-    """A ``prefetch`` sends a real path from this node, or to it."""
+    """This node has sent or received a ``prefetch`` of ``path``, which is a real path."""
 
     path: bytes
 

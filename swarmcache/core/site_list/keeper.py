@@ -122,10 +122,11 @@ class SiteKeeper:
     def confirmation(
         self, root: bytes, stored: Container[VersionId], now_s: float
     ) -> Confirmation | None:
-        """The check on which ``site.max_stale`` lets a request for a real directory rely.
+        """The recent check, if any, that lets a request for the directory ``root`` skip its scan.
 
-        Of nested listed paths, the outermost with such a check counts. ``stored``: the snapshots
-        that the pinned copies have now. A ``get`` by root may have updated one.
+        ``site.max_stale`` says how recent it must be. If several listed paths contain ``root``, the
+        outermost with such a check counts. ``stored``: the snapshots that the pinned copies have
+        now. A ``get`` by root may have updated one.
         """
         entries = (it for it in self._entries.values() if it.copy and it.copy.snapshot_id in stored)
         found = (entry.confirmation(root, self._max_stale_s, now_s) for entry in entries)
@@ -224,7 +225,7 @@ class SiteKeeper:
             entry.awaits_room = False
 
     def _step_ended(self, event: ev.StepEnded, now_s: float, effects: list[SiteEffect]) -> None:
-        """Take a check from its ``get`` to its next step, or end it."""
+        """Advance a check whose current step (get, pin or measure) has ended, or finish it."""
         path = event.path
         check = self._checks.pop(path)
         if check.phase is _Phase.ABANDONED:
@@ -262,7 +263,7 @@ class SiteKeeper:
     def _make_room(
         self, failure: ev.Failed, room: CapacityAndPins, now_s: float, effects: list[SiteEffect]
     ) -> None:
-        """Remove the pins that are in a path's way, and leave its check due; or else wait."""
+        """Unpin copies so that a path fits at its next check. If that cannot help, retry later."""
         assert failure.need is not None
         paths = list(self._entries)
         later = {owner_of(path): path for path in paths[paths.index(failure.path) + 1 :]}

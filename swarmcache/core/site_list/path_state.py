@@ -18,9 +18,10 @@ RETRY_MAX_S = 600.0
 
 
 class Confirmation(Struct, frozen=True):
-    """What a recent check says about a listed directory, whose real path is ``root``.
+    """Evidence from a recent check that earlier scans of a listed directory are still valid.
 
-    Each scan from ``oldest_scan_s`` on shows its state at ``checked_s``, or a later one.
+    ``root``: the directory's real path. It did not change between ``oldest_scan_s`` and the check
+    at ``checked_s``, so any scan since ``oldest_scan_s`` is as good as one at ``checked_s``.
     """
 
     root: bytes
@@ -90,10 +91,10 @@ class PathState(Struct):
             self.unchanged_s = now_s
 
     def confirmation(self, root: bytes, max_stale_s: float, now_s: float) -> Confirmation | None:
-        """What the last check confirms for a real directory, unless it is over ``max_stale_s`` old.
+        """The ``Confirmation`` for ``root``, if this path contains it and has a recent check.
 
-        It confirms any scan since the last change. Root's scans say nothing about a user's access,
-        so the user's own is repeated as often as a permit.
+        The check may be ``max_stale_s`` old. Root makes the checks, so they do not show whether a
+        user still has access. A user's scan is therefore valid for ``PERMIT_AGE_MAX_S`` at most.
         """
         copy = self.copy
         if copy is None or self.is_outdated or not (copy.root and is_within(root, copy.root)):
@@ -109,7 +110,7 @@ class PathState(Struct):
         return Confirmation(copy.root, oldest_scan_s, self.checked_s)
 
     def described(self, path: bytes) -> SiteCopy:
-        """What the tracker is told."""
+        """This path's state, as the daemon reports it to the tracker."""
         described = SiteCopy(path, self.problem, self.reason, self.failing_s)
         if self.copy is None or self.is_outdated:
             return described

@@ -18,13 +18,13 @@ from swarmcache.protocol.directories import Need
 
 
 class CapacityAndPins(Struct, frozen=True):
-    """What a node's cache can hold, and what is pinned in it, by the owners that pin it."""
+    """The capacity of a node's cache, and the size of the copies that each set of owners pins."""
 
     capacity: Size
     pinned: dict[frozenset[int], Size]
 
     def fits(self, size: Size, unpinned: AbstractSet[int]) -> bool:
-        """Whether so much fits beside the pins, once these owners have none."""
+        """Whether ``size`` would fit after the pins of the owners in ``unpinned`` were removed."""
         staying = (taken for owners, taken in self.pinned.items() if not owners <= unpinned)
         return sum(staying, size) - self.capacity == NOTHING
 

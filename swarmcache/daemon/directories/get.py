@@ -108,7 +108,7 @@ class DirectoryGet:
         return done, listing
 
     def _describe_earlier_state(self, done: Done, scanned_wall_s: float) -> None:
-        """Enter into an answer whether only ``site.max_stale`` has allowed the copy's scan."""
+        """If the copy's scan is acceptable only by ``site.max_stale``, say so in the answer."""
         at_s = now_s()
         scanned_s = at_s - (time.time() - scanned_wall_s)
         if self._confirmation is None or scanned_s >= self._oldest_allowed_s:

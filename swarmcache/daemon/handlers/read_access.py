@@ -33,7 +33,7 @@ class ReadAccess:
         self._ahead: dict[bytes, bool] = {}  # whether each path of ``check_ahead`` is denied
 
     async def check_ahead(self, paths: Sequence[bytes]) -> None:
-        """Check paths together that ``denied`` is about to get one by one. Raises NoThread."""
+        """Check several paths at once, for the next calls of ``denied``. Raises NoThread."""
         self._ahead = {}
         denied = await self.denied(paths)
         self._ahead = {path: path in denied for path in paths}

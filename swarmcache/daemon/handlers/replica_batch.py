@@ -136,7 +136,7 @@ class ReplicaBatches:
         return isinstance(reply, AddReplica)
 
     def _store(self, files: Sequence[_File], user: User, stored: set[VersionId]) -> None:
-        """Store those whose paths are new here, and add them to ``stored``. Raises LocalError."""
+        """Store the files with no cached version, and add them to ``stored``. Raises LocalError."""
         cache = self._context.cache
         versions = cache.new_among([file.version for file in files])
         versions = [each for each in versions if not cache.trees.has_other_version(each, user)]

@@ -320,7 +320,10 @@ class GroupTransfers:
         self._submit(loaded)
 
     def _describe(self, member_ids: Sequence[VersionId]) -> GroupFiles | None:
-        """``GroupFiles.of_replicas``, which waits only once for a busy disk. Runs in a thread."""
+        """Load the manifests of a group's members. Runs in a thread.
+
+        All reads are queued first, so that a busy disk delays this only once.
+        """
         for disk in self._cache.trees.disks():
             with suppress(DiskFailed), disk.gate.visit():
                 listed = disk.replicas.index.listed_among(member_ids)

@@ -42,7 +42,7 @@ class _Channel(Struct):
     output: str = ""
 
     def end(self, *, force: bool) -> None:
-        """Signal the launcher, unless it is vital. That one ends with its agent or the job."""
+        """Signal the launcher, unless the scheduler would then end the job (``Launcher.vital``)."""
         if self.launcher.vital:
             return
 

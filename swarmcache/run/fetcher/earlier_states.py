@@ -1,4 +1,6 @@
-"""The earlier states of directories that ``site.max_stale`` gives a job instead of a scan.
+"""Decides whether a job may use the *earlier state* of a directory.
+
+That is a copy which the daemon has returned without a new scan, as ``site.max_stale`` allows.
 
 A job may keep one only if it has a single input in that listed directory. Each copy has its own
 age, and files are always current, so two inputs could show two versions. For the same reason, the
@@ -32,7 +34,7 @@ class EarlierStates:
         return all(self._inputs_in(state.listed_root) <= 1 for state in states)
 
     def note_used(self, paths: Sequence[bytes], states: list[Done]) -> None:
-        """Record the earlier states that a query has got. They replace those of a former one."""
+        """Record the earlier states in a query's answers, replacing those for the same paths."""
         self._used[tuple(paths)] = states
 
     def report(self) -> None:
@@ -51,7 +53,7 @@ class EarlierStates:
 
     @cached_property
     def _real_paths(self) -> list[bytes]:
-        """Those of the inputs. Each path that a pattern, prefix or bundle stands for is one."""
+        """The real paths of the inputs, with patterns, prefixes and bundles expanded."""
         # Most jobs get no earlier state, and need neither these imports nor the file server.
         from swarmcache.run.fetcher.mount_arguments import meant_by
         from swarmcache.run.mounts.sources import Sources
@@ -67,7 +69,7 @@ class EarlierStates:
 
 
 def _described(states: Sequence[Done]) -> str:
-    """The words for the oldest of some states."""
+    """A phrase for a message, with the age of the oldest of these states."""
     from swarmcache.terminal.output import duration_text
 
     ages_s = [state.state_age_s for state in states if state.state_age_s is not None]

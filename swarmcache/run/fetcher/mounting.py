@@ -91,7 +91,7 @@ class Mounting:
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
-        """Find the files and directories meant."""
+        """Find the files and directories that the arguments of ``--mount`` name."""
         sources = Sources()
         for path, matches in zip(paths, side_by_side(meant_by, paths), strict=True):
             try:

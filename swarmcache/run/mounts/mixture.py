@@ -1,7 +1,7 @@
 """Tells whether the copy of an earlier state would show a job two versions of a directory.
 
-What is mounted whole has the state of the copy. Elsewhere the job sees the original's names, and
-each file that has changed.
+A subdirectory that is mounted whole shows the copy's earlier state. In the other directories the
+job sees the current listing, and the current version of each file that has changed.
 """
 
 from __future__ import annotations

@@ -17,7 +17,10 @@ from swarmcache.client.environments.venvs import base_python, is_environment
 
 
 class Examined(Struct, frozen=True):
-    """A path with what the file server has said of it. ``size_bytes``: of a file's data."""
+    """A path, with the attributes that were read from the file server.
+
+    ``size_bytes``: the size of a file's data.
+    """
 
     path: bytes
     is_directory: bool = False

@@ -66,7 +66,10 @@ class Copies:
                 self._expect_mounts(index, path, None if path in missing else real_paths[path])
 
     def _expect_mounts(self, index: int, path: bytes, real_path: bytes | None) -> None:
-        """Note a path by which mounts are attributed to an input. A missing one is a pattern."""
+        """Record that the mounts at a path belong to the input ``index``.
+
+        A path that does not exist is taken as a pattern or prefix.
+        """
         if real_path:
             self._mounted_by_path[path].add(index)
             self._mounted_by_path[real_path].add(index)
@@ -160,7 +163,10 @@ class Copies:
 
 
 def _resolve(order: Fetch, paths: set[bytes]) -> tuple[dict[bytes, bytes], set[bytes]]:
-    """The real path of each, and those that are missing. The journal knows the mounted ones."""
+    """Return the real path of each path, and the paths that do not exist.
+
+    Mounted paths are looked up in the journal, which spares the file server.
+    """
     switches = Journal(order.directories).read_new() if order.directories else []
     real_paths = {mount.source: mount.point for mount in switches if isinstance(mount, Mount)}
     missing = set()

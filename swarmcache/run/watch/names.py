@@ -14,7 +14,10 @@ _NO_INODE = -1
 
 
 def examine(parents: Iterable[bytes]) -> Examined:
-    """Get the stamps one at a time. They are cached, and if not, no job waits for them."""
+    """Get the stamp of each directory.
+
+    The calls need not overlap: the kernel usually has the answers, and no job waits for them.
+    """
     stamps: dict[bytes, Stamp] = {}
     for parent in parents:
         try:

@@ -317,8 +317,8 @@ class DirectoryStore:
     def _evict_outdated(self, blank: Record, refusal: NoRoom) -> bool:
         """Evict a copy that lacks the room for an update in place, if a new one would fit.
 
-        Such an update keeps what the source has lost until its end. Returns False if the copy
-        stays, as it does whenever eviction would spare it.
+        An update in place needs more room, since it removes deleted files only at its end. Returns
+        False if the copy stays, for example because it is pinned or in use.
         """
         key = blank.directory_id
         home = next((each for each in self._directories() if each.registry.get(key)), None)

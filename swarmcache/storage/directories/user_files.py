@@ -246,8 +246,9 @@ class UserFiles:
     def create(self, top: bytes, pack: memoryview, files: list[PackedFile]) -> set[bytes]:
         """Write files of a pack without a name, and then link them. It needs no lock or rename.
 
-        Returns the names of those that were created: not if a name exists, or if the file system
-        cannot do this quickly. Most of the time of a new copy is spent here.
+        Returns the names of the files that were created. A file is skipped if its name exists, and
+        all are if the file system cannot do this quickly. Most of the time of a new copy is spent
+        here.
         """
         if links_nameless_files_slowly(self._root.fd):
             return set()

@@ -70,7 +70,7 @@ class CatchUp:
         yield from self._settle(gaps, busy)
 
     def _list_directories(self) -> list[Entry]:
-        """The directories among the sources, with what is not staged of them."""
+        """List the source directories, and those of their entries that have no staged copy."""
         entries = list_sources(self._ledger)
         return [entry for entry in entries if entry.parent or entry.is_directory]
 
@@ -145,7 +145,7 @@ class CatchUp:
         return late_entries.left_out(copies, self._late.directories(), mtimes)
 
     def _breaks_checkpoint(self, gap: Entry, status: os.stat_result | None) -> bool:
-        """Whether a gap is a file without which a new directory of the main copy is of no use."""
+        """Whether a gap is a file of a checkpoint whose directory the main copy has created."""
         path = gap.paths.real_target
         directory = os.path.dirname(path)
         is_file = stat.S_ISREG(status.st_mode) if status else not gap.is_directory

@@ -1,4 +1,4 @@
-"""The copies that ``cp -r`` makes after its main copy, each of which it can take back.
+"""The copies that ``cp -r`` makes after its main copy. Each of them can be undone.
 
 An entry is *late* if it has appeared or changed after the main copy. A *leaf* is a file or link.
 Paths are real paths at the destination.
@@ -27,8 +27,8 @@ from swarmcache.core.finished_results import parents
 class LateCopies:
     """The changes to a ledger since the end of its main copy.
 
-    ``set_aside``: the leaves of the main copy whose sources have changed, and where each waits.
-    ``errors``: why the latest copy of a source has failed.
+    ``set_aside``: the leaves of the main copy whose sources have changed, each with the temporary
+    path to which it was moved. ``errors``: why the latest copy of a source has failed.
     """
 
     def __init__(self, ledger: Ledger, stager: Stager, staging: Staging) -> None:
@@ -63,7 +63,7 @@ class LateCopies:
                 self._stager.unstage(path)
 
     def unstage_outdated(self) -> None:
-        """Take back the copies whose sources have changed, so that the next listing has them."""
+        """Undo the copies whose sources have changed, so that the next pass copies them again."""
         late = self.leaves()
         watched = {
             path: leaf
@@ -93,7 +93,7 @@ class LateCopies:
             self.set_aside[path] = self._ledger.remove_leaf(path), aside
 
     def remove(self, paths: set[bytes]) -> Iterator[CopyOutcome]:
-        """Take back late leaves, and late directories with all in them. Yields the failures."""
+        """Remove late leaves, and late directories with their contents. Yields the failures."""
 
         def is_removed(path: bytes) -> bool:
             return path in paths or not paths.isdisjoint(parents(path))

@@ -176,7 +176,11 @@ class Ledger:
             self.growing.add(source)
 
     def is_in_checkpoint(self, source: bytes) -> bool:
-        """Whether the path of a file, from the directory that the user named, suggests that."""
+        """Whether a file seems to belong to a checkpoint, judged by names.
+
+        These count: the source and target that the user gave, and the file's path below that
+        source.
+        """
         named_source, named_target = next(
             pair for pair in self.pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
         )

@@ -4,7 +4,8 @@ A *leaf* is a file or link. A *unit* is what one rename will publish: a new dire
 an existing one. A *marker* is a small leaf that may declare other files complete.
 
 Small leaves are written side by side. Entries are admitted to the ledger one at a time, and their
-results are recorded in the same order. So a failure withholds the same whichever write ends first.
+results are recorded in the same order. So the files that a failure withholds do not depend on which
+write ends first.
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ from swarmcache.storage.space import OVERHEAD_BYTES, Demand
 
 
 class NoRoom(NoSpace):
-    """The refusal of a build. ``replicas``: the cached ones that its copy would have."""
+    """The copy of a directory does not fit.
+
+    ``need``: the space that it needs. ``replicas``: its large files that are cached already.
+    """
 
     def __init__(self, refusal: NoSpace, need: Need, replicas: set[VersionId]) -> None:
         super().__init__(refusal.problem, remedy=refusal.remedy, reason_code=refusal.reason_code)

@@ -96,7 +96,7 @@ class PackAt(NamedTuple):
 
 
 class RoomSource(Enum):
-    """Where a build finds its room, in order of preference."""
+    """The ways in which a build can get its disk space, in order of preference."""
 
     FREE = "without eviction"
     EVICTED = "by evicting copies that it shares no file with"
@@ -201,7 +201,7 @@ class Build:
         return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
 
     def refused(self, refusal: NoSpace) -> NoRoom:
-        """Add to the refusal of this build what its copy needs."""
+        """Turn a ``NoSpace`` into a ``NoRoom``, which says how much space this copy needs."""
         record = self._record
         pinned = self._disk.protection.pins().keys() - {record.directory_id}
         whole = Size(*self._total) - self._common.with_any(pinned)

@@ -238,7 +238,9 @@ def test_no_file_appears_after_one_that_has_timed_out(files, remote, monkeypatch
             first._run.end_s = 0
 
     before(monkeypatch, file.FileCopy, "_finish", outlast_the_deadline)
-    before(monkeypatch, file.FileCopy, "_wait_for_earlier_files", lambda *_: is_second_written.set())
+    before(
+        monkeypatch, file.FileCopy, "_wait_for_earlier_files", lambda *_: is_second_written.set()
+    )
 
     outcomes = cp(files[:2], remote, timeout_s=99)
 
