@@ -81,14 +81,16 @@ constraints: ## renew the pinned versions in constraints.txt
 	$(PYTHON) -m venv .venv/uv
 	.venv/uv/bin/pip install --quiet --disable-pip-version-check --upgrade uv
 	.venv/uv/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
-	    --all-extras --group coverage --group docs --group mutation --group packaging \
+	    --all-extras --group coverage --group docs --group lint --group mutation --group packaging \
 	    --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
 
 check: lint docs dist test test-lowest test-long test-cluster test-benchmarks ## everything that a change must pass
 
-lint: .venv/.ready ## ruff, import-linter and mypy
+lint: .venv/.lint ## ruff, shellcheck, import-linter and mypy
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
+# The launcher's shell part ends where Python's docstring does.
+	sed '/^"""$$/,$$d' bin/swarmcache | .venv/bin/shellcheck - .ci/*
 	.venv/bin/lint-imports --no-logo
 	.venv/bin/mypy
 
@@ -179,7 +181,7 @@ bench-packages: box-packages .venv/conda-3.12/.ready
 	$(PIP_INSTALL) --no-compile --editable '.[dev,cluster]'
 	touch .venv/.product .venv/.ready $@
 
-.venv/.coverage .venv/.mutation: .venv/.%: .venv/.ready
+.venv/.coverage .venv/.lint .venv/.mutation: .venv/.%: .venv/.ready
 	$(PIP_INSTALL) --no-compile --group $*
 	touch $@
 
