@@ -4,13 +4,14 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 from collections import Counter
 from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.cases.soak import descriptors, users
+from benchmarks.cases.soak import descriptors, memory, users
 from benchmarks.cases.soak.rounds import FAULT, outcome_of_failure
 from swarmcache.runtime.buffers import new_shared_memory
 
@@ -74,3 +75,29 @@ def test_fewer_of_one_kind_do_not_hide_more_of_another():
 )
 def test_a_failure_is_excused_only_by_its_own_disturbance(action, code, victim, outcome):
     assert outcome_of_failure(action, USER, code, victim) == outcome
+
+
+@pytest.mark.parametrize(
+    ("growth", "met"),
+    [
+        ("leak = b'x' * SIZE", False),
+        ("mapped = mmap.mmap(file.fileno(), SIZE, prot=mmap.PROT_READ); sum(mapped[::4096])", True),
+    ],
+    ids=["heap", "mapped file"],
+)
+def test_only_anonymous_memory_counts_as_growth(tmp_path, growth, met):
+    size_bytes = 8 << 20
+    (tmp_path / "file").write_bytes(b"x" * size_bytes)
+    setup = f"import mmap; SIZE = {size_bytes}; file = open('file', 'rb')"
+    program = f"{setup}; input('\\n'); {growth}; input('\\n')"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+
+    readings_mib = []
+    with subprocess.Popen([sys.executable, "-Ic", program], cwd=tmp_path, **pipes) as process:
+        for _ in range(2):
+            process.stdout.readline()
+            readings_mib.append(memory.when_idle(process.pid, wait_s=0))
+            process.stdin.write(b"\n")
+
+    warm_mib, at_end_mib = readings_mib
+    assert memory.idle_figure(at_end_mib, warm_mib).met is met

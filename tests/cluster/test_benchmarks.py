@@ -61,7 +61,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("width --cases small_files", 4),
         pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
-        pytest.param("soak", 9, marks=pytest.mark.as_root),
+        pytest.param("soak", 10, marks=pytest.mark.as_root),
     ],
 )
 def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> None:

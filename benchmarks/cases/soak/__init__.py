@@ -2,7 +2,8 @@
 
 Five users on three nodes get changing sources through caches that evict all the time. Clients, the
 tracker and two of the daemons are killed and suspended, and their workers are killed. The third
-daemon is sampled between the rounds, and its descriptors are counted when it is idle at the end.
+daemon is sampled between the rounds. The first half of the run warms it up. The load pauses after
+each half, and the daemon's idle memory is compared. Its descriptors are counted in the last pause.
 The tracker is killed only in the first half, so that its growth shows in the second.
 
 The logs and ``samples.jsonl`` are written as the run goes, into a directory that stays.
@@ -18,8 +19,9 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import TextIO
 
-from benchmarks.cases.soak import descriptors, users
+from benchmarks.cases.soak import descriptors, memory, users
 from benchmarks.cases.soak.datasets import MIB
 from benchmarks.cases.soak.rounds import ACTIVITIES, FAULT, UNDISTURBED_NODE, Rounds
 from benchmarks.cases.soak.samples import Sample, growth_figures, medians_table, take_sample
@@ -29,7 +31,7 @@ from benchmarks.tools.report import Figure, Options, Skipped, Spread
 MINUTES = 5.0
 CACHE_BYTES = 350 * MIB  # about two minutes of downloads, and room for the largest round
 PAUSE_S = 6.0  # after each round, so that all processes together take about 0.3 cores
-IDLE_MAX_S = 70.0  # by then an idle daemon has closed all that it keeps only for a while
+IDLE_S = 70.0  # by then an idle daemon has closed all that it keeps only for a while
 ROUNDS_MIN = len(ACTIVITIES) // 2  # each activity once
 
 
@@ -39,7 +41,7 @@ def measure(options: Options) -> list[Figure]:
         raise Skipped("it needs root, to act as several users")
     duration_s = 60 * (options.minutes or (0 if options.quick else MINUTES))
     pause_s = 0.0 if options.quick else PAUSE_S
-    idle_max_s = 0.0 if options.quick else IDLE_MAX_S
+    idle_s = 0.0 if options.quick else IDLE_S
     logs = Path(tempfile.mkdtemp(prefix="soak-logs-"))
     print(f"logs and samples: {logs}", file=sys.stderr, flush=True)
 
@@ -54,10 +56,16 @@ def measure(options: Options) -> list[Figure]:
 
         events = stack.enter_context((logs / "events.log").open("w", buffering=1))
         rounds = Rounds(site, options.seed, events, quick=options.quick)
-        samples = _play(site, rounds, duration_s, pause_s, logs / "samples.jsonl")
-        idle = descriptors.count_when_idle(daemon, site.data_ports, at_start, idle_max_s)
+        lines = stack.enter_context((logs / "samples.jsonl").open("w", buffering=1))
+        load = _Load(site, rounds, pause_s, lines)
 
-    print(medians_table(samples), file=sys.stderr)
+        load.play_until(duration_s / 2, may_kill_tracker=True)
+        warm_mib = memory.when_idle(daemon, idle_s)
+        load.play_until(duration_s, may_kill_tracker=False)
+        at_end_mib = memory.when_idle(daemon, idle_s)
+        idle = descriptors.count_by_kind(daemon, site.data_ports)
+
+    print(medians_table(load.samples), file=sys.stderr)
     print(descriptors.kinds_table(idle, at_start), file=sys.stderr)
     harm = f"{rounds.disturbances} disturbances, {rounds.killed_workers} killed workers"
     print(f"{harm}; {dict(rounds.outcomes)}", file=sys.stderr)
@@ -70,22 +78,32 @@ def measure(options: Options) -> list[Figure]:
     cached = Spread.of([rounds.outcomes[users.CACHED]])
     actions = Spread.of([rounds.outcomes.total()])
     served = Figure("soak: actions served from the cache", cached, "", "all actions", actions)
-    return [*growth_figures(samples), descriptors.idle_figure(idle, at_start), served]
+    return [
+        memory.idle_figure(at_end_mib, warm_mib),
+        descriptors.idle_figure(idle, at_start),
+        *growth_figures(load.samples),
+        served,
+    ]
 
 
-def _play(
-    site: Site, rounds: Rounds, duration_s: float, pause_s: float, file: Path
-) -> list[Sample]:
-    """Play rounds for ``duration_s``, and take a sample before each next one."""
-    samples: list[Sample] = []
-    began_s = time.monotonic()
-    elapsed_s = 0.0
-    with file.open("w", buffering=1) as lines:
-        while elapsed_s < duration_s or len(samples) < ROUNDS_MIN:
-            rounds.play(may_kill_tracker=elapsed_s < duration_s / 2 - pause_s)
-            time.sleep(pause_s)
+class _Load:
+    """Plays rounds, and takes a sample after each. Its clock runs only while it plays."""
 
-            elapsed_s = time.monotonic() - began_s
-            samples.append(take_sample(site, elapsed_s))
-            lines.write(json.dumps({**samples[-1], **rounds.outcomes}) + "\n")
-    return samples
+    def __init__(self, site: Site, rounds: Rounds, pause_s: float, lines: TextIO) -> None:
+        self.samples: list[Sample] = []
+        self._site = site
+        self._rounds = rounds
+        self._pause_s = pause_s
+        self._lines = lines
+        self._played_s = 0.0
+
+    def play_until(self, end_s: float, *, may_kill_tracker: bool) -> None:
+        while self._played_s < end_s or len(self.samples) < ROUNDS_MIN:
+            began_s = time.monotonic()
+            self._rounds.play(may_kill_tracker=may_kill_tracker)
+            time.sleep(self._pause_s)
+            self._played_s += time.monotonic() - began_s
+
+            sample = take_sample(self._site, self._played_s)
+            self.samples.append(sample)
+            self._lines.write(json.dumps({**sample, **self._rounds.outcomes}) + "\n")

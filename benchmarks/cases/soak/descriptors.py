@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import time
 from collections import Counter
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
-from benchmarks.cases.soak.site import NODES, POLL_S
+from benchmarks.cases.soak.site import NODES
 from benchmarks.tools.report import Figure, Spread
 from swarmcache.net.chunk_connections import IDLE_PER_PEER_MAX
 
@@ -26,18 +25,6 @@ def count_by_kind(pid: int, data_ports: Container[int]) -> Counter[str]:
 
     data_sockets = _sockets_at(pid, data_ports)
     return Counter(_kind_of(target, data_sockets) for target in targets)
-
-
-def count_when_idle(
-    pid: int, data_ports: Container[int], at_start: Counter[str], wait_s: float
-) -> Counter[str]:
-    """Count as soon as a daemon without work has no excess, or else after ``wait_s``."""
-    deadline_s = time.monotonic() + wait_s
-    while True:
-        counts = count_by_kind(pid, data_ports)
-        if not excess(counts, at_start) or time.monotonic() >= deadline_s:
-            return counts
-        time.sleep(POLL_S)
 
 
 def excess(idle: Counter[str], at_start: Counter[str]) -> Counter[str]:

@@ -14,7 +14,7 @@ from benchmarks.tools.report import Figure, Spread
 
 PERIODS = 12  # ten minutes each in two hours
 RATIO_MAX = 1.05
-# With their units. The first two have the target; ``descriptors`` has that for the third.
+# With their units. ``memory`` and ``descriptors`` judge the idle daemon; these samples are busier.
 QUANTITIES = {
     "daemon memory": "MiB",
     "daemon threads": "",
@@ -34,12 +34,12 @@ def take_sample(site: Site, time_s: float) -> Sample:
     index = site.cache(UNDISTURBED_NODE) / ".swarmcache" / "index.sqlite"
     return {
         "time_s": time_s,
-        "daemon memory": _status(daemon, "VmRSS") / 1024,
+        "daemon memory": anonymous_mib(daemon),
         "daemon threads": _status(daemon, "Threads"),
         "daemon descriptors": len(os.listdir(f"/proc/{daemon}/fd")),
         "daemon peak memory": _status(daemon, "VmHWM") / 1024,
         "daemon index": index.stat().st_size / MIB,
-        "tracker memory": _status(tracker, "VmRSS") / 1024,
+        "tracker memory": anonymous_mib(tracker),
         "tracker descriptors": len(os.listdir(f"/proc/{tracker}/fd")),
     }
 
@@ -72,8 +72,14 @@ def growth_figures(samples: Sequence[Sample]) -> list[Figure]:
     for name, unit in QUANTITIES.items():
         last = Spread.of([sample[name] for sample in periods[-1]])
         middle = Spread.of([sample[name] for sample in periods[PERIODS // 2]])
-        figures.append(Figure(f"soak: {name} at the end", last, unit, "after the half", middle))
-    return [figure.with_ratio_max(RATIO_MAX) for figure in figures[:2]] + figures[2:]
+        figure = Figure(f"soak: {name} at the end", last, unit, "after the half", middle)
+        figures.append(figure.with_ratio_max(RATIO_MAX) if name == "daemon threads" else figure)
+    return figures
+
+
+def anonymous_mib(pid: int) -> float:
+    """The resident memory of a process, without mapped files and shared memory."""
+    return _status(pid, "RssAnon") / 1024
 
 
 def _status(pid: int, field: str) -> int:
