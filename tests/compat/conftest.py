@@ -2,12 +2,7 @@ import pytest
 
 from testbed.fork_server import forking_in
 from tests.compat import processes
-from tests.compat.frozen import RELEASES
-
-WITHOUT_DIRECTORIES = {"efa461f"}  # 0.2.0 cached the files of a directory singly
-BEFORE_0_4 = {"efa461f", "a3ec5a5"}  # without encryption, ``run --share`` and ``hf://`` names
-BEFORE_0_6 = {*BEFORE_0_4, "68682e9", "b9c6a07"}  # without site copies and the roster
-BEFORE_0_7 = {*BEFORE_0_6, "8376f05"}  # without the site list
+from tests.compat.releases import since
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -16,40 +11,19 @@ def _forked_processes():
         yield
 
 
-@pytest.fixture(scope="session", params=RELEASES, ids=lambda path: path.name)
-def release(request):
-    """The fixture directory of one release."""
-    return request.param
+def _each_release_since(version):
+    """A fixture that gives the directory of each release's fixtures, from that release on."""
+    directories = [release.fixtures for release in since(version)]
+
+    @pytest.fixture(scope="session", params=directories, ids=lambda path: path.name)
+    def directory(request):
+        return request.param
+
+    return directory
 
 
-@pytest.fixture(
-    scope="session",
-    params=[path for path in RELEASES if path.name not in WITHOUT_DIRECTORIES],
-    ids=lambda path: path.name,
-)
-def release_with_directories(request):
-    return request.param
-
-
-@pytest.fixture(
-    scope="session",
-    params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_4],
-)
-def release_since_0_4(request):
-    return request.param
-
-
-@pytest.fixture(
-    scope="session",
-    params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_6],
-)
-def release_since_0_6(request):
-    return request.param
-
-
-@pytest.fixture(
-    scope="session",
-    params=[pytest.param(path, id=path.name) for path in RELEASES if path.name not in BEFORE_0_7],
-)
-def release_since_0_7(request):
-    return request.param
+release = _each_release_since("0.2.0")
+release_with_directories = _each_release_since("0.3.0")  # 0.2.0 cached their files singly
+release_since_0_4 = _each_release_since("0.4.0")  # encryption, ``run --share`` and ``hf://`` names
+release_since_0_6 = _each_release_since("0.6.0")  # site copies and the roster
+release_since_0_7 = _each_release_since("0.7.0")  # the site list

@@ -11,7 +11,7 @@ HERE = Path(__file__).resolve().parent
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("name", help="name of the fixture directory: the commit of the release")
+    parser.add_argument("name", help="name of the fixture directory: the commit that is frozen")
     parser.add_argument("source", type=Path, help="source tree of the release, for simulations")
     arguments = parser.parse_args()
     # Appended, so that the installed package takes precedence over both source trees.

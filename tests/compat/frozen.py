@@ -1,9 +1,10 @@
 """Access to the fixtures, and the comparison that allows additions."""
 
 import json
-from pathlib import Path
 
-RELEASES = sorted(path for path in (Path(__file__).parent / "fixtures").iterdir() if path.is_dir())
+from tests.compat.releases import LISTED
+
+RELEASES = [release.fixtures for release in LISTED]
 
 
 def load(release, name):

@@ -8,8 +8,8 @@ import pytest
 
 from testbed import fork_server
 from tests.compat import adapter, jobs, processes, stored
-from tests.compat.conftest import BEFORE_0_4
-from tests.compat.frozen import RELEASES, listing, load
+from tests.compat.frozen import listing, load
+from tests.compat.releases import since
 
 pytestmark = pytest.mark.slow
 
@@ -17,10 +17,9 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("release_since_0_4", "cache"),
     [
-        pytest.param(release, cache, id=f"{release.name}-{cache}")
-        for release in RELEASES
-        if release.name not in BEFORE_0_4
-        for cache in load(release, "job_directories")
+        pytest.param(release.fixtures, cache, id=f"{release.fixtures.name}-{cache}")
+        for release in since("0.4.0")
+        for cache in load(release.fixtures, "job_directories")
     ],
 )
 def test_the_epilog_removes_the_temporary_directories_of_its_own_job(

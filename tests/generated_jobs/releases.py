@@ -6,18 +6,13 @@ import subprocess
 import sys
 
 from testbed.box import REPOSITORY
+from tests.compat.releases import since
 from tests.generated_jobs import ways
 from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.contradictions import is_contradicted
 from tests.generated_jobs.jobs import is_within
 
-COMMITS = {
-    "0.4.0": "f1e68dba",
-    "0.5.0": "80994125",
-    "0.6.0": "a6357d0a",
-    "0.7.0": "f97ac89f",
-    "0.8.0": "3285b5d6",
-}
+COMMITS = {release.version: release.commit for release in since("0.4.0")}
 
 
 def build(release):

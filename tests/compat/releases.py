@@ -1,0 +1,30 @@
+"""The releases in ``releases.toml``."""
+
+import tomllib
+from pathlib import Path
+from typing import NamedTuple
+
+FIXTURES = Path(__file__).with_name("fixtures")
+
+
+class Release(NamedTuple):
+    version: str
+    commit: str
+    fixtures: Path
+
+
+def _read():
+    table = tomllib.loads(Path(__file__).with_name("releases.toml").read_text())
+    return [
+        Release(version, entry.get("commit", entry["fixtures"]), FIXTURES / entry["fixtures"])
+        for version, entry in table.items()
+    ]
+
+
+LISTED = _read()
+
+
+def since(version):
+    """That release and all later ones."""
+    versions = [release.version for release in LISTED]
+    return LISTED[versions.index(version) :]
