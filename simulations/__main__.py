@@ -16,13 +16,7 @@ from simulations.campaign import planted_bugs
 from simulations.engine.event_queue import SimulationFailed
 from simulations.gossip import command as gossip_command
 from simulations.model.settings import POLICIES
-from simulations.options import (
-    add_cluster_options,
-    add_run_options,
-    cluster_settings,
-    cost_factor,
-    quantity,
-)
+from simulations.options import add_cluster_options, add_run_options, cluster_settings, quantity
 from simulations.progress import progress
 from simulations.scenarios import compare, plots
 from simulations.scenarios.basic import Result
@@ -53,11 +47,7 @@ def main(arguments: list[str] | None = None) -> int:
     if asked.plot is not None and (problem := plots.problem_with(asked.plot)):
         parser.error(f"--plot {asked.plot}: {problem}")
     settings = cluster_settings(
-        asked,
-        asked.nodes,
-        check_every=asked.check_every,
-        cpu_cost=asked.cpu_cost,
-        policy=asked.policy,
+        asked, asked.nodes, check_every=asked.check_every, policy=asked.policy
     )
     began_s = time.perf_counter()
     try:
@@ -99,12 +89,6 @@ def _parser() -> argparse.ArgumentParser:
     option("--nodes", type=quantity(parse_count), default=100, help="number of nodes")
     add_cluster_options(parser)
     option("--policy", choices=list(POLICIES), default="cluster", help="eviction policy")
-    option(
-        "--cpu-cost",
-        type=cost_factor,
-        default=0.0,
-        help="charge this multiple of the measured CPU time per message, request and file",
-    )
     add_run_options(parser)
     return parser
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Callable
 
 from simulations.model.settings import ClusterSettings
@@ -47,6 +48,7 @@ def add_cluster_options(parser: argparse.ArgumentParser) -> None:
     option("--seed", type=int, default=1, help="random seed")
     option("--rate", type=quantity(parse_rate), default="125MB/s", help="link rate, each way")
     option("--file-server-rate", type=quantity(parse_rate), help="its link rate, instead of --rate")
+    option("--disk-rate", type=quantity(parse_rate), help="how fast a node writes to its disk")
     option("--slots", type=quantity(parse_count), default=8, help="slot limit of the file server")
     option("--latency", type=quantity(parse_duration), default="0.2ms", help="one-way latency")
     option(
@@ -54,6 +56,12 @@ def add_cluster_options(parser: argparse.ArgumentParser) -> None:
         type=cost_factor,
         default=0.0,
         help="C: n readers together get 1 / (1 + C * (n - 1)) of the file server's rate",
+    )
+    option(
+        "--cpu-cost",
+        type=cost_factor,
+        default=0.0,
+        help="charge swarmcache this multiple of its measured CPU time",
     )
 
 
@@ -76,7 +84,6 @@ def cluster_settings(
     *,
     check_every: int = 10_000,
     policy: str = "cluster",
-    cpu_cost: float = 0.0,
 ) -> ClusterSettings:
     """Convert parsed options to settings."""
     return ClusterSettings(
@@ -84,11 +91,12 @@ def cluster_settings(
         seed=asked.seed,
         node_rate=asked.rate,
         file_server_rate=asked.file_server_rate or asked.rate,
+        disk_rate=asked.disk_rate or math.inf,
         slots_max=asked.slots,
         latency_s=asked.latency,
         chunk_size_bytes=asked.chunk_size,
         reader_cost=asked.reader_cost,
         policy=policy,
-        cpu_cost=cpu_cost,
+        cpu_cost=asked.cpu_cost,
         check_every=check_every,
     )

@@ -1,24 +1,65 @@
 """The CPU time of a daemon or the tracker. Each has one GIL, so it is a single FIFO server.
 
-Copying and hashing release the GIL and run on other cores, so bytes cost nothing here.
+The costs follow from two measurements; docs/internals/simulator.md says how to renew them.
 """
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from simulations.engine.event_queue import Engine
 
-# Seconds for each kind of work; docs/internals/simulator.md says where they come from.
+GB = 1e9
+# A request costs as much as this many messages. Both counts grow together, so the measurements
+# cannot separate them; the ratio is from a rough fit to the benchmark ``width``.
+MESSAGES_PER_REQUEST = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """What the mean daemon of a crowd has spent and received, per GB."""
+
+    serial_s: float
+    spans: float
+    refused_requests: float
+    messages: float
+
+    @property
+    def message_equivalents(self) -> float:
+        """Its requests and messages, in messages. It also serves and sends as many."""
+        requests = self.spans + self.refused_requests
+        return 2 * (MESSAGES_PER_REQUEST * requests + self.messages)
+
+
+def costs_from(pair: Measurement, crowd: Measurement) -> dict[str, float]:
+    """The seconds per byte, message and request that add up to both measurements."""
+    further_s = crowd.serial_s - pair.serial_s
+    message_s = further_s / (crowd.message_equivalents - pair.message_equivalents)
+    byte_s = (pair.serial_s - message_s * pair.message_equivalents) / GB
+    return {"bytes": byte_s, "messages": message_s, "requests": MESSAGES_PER_REQUEST * message_s}
+
+
+# Of 0.8.0. The pair's requests and messages were not counted, and the crowd's time is that of the
+# event loop, for 8 nodes on links of 200 Mbit/s.
+PAIR = Measurement(serial_s=0.25, spans=0, refused_requests=0, messages=0)
+CROWD = Measurement(serial_s=3.7, spans=1535, refused_requests=0, messages=6460)
+
+# Seconds for each kind of work. A byte costs its receiver; a message or request costs both ends.
 COSTS_S = {
-    "messages": 100e-6,  # at the sender and at the receiver
-    "requests": 500e-6,  # for a span, at the client and at the server
+    **costs_from(PAIR, CROWD),
     "connections": 3e-3,  # at both ends
     "files": 60e-6,  # to unpack one
 }
 FILES_PER_TURN = 8  # other work goes on while a pack is unpacked
+
+
+def receive_rate_max(factor: float) -> float:
+    """The bytes per second that a daemon can receive if it does nothing else."""
+    return 1 / (factor * COSTS_S["bytes"]) if factor else math.inf
 
 
 class Cpu:

@@ -1,6 +1,7 @@
 """Disk operations of simulated daemons: reserve, publish, add, drop and verify.
 
-Models ``swarmcache/daemon/transfers/files.py``. Only ``publish_s`` and faults take time.
+Models ``swarmcache/daemon/transfers/files.py``. Only ``publish_s`` and faults take time. The
+disk's rate is part of ``Node.receive_rate``.
 """
 
 from __future__ import annotations

@@ -270,7 +270,7 @@ class Faults:
 
         def set_rate(rate: float) -> None:
             cluster.network.set_rate(node.up, rate)
-            cluster.network.set_rate(node.down, rate)
+            cluster.network.set_rate(node.down, node.receive_rate(rate))
 
         set_rate(usual * (0.1 + 0.4 * fault.amount))
         self._until(fault, lambda: set_rate(usual))

@@ -16,6 +16,7 @@ from typing import Any
 
 from simulations.engine.clocks import Clock
 from simulations.engine.network import Link
+from simulations.model.cpus import receive_rate_max
 from simulations.model.disks import Disk
 from simulations.model.racks import Rack
 from simulations.model.settings import POLICIES, ClusterSettings
@@ -47,7 +48,7 @@ class Node:
         self.name = f"node{index:05d}:7381"
         self.settings = settings
         self.up = Link(f"{self.name} up", settings.node_rate)
-        self.down = Link(f"{self.name} down", settings.node_rate)
+        self.down = Link(f"{self.name} down", self.receive_rate(settings.node_rate))
         self.rack = rack
         self.clock = Clock()
         if settings.clock_spread_s or settings.clock_drift:
@@ -71,6 +72,10 @@ class Node:
         self.failover: Election  # set by ``FailoverDriver`` for each incarnation
         self.on_trap: Callable[[Trap], None] | None = None
         self._reset()
+
+    def receive_rate(self, link_rate: float) -> float:
+        """The rate of ``down``. Each byte passes the link, the daemon and the disk in series."""
+        return min(link_rate, receive_rate_max(self.settings.cpu_cost), self.settings.disk_rate)
 
     def _reset(self) -> None:
         address = NodeAddress(

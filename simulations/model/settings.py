@@ -32,6 +32,7 @@ class ClusterSettings:
     * ``chunk_size_bytes``: None for the daemons' automatic choice.
     * ``piece_bytes``: the size of one read from the file server; None for whole chunks.
     * ``disk_bytes``: the cache capacity of a node.
+    * ``disk_rate``: how fast a node writes what it receives. Uploads come from memory.
     * ``clock_spread_s``, ``clock_drift``: clocks differ by up to twice the spread, and run fast or
       slow by up to this fraction.
     * ``policy``: a key of ``POLICIES``.
@@ -67,6 +68,7 @@ class ClusterSettings:
     stall_s: float = 5.0
     cpu_cost: float = 0.0
     file_workers: int = 0
+    disk_rate: float = math.inf
 
     def chunk_size_for(self, size_bytes: int) -> int:
         """The chunk size for a file of this size."""

@@ -162,6 +162,7 @@ class Readings:
         reading.flow = None
         if node.incarnation != reading.incarnation:
             return
+        self._runtime.cpus[node.name].charge("bytes", flow.length_bytes)
         reading.read_bytes += flow.length_bytes
         self.read_bytes[reading.effect.version_id] += flow.length_bytes
         reading.rest_bytes -= flow.length_bytes

@@ -2,7 +2,7 @@
 
 Models ``swarmcache/net/chunk_server.py`` and ``chunk_client.py``. Simplification: data for a
 stopped receiver still arrives (its kernel buffers it), whereas a stopped source sends nothing.
-The chunks of one stream are sent one after the other; hashing and writing take no time.
+The chunks of one stream are sent one after the other, and are hashed and written as they arrive.
 
 Invariant: every request ends in exactly one event, unless the requesting daemon has exited.
 """
@@ -415,6 +415,7 @@ class Transfers:
         number = fetch.effect.chunk if isinstance(fetch, Fetch) else -1
         self._trace.chunk(source.index, node.index, number)
         if complete:
+            self.runtime.cpus[node.name].charge("bytes", fetch.length_bytes)
             self._end_fetch(fetch, *fetch.arrived())
         else:
             self.deadlines_missed += 1

@@ -1,7 +1,7 @@
 """Baselines: other ways to distribute a file to many nodes, on the same simulated links.
 
-Each is a small model of its own, simplified in its favour: no failures, latecomers, message costs
-or hashing, and every node always knows what the others hold.
+Each is a small model of its own, simplified in its favour: no failures, latecomers, messages or
+CPU time, and every node always knows what the others hold. All write their copy to the node's disk.
 
 * ``cp``: every node reads the whole file.
 * ``whole files``: whole-file copies under slots, as RWTH's CacheManager (swarmcache's predecessor)
@@ -107,7 +107,7 @@ class World:
         self.nodes = [
             Host(
                 Link(f"node {index} up", settings.node_rate),
-                Link(f"node {index} down", settings.node_rate),
+                Link(f"node {index} down", min(settings.node_rate, settings.disk_rate)),
             )
             for index in range(settings.nodes)
         ]

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from random import Random
 from typing import TypeAlias
 
+from simulations.formula import wait_with_swarmcache_s
 from simulations.model.clients import Client, Clients
 from simulations.model.cluster import Cluster
 from simulations.model.directories import DirectoryJob
@@ -100,16 +101,10 @@ class Result:
 def bound_s(size_bytes: int, settings: ClusterSettings) -> float:
     """The fluid bound: no protocol can deliver the file to all nodes faster.
 
-    It is the longest of these: the file server sends the file once; a node or rack receives it
-    once; all uplinks together send one copy per node (Mundinger, Weber, Weiss, J. Scheduling 2008).
+    The file server sends the file once, each node receives and writes it once, and so it also
+    enters each rack once.
     """
-    uplinks_rate = settings.file_server_rate + settings.nodes * settings.node_rate
-    return max(
-        size_bytes / settings.rack_rate,
-        size_bytes / settings.file_server_rate,
-        size_bytes / settings.node_rate,
-        settings.nodes * size_bytes / uplinks_rate,
-    )
+    return max(wait_with_swarmcache_s(size_bytes, settings), size_bytes / settings.rack_rate)
 
 
 def flash_crowd(settings: ClusterSettings, size_bytes: int, watch: Watch | None = None) -> Result:
@@ -127,9 +122,11 @@ def gray_nodes(settings: ClusterSettings, size_bytes: int, watch: Watch | None =
     rng = Random(f"{settings.seed} gray nodes")
     nodes = crowd.cluster.node_list
     gray = set(rng.sample(range(len(nodes)), max(len(nodes) // GRAY_EVERY, 1)))
+    gray_rate = settings.node_rate * GRAY_RATE
     for index in sorted(gray):
-        for link in (nodes[index].up, nodes[index].down):
-            link.rate = link.free = settings.node_rate * GRAY_RATE
+        node = nodes[index]
+        node.up.rate = node.up.free = gray_rate
+        node.down.rate = node.down.free = node.receive_rate(gray_rate)
     return crowd.run([node for node in nodes if node.index not in gray], watch)
 
 

@@ -230,5 +230,5 @@ def test_cpu_time_delays_a_directory_of_mixed_sizes_only_when_it_is_charged():
 
     assert free.amplification == charged.amplification == 1
     assert (free.daemon_cpu_s, free.tracker_cpu_s) == ({}, 0)
-    assert charged.daemon_cpu_s.keys() == {"messages", "requests", "connections", "files"}
+    assert charged.daemon_cpu_s.keys() == {"bytes", "messages", "requests", "connections", "files"}
     assert charged.last_node_s > 2 * free.last_node_s
