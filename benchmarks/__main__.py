@@ -29,6 +29,7 @@ from benchmarks.cases import (
     memory,
     own_start,
     pair,
+    prediction,
     round_trips,
     run_costs,
     second_job,
@@ -76,6 +77,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "sizes": sizes.measure,
     "serial_cost": serial_cost.measure,
     "disk_cost": disk_cost.measure,
+    "prediction": prediction.measure,
     "round_trips": round_trips.measure,
     "cp_cephfs": cp_cephfs.measure,
     "compare_directory": compare_directory.measure,
@@ -115,6 +117,7 @@ CASES = (
     *SHAPES,
     *serial_cost.CASES,
     *disk_cost.CASES,
+    *prediction.CASES,
     *compare_directory.CONDITIONS,
     *whole_job.JOBS,
     *round_trips.CASES,
@@ -218,7 +221,7 @@ def _parse() -> argparse.Namespace:
         default=(),
         help="datasets of width, directory_swarm, tracker_restart and serial_cost;"
         " conditions of compare_directory; jobs of whole_job; ways and states of round_trips;"
-        " cases of disk_cost",
+        " cases of disk_cost and prediction",
     )
     parser.add_argument(
         "--installation",

@@ -52,6 +52,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("serial_cost --cases crowd_shards", 10, marks=pytest.mark.box),
         pytest.param("round_trips --cases get_list cp_tree cold peer", 6, marks=pytest.mark.box),
         pytest.param("disk_cost --cases xfs_list busy_file", 2, marks=pytest.mark.box),
+        pytest.param("prediction --cases disk_2", 4, marks=pytest.mark.box),
         pytest.param("cp_cephfs", 1, marks=pytest.mark.box),
         pytest.param("run_images --round-trip-ms 0.5", 4, marks=pytest.mark.box),
         pytest.param("run_few run_million", 7, marks=pytest.mark.box),
