@@ -48,9 +48,10 @@ nav:
           - When it helps: start/when-it-helps.md
       - Guides:
           - Training: guides/training.md
+          - Large models: guides/large-models.md
           - uv, pixi and conda: guides/environments.md
           - Arrays and sweeps: guides/arrays.md
-          - submitit and Ray: guides/launchers.md
+          - submitit, Hydra, Dask and Ray: guides/launchers.md
           - Grid Engine: guides/grid-engine.md
           - Genomics and Snakemake: guides/genomics.md
           - Containers: guides/containers.md
