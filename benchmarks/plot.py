@@ -1,4 +1,4 @@
-"""The command ``python -m benchmarks.plot PNG RESULTS.json...``."""
+"""The command ``python -m benchmarks.plot SVG RESULTS.json...``."""
 
 import sys
 
@@ -7,4 +7,7 @@ from benchmarks.plots import compare
 if __name__ == "__main__":
     if len(sys.argv) < 3:
         sys.exit(compare.__doc__)
-    compare.main(*sys.argv[1:])
+    try:
+        compare.main(*sys.argv[1:])
+    except (OSError, ValueError) as error:
+        sys.exit(f"plot: {error}")
