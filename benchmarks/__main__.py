@@ -142,6 +142,7 @@ def main() -> int:
         arguments.installation,
         server_rates_mbit=arguments.server_mbit,
         no_wait=arguments.no_wait,
+        no_rsync=arguments.no_rsync,
         minutes=arguments.minutes,
         seed=arguments.seed,
     )
@@ -191,6 +192,7 @@ def _parse() -> argparse.Namespace:
         "--server-mbit", type=int, nargs="+", default=(), help="file server rates of whole_job"
     )
     parser.add_argument("--no-wait", action="store_true", help="whole_job also has this variant")
+    parser.add_argument("--no-rsync", action="store_true", help="whole_job skips this variant")
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument(
         "--round-trip-ms",

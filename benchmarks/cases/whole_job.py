@@ -5,9 +5,12 @@ swarmcache and the home directory are on that server too. An earlier job has bui
 but no node has read either. The server's bytes are those on its link, with headers. Its operations
 are SFTP requests, of which a read has at most 32 KiB.
 
-One job's dataset fits into the page cache. The other stands for a job whose dataset is far larger
+One job's dataset fits into the page cache. Another stands for a job whose dataset is far larger
 than its memory: it drops each sample from the page cache after reading it, and its copies are on
 this machine's disk instead of a tmpfs. Names and attributes stay cached.
+
+In those cases this machine's cores limit a run on many nodes. A third case has a larger model and a
+slower server, which is then the limit.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from benchmarks.tools import training
 from benchmarks.tools.box_cluster import ROUND_TRIP_MS, delayed_box
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.rivals import LOCAL
+from benchmarks.tools.stopwatch import busy_percent
 from benchmarks.tools.training import BASELINE, KIB, MIB, NO_WAIT, RSYNC, Case, Job, Result
 from benchmarks.tools.used_memory import leave_memory
 from testbed import slurm
@@ -45,7 +49,6 @@ REREAD_MIN = 0.95
 CORES_BUSY_MAX_PERCENT = 75
 
 _CPU_TIMES = "head -n 1 /proc/stat"
-_IDLE_COLUMNS, _COUNTED_COLUMNS = slice(3, 5), slice(0, 8)  # see proc(5); the rest is counted twice
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +59,16 @@ class Series:
     node_counts: Sequence[int]
     runs: int
     prefix: str = ""
+    server_mbit: int = SERVER_MBIT
+    with_installation: bool = False  # also measure the load of swarmcache's own files
 
 
 JOBS = {
-    "fits_memory": Series(JOB, (1, 4, 16), training.RUNS),
+    "fits_memory": Series(JOB, (1, 4, 16), training.RUNS, with_installation=True),
     "exceeds_memory": Series(LONG_JOB, (1, 4), 1, "beyond memory, "),
+    "slow_server": Series(
+        replace(JOB, model_mib=64), (8,), training.RUNS, "slow server, ", server_mbit=50
+    ),
 }
 
 
@@ -82,8 +90,9 @@ def _measure(options: Options, series: Series) -> list[Figure]:
         job, model_mib=options.size_mib or job.model_mib, samples=options.files or job.samples
     )
     node_counts = options.nodes or ([2] if options.quick else series.node_counts)
-    rates_mbit = options.server_rates_mbit or [options.rate_mbit or SERVER_MBIT]
-    variants = [each for each in training.VARIANTS if each != NO_WAIT or options.no_wait]
+    rates_mbit = options.server_rates_mbit or [options.rate_mbit or series.server_mbit]
+    left_out = {NO_WAIT: not options.no_wait, RSYNC: options.no_rsync}
+    variants = [each for each in training.VARIANTS if not left_out.get(each)]
     runs = options.choose_runs(series.runs)
 
     with (
@@ -91,7 +100,7 @@ def _measure(options: Options, series: Series) -> list[Figure]:
         delayed_box(max(node_counts), NODE_MBIT, ROUND_TRIP_MS, ATTR_TIMEOUT_S) as box,
     ):
         site = _Site(box, job, LOCAL if job.fits_memory else _mount_disks(box, Path(disk)))
-        installation_load = site.installation_load(min(node_counts)) if job.fits_memory else []
+        installation_load = site.installation_load() if series.with_installation else []
 
         cases = []
         for mbit, nodes in product(rates_mbit, node_counts):
@@ -129,19 +138,19 @@ class _Site:
         self._swarmcache = str(self._home / "venv/bin/swarmcache")
         install(box.export / "home/venv")
 
-        self._run_idle_job(1, self._home)  # builds the code archive
+        self._run_idle_job(self._home)  # builds the code archive
 
-    def installation_load(self, nodes: int) -> list[Figure]:
+    def installation_load(self) -> list[Figure]:
         """What a node asks of the server in a job whose only input is local."""
-        with_archive = self._run_idle_job(nodes, self._home)
-        without_archive = self._run_idle_job(nodes, Path("/nonexistent"))
+        with_archive = self._run_idle_job(self._home)
+        without_archive = self._run_idle_job(Path("/nonexistent"))
         return [
             Figure(
                 f"swarmcache's installation, per node: {what}",
-                Spread.of([with_archive[what] / nodes]),
+                Spread.of([with_archive[what]]),
                 training.UNITS[what],
                 "no code archive",
-                Spread.of([without_archive[what] / nodes]),
+                Spread.of([without_archive[what]]),
             )
             for what in with_archive
         ]
@@ -162,7 +171,9 @@ class _Site:
         models = nodes if variant in (BASELINE, RSYNC) else 1
         rereads = variant == BASELINE and not self._job.fits_memory
         self._check_cold(inputs, models, datasets=REREAD_MIN * self._job.epochs if rereads else 1)
-        return {**training.times(output, nodes), **load, training.CORES_BUSY: _busy_percent(output)}
+
+        cores_busy = busy_percent(*re.findall(r"^cpu .*", output, re.M))
+        return {**training.times(output, nodes), training.CORES_BUSY: cores_busy, **load}
 
     def _mount_home(self, nodes: int) -> None:
         """Mount it again, so that nothing is cached.
@@ -178,11 +189,11 @@ class _Site:
             if mount.wait(slurm.TIMEOUT_S) != 0:
                 raise ChildProcessError(f"cannot mount the home directory: {mount.stderr}")
 
-    def _run_idle_job(self, nodes: int, home: Path) -> Result:
+    def _run_idle_job(self, home: Path) -> Result:
         local_input = self._box.directory / "local_input"
         local_input.write_text("data")
         run = f"{self._swarmcache} run --cache-dir={LOCAL} --mount={local_input}"
-        _, load = self._run_script(f"{run} -- srun true", nodes, home)
+        _, load = self._run_script(f"{run} -- srun true", 1, home)
         return load
 
     def _run_script(self, script: str, nodes: int, home: Path) -> tuple[str, Result]:
@@ -211,13 +222,6 @@ class _Site:
                 raise ChildProcessError(
                     f"{path} was not cold: {read_bytes} of {least_bytes:.0f} bytes"
                 )
-
-
-def _busy_percent(output: str) -> float:
-    """The mean load of this machine's cores between the two lines of ``_CPU_TIMES``."""
-    before, after = (line.split() for line in re.findall(r"^cpu +(.*)", output, re.M))
-    ticks = [int(end) - int(start) for start, end in zip(before, after, strict=True)]
-    return 100 * (1 - sum(ticks[_IDLE_COLUMNS]) / sum(ticks[_COUNTED_COLUMNS]))
 
 
 def _with_bottleneck(figure: Figure) -> Figure:

@@ -39,6 +39,7 @@ class Options:
     installation: Path | None = None
     server_rates_mbit: Sequence[int] = ()
     no_wait: bool = False
+    no_rsync: bool = False
     minutes: float | None = None
     seed: int = 1
 
