@@ -1,8 +1,12 @@
-"""Time a training job on your Slurm cluster, with swarmcache, rsync and neither. Needs no root.
+"""Time swarmcache on your Slurm cluster. Needs no root.
 
 Run it once in an allocation, from a checkout, with swarmcache in PATH:
 
     salloc --nodes=4 --exclusive python3 -m benchmarks.my_cluster /nfs/scratch/me
+
+The case whole_job is a training job with swarmcache, rsync and neither. In the case one_file, 1, 2,
+4 ... nodes get only the model, with `swarmcache get` and with cp. The last node takes no part: it
+times another user's small reads from the same server.
 
 Each run gets new files, which are removed afterwards. The server may have them in memory, and the
 host that writes them may keep their attributes. The nodes' clocks must agree, as with NTP.
@@ -16,16 +20,15 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks.tools import training
-from benchmarks.tools.report import table
+from benchmarks.tools import allocation, training
+from benchmarks.tools.report import Figure, table
 from benchmarks.tools.training import RSYNC, Job, Result
 
+WHOLE_JOB, ONE_FILE = "whole_job", "one_file"
 JOB = Job(model_mib=2048, samples=20_000, sample_kib=110, modules=training.NUMPY)
 
 
@@ -37,14 +40,36 @@ def main() -> None:
         sys.exit("my_cluster: not in a Slurm job; start it with salloc or sbatch")
     if not shutil.which("swarmcache"):
         sys.exit("my_cluster: swarmcache is not in PATH")
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, _interrupt)
+
+    measure = _one_file if arguments.case == ONE_FILE else _whole_job
+    try:
+        figures = measure(arguments, nodes)
+    except OSError as error:
+        sys.exit(f"my_cluster: {error}")
+
+    as_json = json.dumps({"figures": [figure.as_dict() for figure in figures]})
+    print(as_json if arguments.json else table(figures))
+
+
+def _one_file(arguments: argparse.Namespace, nodes: int) -> list[Figure]:
+    if nodes < 2:
+        sys.exit(f"my_cluster: {ONE_FILE} needs at least 2 nodes, since one is the other user's")
+
+    size_mib = training.QUICK.model_mib if arguments.quick else arguments.model_mib
+    directory = arguments.directory.resolve()
+    return allocation.compare(directory, size_mib, arguments.cache_dir, arguments.runs)
+
+
+def _whole_job(arguments: argparse.Namespace, nodes: int) -> list[Figure]:
     job = training.QUICK
     if not arguments.quick:
         modules = JOB.modules if importlib.util.find_spec("numpy") else training.STANDARD_MODULES
         job = Job(arguments.model_mib, arguments.files, arguments.file_kib, modules)
     if job.samples < nodes:
         sys.exit(f"my_cluster: {job.samples} files are too few for {nodes} nodes")
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, _interrupt)
+
     print(
         f"a model of {job.model_mib} MiB, {job.samples} files of {job.sample_kib} KiB,"
         f" and imports of {', '.join(job.modules)}",
@@ -53,13 +78,7 @@ def main() -> None:
     run = partial(_run, job, nodes, arguments.cache_dir)
     cases = [training.Case(training.case_name(nodes), run)]
     variants = [each for each in training.VARIANTS if each != RSYNC or shutil.which("rsync")]
-    directory = arguments.directory.resolve()
-    try:
-        figures = training.compare(job, directory, cases, variants, arguments.runs)
-    except OSError as error:
-        sys.exit(f"my_cluster: {error}")
-    as_json = json.dumps({"figures": [figure.as_dict() for figure in figures]})
-    print(as_json if arguments.json else table(figures))
+    return training.compare(job, arguments.directory.resolve(), cases, variants, arguments.runs)
 
 
 def _interrupt(number: int, _frame: object) -> None:
@@ -69,20 +88,7 @@ def _interrupt(number: int, _frame: object) -> None:
 
 
 def _run(job: Job, nodes: int, cache_dir: Path | None, variant: str, inputs: Path) -> Result:
-    with subprocess.Popen(
-        ["sh", "-c", job.script(variant, inputs, nodes, cache_dir)],
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    ) as process:
-        try:
-            output, _ = process.communicate()
-        except SystemExit:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGTERM)
-            process.communicate()  # NFS cannot remove a directory while its files are open
-            raise
+    output = allocation.run_script(job.script(variant, inputs, nodes, cache_dir))
     return training.times(output, nodes)
 
 
@@ -93,6 +99,9 @@ def _parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("directory", type=Path, help="a writable directory on the file server")
+    parser.add_argument(
+        "--case", choices=(WHOLE_JOB, ONE_FILE), default=WHOLE_JOB, help=f"default {WHOLE_JOB}"
+    )
     numbers = {
         "--model-mib": (JOB.model_mib, "size of the model"),
         "--files": (JOB.samples, "number of small files"),

@@ -61,10 +61,13 @@ def _compare(box: Box, case: str, size_mib: int, names: Sequence[str], runs: int
 
 
 def _start_other_user(box: Box, node: Host) -> OtherUser:
-    """Its stdin stays open until the box ends."""
+    """It runs until the box ends: its stdin is a FIFO that it also holds open for writing."""
     directory = one_file.write_small_files(box.export / "small")
+    stdin = box.directory / "other_user.fifo"
+    os.mkfifo(stdin)
+
     script = [sys.executable, "-IS", small_reads.__file__, str(directory)]
-    process = node.start(["sh", "-c", 'sleep infinity | "$@" || kill $$', "sh", *script])
+    process = node.start(["sh", "-c", 'exec "$@" <>"$0"', stdin, *script])
     return OtherUser(process.stdout_file, lambda: process.returncode is None)
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.tools import small_reads
+from benchmarks.tools import small_reads, training
 from benchmarks.tools.report import Figure, Spread
 from benchmarks.tools.training import CORES_BUSY, KIB, SERVER_BYTES, Result
 
@@ -32,8 +32,8 @@ UNITS = {
 }
 COPIES_MAX = 1.01
 IDLE_S = 2.0
-# A file's turn comes every 6.4 s, so only reads slower than that can share its pages.
-SMALL_FILES, SMALL_FILE_BYTES = 64, 4 * KIB
+# A file's turn comes every 3.2 s, so only reads slower than that can share its pages.
+SMALL_FILES, SMALL_FILE_BYTES = 32, 4 * KIB
 _READ_MAX_S = 300.0
 
 
@@ -87,7 +87,7 @@ def write_small_files(directory: Path) -> Path:
 
 def case_name(size_mib: int, nodes: int, links: str = "") -> str:
     """The start of a figure's name, which the plot parses."""
-    return f"{size_mib} MiB{links}, {nodes} node{'s' * (nodes > 1)}"
+    return f"{size_mib} MiB{links}, {training.case_name(nodes)}"
 
 
 def compare(

@@ -97,7 +97,7 @@ class Case:
 
 
 def case_name(nodes: int) -> str:
-    """The start of a case's name, which ``whole_job_plot`` parses."""
+    """A number of nodes in words, such as "1 node"."""
     return f"{nodes} node{'s' * (nodes > 1)}"
 
 
@@ -134,7 +134,7 @@ def compare(
             for case, variant in product(cases, order):
                 with _inputs(job, Path(packages), directory) as inputs:
                     result = case.run(variant, inputs)
-                print(f"{case.name}, {variant}: {result[END]:.2f} s", file=sys.stderr, flush=True)
+                print(f"{case.name}, {variant}: {_progress(result)}", file=sys.stderr, flush=True)
                 results[case.name, variant].append(result)
             order.append(order.pop(0))
 
@@ -144,8 +144,13 @@ def compare(
     return figures
 
 
+def _progress(result: Result) -> str:
+    load = f", {CORES_BUSY} {result[CORES_BUSY]:.0f} %" if CORES_BUSY in result else ""
+    return f"{result[END]:.2f} s{load}"
+
+
 def _figures(case: str, results: Mapping[str, list[Result]]) -> Iterator[Figure]:
-    """Each variant beside no cache, and the times of swarmcache's also beside ``rsync``."""
+    """Each variant beside no cache, and swarmcache's times and cores' load beside ``rsync``."""
 
     def figure(variant: str, what: str, baseline: str) -> Figure:
         ours, theirs = (Spread.of([x[what] for x in results[each]]) for each in (variant, baseline))
@@ -155,7 +160,8 @@ def _figures(case: str, results: Mapping[str, list[Result]]) -> Iterator[Figure]
         if variant != BASELINE:
             yield from (figure(variant, what, BASELINE) for what in first_result)
         if variant in (MOUNT, NO_WAIT) and RSYNC in results:
-            yield from (figure(variant, what, RSYNC) for what in (FIRST_STEP, END))
+            shown = [what for what in first_result if what in (FIRST_STEP, END, CORES_BUSY)]
+            yield from (figure(variant, what, RSYNC) for what in shown)
 
 
 def _collect_packages(modules: Sequence[str], directory: Path) -> None:
@@ -182,7 +188,7 @@ def _inputs(job: Job, packages: Path, directory: Path) -> Iterator[Path]:
         files = [inputs / "samples" / str(index) for index in range(job.samples)]
         with ThreadPoolExecutor(training_task.LOADERS) as pool:
             list(pool.map(training_task.write_checked, files, [job.sample_kib * KIB] * len(files)))
-            list(pool.map(_drop_pages, inputs.rglob("*")))
+            list(pool.map(drop_pages, inputs.rglob("*")))
         yield inputs
     finally:
         shutil.rmtree(inputs)
@@ -201,8 +207,8 @@ def _make_venv(directory: Path, packages: Path) -> None:
         shutil.copytree(package, site / package.name)
 
 
-def _drop_pages(file: Path) -> None:
-    """The host that wrote a file may be one of the nodes. This needs no root."""
+def drop_pages(file: Path) -> None:
+    """Remove a file from the page cache of this host, which may be one of the nodes."""
     if not file.is_symlink() and file.is_file():
         with file.open("rb") as stream:
             os.fsync(stream)

@@ -46,8 +46,9 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("swarm", 5, marks=pytest.mark.box),
         pytest.param("tracker_restart", 8, marks=pytest.mark.box),
         pytest.param("slow_reads", 2, marks=pytest.mark.box),
-        pytest.param("whole_job --cases fits_memory", 14, marks=pytest.mark.box),
-        pytest.param("whole_job --cases exceeds_memory", 12, marks=pytest.mark.box),
+        pytest.param("whole_job --cases fits_memory", 15, marks=pytest.mark.box),
+        pytest.param("whole_job --cases exceeds_memory", 13, marks=pytest.mark.box),
+        pytest.param("whole_job --cases slow_server --no-rsync", 5, marks=pytest.mark.box),
         pytest.param("serial_cost --cases images", 2, marks=pytest.mark.box),
         pytest.param("serial_cost --cases crowd_shards", 10, marks=pytest.mark.box),
         pytest.param("round_trips --cases get_list cp_tree cold peer", 6, marks=pytest.mark.box),
@@ -114,6 +115,40 @@ def test_a_user_measures_cold_runs_on_the_node_that_wrote_the_files(tmp_path: Pa
         assert len(models) == 4  # each variant of the job has its own
         assert min(map(box.file_server.bytes_read, models)) >= 1 << 20
         assert os.listdir(box.export) == os.listdir(node.disk) == []
+
+
+@pytest.mark.box
+@pytest.mark.slow
+def test_a_user_measures_one_file_beside_another_users_reads(tmp_path: Path) -> None:
+    require()
+    with Box(3, None, directory=tmp_path) as box:
+        cluster = slurm.Slurm(box, {node.name: 1 for node in box.nodes}, "/bin/true")
+        directory = box.directory / "my files"
+        directory.mkdir()
+        options = f"directport={SFTP_PORT},allow_other,kernel_cache,uid={slurm.UID}"
+        for node in box.nodes:
+            node.run(["sshfs", f"fs:{box.export}", directory, "-o", options])
+        words = ["salloc", "--nodes=3", sys.executable, "-S", "-m", "benchmarks.my_cluster"]
+        words += [directory, "--case=one_file", "--quick", "--runs=1", "--json"]
+        words += ["--cache-dir=/var/tmp"]  # each host has its own
+        env = {**cluster.env, "TMPDIR": "/var/tmp"}
+
+        done = box.nodes[0].run(words, env=env, uid=slurm.UID, directory=ROOT, timeout_s=100)
+
+        figures = {each["what"]: each for each in json.loads(done.stdout)["figures"]}
+        assert figures["1 MiB, 1 node, cp: last node"]["compared_with"] == "swarmcache"
+        assert figures["1 MiB, 2 nodes, swarmcache: another user's mean read"]["ratio"] > 0
+
+        reads = [each for each in box.file_server.reads() if not each.path.endswith(".py")]
+        small = [each for each in reads if "/small/" in each.path]
+        large = [each for each in reads if "/small/" not in each.path]
+        assert {each.host for each in small} == {"node3"}
+        assert len(small) > len({each.path for each in small})  # no file stays in its page cache
+        assert {each.host for each in large} == {"node1", "node2"}
+        # Each run has its own cold file. Only cp on two nodes reads it twice.
+        files = {Path(each.path) for each in large}
+        assert sorted(box.file_server.bytes_read(file) >> 20 for file in files) == [1, 1, 1, 2]
+        assert os.listdir(box.export) == []
 
 
 @pytest.mark.slow
