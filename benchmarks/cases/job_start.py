@@ -22,8 +22,9 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.cases.compare import MIB, OURS, RUNS, SIZE_MIB
 from benchmarks.tools.box_cluster import ROUND_TRIP_MS, TRANSFER_MAX_S, delayed_box
+from benchmarks.tools.datasets import MIB
+from benchmarks.tools.one_file import OURS
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.rivals import LOCAL, Sbcast
 from benchmarks.tools.used_memory import leave_memory
@@ -33,6 +34,8 @@ from testbed.box import Box, wait_until
 
 NODES = 4
 RATE_MBIT = 1000
+SIZE_MIB = 256
+RUNS = 3
 BARE_NODES, BARE_RUNS, BARE_MAX_S = 2, 5, 1.0
 SHARDS = 32
 # As on NFS by default. Without it sshfs asks for each directory of a path in every operation.
