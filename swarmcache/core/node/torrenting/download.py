@@ -102,6 +102,11 @@ class Download:
         return self._chunks.held == self._chunks.full
 
     @property
+    def backlog(self) -> int:
+        """How many chunks the partners offer that are not held, requested or being read."""
+        return (self._chunks.missing & self.availability.picker.available).bit_count()
+
+    @property
     def digests(self) -> tuple[Digest, ...]:
         """The digests of all chunks of a complete download."""
         assert self.complete, "digests of a file that is not complete"
@@ -339,11 +344,11 @@ class Download:
         """Request the peer's rarest chunks until the stream has the peer's depth."""
         if not peer.source or peer.not_before_s > now_s:
             return []
-        offered = self._chunks.wanted(self.availability.picker.available)
-        if peer.streams > 1 and self._peer_picker.untried(offered, now_s):
+        available = self.availability.picker.available
+        if peer.streams > 1 and self._peer_picker.untried(self._chunks.wanted(available), now_s):
             return []  # so that a stream ends, and goes to that peer
 
-        wanted = self._chunks.wanted(self.availability.picker.available & peer.mask)
+        wanted = self._chunks.wanted(available & peer.mask)
         if wanted and not peer.near:
             wanted = self._peer_picker.wanted_elsewhere(wanted, now_s)
 

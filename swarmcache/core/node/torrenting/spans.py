@@ -4,6 +4,10 @@ Python's cost is per request, not per byte: a thread hand-off, a write, a journa
 and an announcement. A span is therefore as long as what the node receives in some milliseconds. A
 node can pass a chunk on only when its whole span has arrived, so long spans slow a torrent down,
 the more the larger it is. On a slow link a span is one chunk.
+
+A node's *backlog* is what its partners offer and it has not requested yet. It grows when the node
+is short of CPU time, or its link is slower than the file server. No partner waits for the chunks of
+such a node, so it may take longer spans.
 """
 
 from __future__ import annotations
@@ -18,6 +22,9 @@ SPAN_LONG_S = 0.05
 # In between, a download with n partners has this many spans, times n squared. The last node of a
 # torrent finishes about 5 spans after the first with 7 partners, and 70 with 25, which is then 3 %.
 SPANS_FACTOR = 4
+# The time in which the link delivers the longest span that a backlog allows. Four streams share the
+# link, so an upload then keeps its slot for less than half of a request's stall timeout.
+SPAN_CATCH_UP_S = 0.2
 # Each stream has a buffer of this size. Python then costs less than hashing.
 SPAN_MAX_BYTES = 8 << 20
 # A peer may have to assemble all packs of a span before it answers.
@@ -92,6 +99,15 @@ def span_bytes(
     harmless_bytes = work_bytes / (SPANS_FACTOR * max(partners, 1) ** 2)
     size_bytes = max(harmless_bytes, shortest_span_bytes(bytes_per_s))
     return int(min(size_bytes, bytes_per_s * SPAN_LONG_S, max_bytes))
+
+
+def catch_up_span_bytes(bytes_per_s: float, backlog_bytes: int, partners: int) -> int:
+    """The size of a span that a backlog allows: half of one partner's share of it.
+
+    Spans thus shrink with the backlog, and the last ones of a download are short.
+    """
+    share_bytes = backlog_bytes / max(partners, 1)
+    return int(min(share_bytes / 2, bytes_per_s * SPAN_CATCH_UP_S, SPAN_MAX_BYTES))
 
 
 def span_length(size_bytes: int, chunk_size_bytes: int) -> int:
