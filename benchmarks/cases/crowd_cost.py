@@ -11,6 +11,7 @@ quarter while other processes take half of the core. The cost of each is taken t
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
 from benchmarks.tools import event_counter
 from benchmarks.tools.datasets import MIB, Dataset
@@ -29,9 +31,9 @@ from benchmarks.tools.gil_meter import GilMeter, serial_s
 from benchmarks.tools.local_cluster import LocalCluster, Node
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.used_memory import leave_memory
+from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
 
 TMPFS = Path("/dev/shm")
-SHARDS = {"crowd_file": None, "crowd_shards": 2}  # by case; None for a file without a directory
 NODE_COUNTS = (2, 8, 16)
 SIZE_MIB = 512
 QUICK_SIZE_MIB = 32
@@ -39,6 +41,25 @@ SMALL_FRACTION = 4
 WARM_UP_BYTES = 16 * MIB
 
 Values = dict[tuple[str, str], float]  # by the name and the unit of a figure
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """What a crowd gets. ``shards``: None for a file without a directory.
+
+    ``chunk_size_bytes``: None for the default, which follows from the size of the file.
+    """
+
+    shards: int | None = None
+    chunk_size_bytes: int | None = None
+
+
+MODELS = {
+    "crowd_file": Model(),
+    "crowd_shards": Model(shards=2),
+    # Files of 11 GB or more have this chunk size, but a crowd's copies of one do not fit in memory.
+    "crowd_large_chunks": Model(chunk_size_bytes=CHUNK_SIZE_MAX_BYTES),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +83,7 @@ def measure_case(meter: GilMeter, options: Options, name: str) -> list[Figure]:
             raise Skipped(f"needs {needed_bytes // MIB} MiB in {TMPFS}")
 
         runs = [
-            _run(meter, options.command, nodes, size_bytes, SHARDS[name])
+            _run(meter, options.command, nodes, size_bytes, MODELS[name])
             for _ in range(options.choose_runs(1))
         ]
         for what, unit in runs[0]:
@@ -71,11 +92,15 @@ def measure_case(meter: GilMeter, options: Options, name: str) -> list[Figure]:
     return figures
 
 
-def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, shards: int | None) -> Values:
+def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, model: Model) -> Values:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory("", "swarmcache-", TMPFS)))
         stack.enter_context(meter.applied())
-        crowd = _Crowd(meter, directory, shards)
+        if model.chunk_size_bytes is not None:
+            setting = {"SWARMCACHE_TRANSFER__CHUNK_SIZE": f"{model.chunk_size_bytes // MIB}MiB"}
+            stack.enter_context(mock.patch.dict(os.environ, setting))
+
+        crowd = _Crowd(meter, directory, model.shards)
         crowd.start(command, nodes, stack)
 
         crowd.transfer(WARM_UP_BYTES)
