@@ -10,6 +10,7 @@ from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.core.node.torrenting.spans import (
     SPAN_MAX_BYTES,
     SPAN_MAX_S,
+    RateMeter,
     catch_up_span_bytes,
     smooth,
     span_bytes,
@@ -41,15 +42,15 @@ class Pace:
         """The download has this many partners now."""
         self._partners_most = max(self._partners_most, partners)
 
-    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int, backlog: int) -> None:
+    def set_rate(self, rate: RateMeter, downloads: int, max_bytes: int, backlog: int) -> None:
         """Size the following spans for the node's rate, and a ``backlog`` of so many chunks.
 
         Its other ``downloads`` count as further work of this size, with the same backlog.
         """
         work_bytes = self._layout.size_bytes * downloads
         backlog_bytes = backlog * self._layout.chunk_size_bytes * downloads
-        usual_bytes = span_bytes(bytes_per_s, work_bytes, self._partners_most, max_bytes)
-        catch_up_bytes = catch_up_span_bytes(bytes_per_s, backlog_bytes, self._partners_most)
+        usual_bytes = span_bytes(rate.bytes_per_s, work_bytes, self._partners_most, max_bytes)
+        catch_up_bytes = catch_up_span_bytes(rate.throughput, backlog_bytes, self._partners_most)
 
         self.span_max_bytes = max_bytes
         size_bytes = min(max(usual_bytes, catch_up_bytes), max_bytes)

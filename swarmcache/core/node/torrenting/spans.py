@@ -22,7 +22,7 @@ SPAN_LONG_S = 0.05
 # In between, a download with n partners has this many spans, times n squared. The last node of a
 # torrent finishes about 5 spans after the first with 7 partners, and 70 with 25, which is then 3 %.
 SPANS_FACTOR = 4
-# The time in which the link delivers the longest span that a backlog allows. Four streams share the
+# The time in which the node receives the longest span that a backlog allows. Four streams share the
 # link, so an upload then keeps its slot for less than half of a request's stall timeout.
 SPAN_CATCH_UP_S = 0.2
 # Each stream has a buffer of this size. Python then costs less than hashing.
@@ -64,6 +64,11 @@ class RateMeter:
         """0 until the first sample."""
         return max(self._throughput, self._burst_rate)
 
+    @property
+    def throughput(self) -> float:
+        """In bytes per second; 0 until the first sample."""
+        return self._throughput
+
     def resume(self, now_s: float) -> None:
         """A request begins, and no other is outstanding."""
         self._busy_since_s = now_s
@@ -101,13 +106,14 @@ def span_bytes(
     return int(min(size_bytes, bytes_per_s * SPAN_LONG_S, max_bytes))
 
 
-def catch_up_span_bytes(bytes_per_s: float, backlog_bytes: int, partners: int) -> int:
+def catch_up_span_bytes(throughput: float, backlog_bytes: int, partners: int) -> int:
     """The size of a span that a backlog allows: half of one partner's share of it.
 
-    Spans thus shrink with the backlog, and the last ones of a download are short.
+    Spans thus shrink with the backlog, and the last ones of a download are short. The limit follows
+    the throughput, since the burst rate can be far too high for a slow link.
     """
     share_bytes = backlog_bytes / max(partners, 1)
-    return int(min(share_bytes / 2, bytes_per_s * SPAN_CATCH_UP_S, SPAN_MAX_BYTES))
+    return int(min(share_bytes / 2, throughput * SPAN_CATCH_UP_S, SPAN_MAX_BYTES))
 
 
 def span_length(size_bytes: int, chunk_size_bytes: int) -> int:

@@ -70,12 +70,28 @@ def test_a_backlog_lengthens_spans_within_the_limits_of_time_and_memory():
     assert catch_up_span_bytes(125e6, 1 << 30, 8) == SPAN_MAX_BYTES
 
 
+def meter_with(throughput, burst_rate):
+    meter = RateMeter()
+    for second in range(1, 4):
+        meter.request_ended(int(throughput), throughput / burst_rate, second)
+    return meter
+
+
+def test_a_slow_link_that_delivers_in_bursts_gets_no_longer_spans_from_a_backlog():
+    download = fresh(256, peers="abcdefgh")
+
+    download.pace.set_rate(meter_with(4 * CHUNK_BYTES, 100 * CHUNK_BYTES), 1, SPAN_MAX_BYTES, 256)
+
+    assert download.pace.span_length == 1
+
+
 def test_spans_shrink_with_the_backlog():
+    meter = meter_with(200 * CHUNK_BYTES, 200 * CHUNK_BYTES)
     download = fresh(256, peers="abcdefgh")
     offer(download, "a", range(256))
     counts = []
     while not download.complete:
-        download.pace.set_rate(20 * CHUNK_BYTES * 10, 1, SPAN_MAX_BYTES, download.backlog)
+        download.pace.set_rate(meter, 1, SPAN_MAX_BYTES, download.backlog)
         [request] = download.requests(0.0, 1)
         download.chunk_arrived(request.chunk, "a", 0.0)
         counts.append(request.count)
