@@ -103,7 +103,13 @@ class Download:
 
     @property
     def backlog(self) -> int:
-        """How many chunks the partners offer that are not held, requested or being read."""
+        """How many chunks the partners offer that are neither held nor requested.
+
+        It counts as 0 while this node reads from the file server: all partners wait for that read,
+        and it shares the link with this node's spans.
+        """
+        if self._chunks.reading:
+            return 0
         return (self._chunks.missing & self.availability.picker.available).bit_count()
 
     @property

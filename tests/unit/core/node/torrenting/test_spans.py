@@ -85,6 +85,17 @@ def test_a_slow_link_that_delivers_in_bursts_gets_no_longer_spans_from_a_backlog
     assert download.pace.span_length == 1
 
 
+def test_a_node_has_no_backlog_while_it_reads_from_the_file_server():
+    download = fresh(64, peers="a")
+    offer(download, "a", range(8, 64))
+
+    download.read_begins(0, 8)
+    assert download.backlog == 0
+
+    download.read_ends(0, 8)
+    assert download.backlog == 56
+
+
 def test_spans_shrink_with_the_backlog():
     meter = meter_with(200 * CHUNK_BYTES, 200 * CHUNK_BYTES)
     download = fresh(256, peers="abcdefgh")
