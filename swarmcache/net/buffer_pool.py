@@ -19,8 +19,7 @@ class BufferPool:
     """Page-aligned buffers of at most ``bytes_max`` in total. Thread-safe.
 
     Sizes are powers of two from 256 KiB. The smallest free buffer that fits is reused, and among
-    equal ones the latest, which favours the CPU cache. A new buffer replaces free ones that are too
-    small, so that the pool does not collect a set of each size.
+    equal ones the latest, which favours the CPU cache.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -89,7 +88,7 @@ class BufferPool:
                 if fitting := [each for each in reversed(self._free) if len(each) >= capacity]:
                     self._free.remove(buffer := min(fitting, key=len))
                     return buffer
-                self._shrink_to(min(self._bytes_max, self._mapped_bytes) - capacity)
+                self._shrink_to(self._bytes_max - capacity)
                 if self._mapped_bytes + capacity <= self._bytes_max:
                     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
                     buffer = mmap.mmap(-1, capacity, flags=flags)

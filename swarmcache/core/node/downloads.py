@@ -207,7 +207,7 @@ class Downloads:
         of_packs = isinstance(self.wanted[version_id].version, PackGroup)
         max_bytes = span_max_bytes(self._file_workers, of_packs=of_packs)
         max_bytes = min(max_bytes, self.flights.buffers_bytes_max)
-        download.pace.set_rate(self.flights.rate, len(self.wanted), max_bytes, download.backlog)
+        download.pace.set_rate(self.flights.rate.bytes_per_s, len(self.wanted), max_bytes)
         download.share_window(*self.flights.others_than(version_id))
 
         span_bytes = min(download.pace.span_length * layout.chunk_size_bytes, max_bytes)

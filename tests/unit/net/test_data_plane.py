@@ -1126,16 +1126,6 @@ def test_buffers_are_reused() -> None:
     assert pool.mapped_bytes == 1 << 20
 
 
-def test_a_larger_buffer_replaces_the_free_ones() -> None:
-    pool = BufferPool(4 * CHUNK_SIZE_MAX_BYTES)
-
-    for size_mib in (1, 2, 4, 8, 1):
-        with pool.lend(size_mib << 20):
-            pass
-
-    assert pool.mapped_bytes == 8 << 20
-
-
 def test_a_rate_limit_lets_small_pieces_pass_at_an_even_pace() -> None:
     assert RateLimit(None).piece_bytes(1 << 24) == 1 << 24
     assert RateLimit(1e6).piece_bytes(1 << 24) == 100_000

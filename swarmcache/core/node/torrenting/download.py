@@ -102,17 +102,6 @@ class Download:
         return self._chunks.held == self._chunks.full
 
     @property
-    def backlog(self) -> int:
-        """How many chunks the partners offer that are neither held nor requested.
-
-        It counts as 0 while this node reads from the file server: all partners wait for that read,
-        and it shares the link with this node's spans.
-        """
-        if self._chunks.reading:
-            return 0
-        return (self._chunks.missing & self.availability.picker.available).bit_count()
-
-    @property
     def digests(self) -> tuple[Digest, ...]:
         """The digests of all chunks of a complete download."""
         assert self.complete, "digests of a file that is not complete"

@@ -10,8 +10,6 @@ from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.core.node.torrenting.spans import (
     SPAN_MAX_BYTES,
     SPAN_MAX_S,
-    RateMeter,
-    catch_up_span_bytes,
     smooth,
     span_bytes,
     span_length,
@@ -42,18 +40,14 @@ class Pace:
         """The download has this many partners now."""
         self._partners_most = max(self._partners_most, partners)
 
-    def set_rate(self, rate: RateMeter, downloads: int, max_bytes: int, backlog: int) -> None:
-        """Size the following spans for the node's rate, and a ``backlog`` of so many chunks.
+    def set_rate(self, bytes_per_s: float, downloads: int, max_bytes: int) -> None:
+        """Size the following spans for the rate at which this node receives.
 
-        Its other ``downloads`` count as further work of this size, with the same backlog.
+        Its other ``downloads`` count as further work of this size.
         """
         work_bytes = self._layout.size_bytes * downloads
-        backlog_bytes = backlog * self._layout.chunk_size_bytes * downloads
-        usual_bytes = span_bytes(rate.bytes_per_s, work_bytes, self._partners_most, max_bytes)
-        catch_up_bytes = catch_up_span_bytes(rate.throughput, backlog_bytes, self._partners_most)
-
         self.span_max_bytes = max_bytes
-        size_bytes = min(max(usual_bytes, catch_up_bytes), max_bytes)
+        size_bytes = span_bytes(bytes_per_s, work_bytes, self._partners_most, max_bytes)
         if self._of_packs:
             size_bytes += size_bytes // 2  # packs vary in size, and a span that is too long is cut
         self.span_length = span_length(size_bytes, self._layout.chunk_size_bytes)

@@ -4,10 +4,6 @@ Python's cost is per request, not per byte: a thread hand-off, a write, a journa
 and an announcement. A span is therefore as long as what the node receives in some milliseconds. A
 node can pass a chunk on only when its whole span has arrived, so long spans slow a torrent down,
 the more the larger it is. On a slow link a span is one chunk.
-
-A node's *backlog* is what its partners offer and it has not requested yet. It grows when the node
-is short of CPU time, or its link is slower than the file server. No partner waits for the chunks of
-such a node, so it may take longer spans.
 """
 
 from __future__ import annotations
@@ -22,9 +18,6 @@ SPAN_LONG_S = 0.05
 # In between, a download with n partners has this many spans, times n squared. The last node of a
 # torrent finishes about 5 spans after the first with 7 partners, and 70 with 25, which is then 3 %.
 SPANS_FACTOR = 4
-# The time in which the node receives the longest span that a backlog allows. Four streams share the
-# link, so an upload then keeps its slot for less than half of a request's stall timeout.
-SPAN_CATCH_UP_S = 0.2
 # Each stream has a buffer of this size. Python then costs less than hashing.
 SPAN_MAX_BYTES = 8 << 20
 # A peer may have to assemble all packs of a span before it answers.
@@ -64,11 +57,6 @@ class RateMeter:
         """0 until the first sample."""
         return max(self._throughput, self._burst_rate)
 
-    @property
-    def throughput(self) -> float:
-        """In bytes per second; 0 until the first sample."""
-        return self._throughput
-
     def resume(self, now_s: float) -> None:
         """A request begins, and no other is outstanding."""
         self._busy_since_s = now_s
@@ -104,16 +92,6 @@ def span_bytes(
     harmless_bytes = work_bytes / (SPANS_FACTOR * max(partners, 1) ** 2)
     size_bytes = max(harmless_bytes, shortest_span_bytes(bytes_per_s))
     return int(min(size_bytes, bytes_per_s * SPAN_LONG_S, max_bytes))
-
-
-def catch_up_span_bytes(throughput: float, backlog_bytes: int, partners: int) -> int:
-    """The size of a span that a backlog allows: half of one partner's share of it.
-
-    Spans thus shrink with the backlog, and the last ones of a download are short. The limit follows
-    the throughput, since the burst rate can be far too high for a slow link.
-    """
-    share_bytes = backlog_bytes / max(partners, 1)
-    return int(min(share_bytes / 2, throughput * SPAN_CATCH_UP_S, SPAN_MAX_BYTES))
 
 
 def span_length(size_bytes: int, chunk_size_bytes: int) -> int:

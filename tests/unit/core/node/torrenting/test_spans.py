@@ -19,7 +19,6 @@ from swarmcache.core.node.torrenting.endgame import HEDGE_MIN_S
 from swarmcache.core.node.torrenting.spans import (
     SPAN_MAX_BYTES,
     RateMeter,
-    catch_up_span_bytes,
     commit_interval_s,
     span_around,
     span_bytes,
@@ -61,54 +60,6 @@ def test_spans_follow_the_link_and_the_size_of_the_torrent():
     assert lengths(125e6) == [1, 2, 16]
     assert lengths(12e9) == [SPAN_MAX_BYTES // CHUNK_SIZE_MIN_BYTES] * 3
     assert lengths(12e9, CHUNK_SIZE_MAX_BYTES) == [1, 1, 1]
-
-
-def test_a_backlog_lengthens_spans_within_the_limits_of_time_and_memory():
-    assert catch_up_span_bytes(125e6, 0, 8) == 0
-    assert catch_up_span_bytes(125e6, 32 << 20, 8) == 2 << 20
-    assert catch_up_span_bytes(1e6, 1 << 30, 8) == 200_000
-    assert catch_up_span_bytes(125e6, 1 << 30, 8) == SPAN_MAX_BYTES
-
-
-def meter_with(throughput, burst_rate):
-    meter = RateMeter()
-    for second in range(1, 4):
-        meter.request_ended(int(throughput), throughput / burst_rate, second)
-    return meter
-
-
-def test_a_slow_link_that_delivers_in_bursts_gets_no_longer_spans_from_a_backlog():
-    download = fresh(256, peers="abcdefgh")
-
-    download.pace.set_rate(meter_with(4 * CHUNK_BYTES, 100 * CHUNK_BYTES), 1, SPAN_MAX_BYTES, 256)
-
-    assert download.pace.span_length == 1
-
-
-def test_a_node_has_no_backlog_while_it_reads_from_the_file_server():
-    download = fresh(64, peers="a")
-    offer(download, "a", range(8, 64))
-
-    download.read_begins(0, 8)
-    assert download.backlog == 0
-
-    download.read_ends(0, 8)
-    assert download.backlog == 56
-
-
-def test_spans_shrink_with_the_backlog():
-    meter = meter_with(200 * CHUNK_BYTES, 200 * CHUNK_BYTES)
-    download = fresh(256, peers="abcdefgh")
-    offer(download, "a", range(256))
-    counts = []
-    while not download.complete:
-        download.pace.set_rate(meter, 1, SPAN_MAX_BYTES, download.backlog)
-        [request] = download.requests(0.0, 1)
-        download.chunk_arrived(request.chunk, "a", 0.0)
-        counts.append(request.count)
-
-    assert counts[0] == 16
-    assert counts[-16:] == [1] * 16
 
 
 def test_idle_time_does_not_lower_the_rate():
