@@ -43,10 +43,9 @@ def costs_from(pair: Measurement, crowd: Measurement) -> dict[str, float]:
     return {"bytes": byte_s, "messages": message_s, "requests": MESSAGES_PER_REQUEST * message_s}
 
 
-# Of 0.8.0. The pair's requests and messages were not counted, and the crowd's time is that of the
-# event loop, for 8 nodes on links of 200 Mbit/s.
-PAIR = Measurement(serial_s=0.25, spans=0, refused_requests=0, messages=0)
-CROWD = Measurement(serial_s=3.7, spans=1535, refused_requests=0, messages=6460)
+# The benchmark case ``crowd_file`` with 2 and 8 nodes, on one core of a virtual machine at 2 GHz.
+PAIR = Measurement(serial_s=0.63, spans=101, refused_requests=0, messages=88)
+CROWD = Measurement(serial_s=1.49, spans=383, refused_requests=9, messages=1346)
 
 # Seconds for each kind of work. A byte costs its receiver; a message or request costs both ends.
 COSTS_S = {
