@@ -7,6 +7,8 @@ per second weighs more. Three transfers separate that: the whole model, a quarte
 quarter while other processes take half of the core. The cost of each is taken to be
 
     per transfer + per second * its duration + per GB * its size.
+
+These parts go to stderr, since noise can make one negative. So do the refusals, often 0.
 """
 
 from __future__ import annotations
@@ -39,6 +41,7 @@ SIZE_MIB = 512
 QUICK_SIZE_MIB = 32
 SMALL_FRACTION = 4
 WARM_UP_BYTES = 16 * MIB
+REFUSALS = ("refused requests", "per GB")
 
 Values = dict[tuple[str, str], float]  # by the name and the unit of a figure
 
@@ -109,10 +112,14 @@ def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, model: Mod
         slowed = crowd.transfer(size_bytes // SMALL_FRACTION, rivals=nodes)
 
     print(f"  {whole}\n  {small}\n  {slowed}", file=sys.stderr, flush=True)
+    counts = {(kind, "per GB"): count / whole.size_gb for kind, count in whole.counts.items()}
+    details = {REFUSALS: counts.pop(REFUSALS), **separate_costs(whole, small, slowed)}
+    for (what, unit), value in details.items():
+        print(f"  {what}: {value:.3g} {unit}", file=sys.stderr, flush=True)
+
     return {
         ("serial cost", "s/GB"): whole.serial_s / whole.size_gb,
-        **separate_costs(whole, small, slowed),
-        **{(kind, "per GB"): count / whole.size_gb for kind, count in whole.counts.items()},
+        **counts,
         ("peak memory", "MiB"): whole.peak_mib,
     }
 

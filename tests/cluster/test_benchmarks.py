@@ -50,7 +50,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("whole_job --cases exceeds_memory", 13, marks=pytest.mark.box),
         pytest.param("whole_job --cases slow_server --no-rsync", 5, marks=pytest.mark.box),
         pytest.param("serial_cost --cases images", 2, marks=pytest.mark.box),
-        pytest.param("serial_cost --cases crowd_shards", 10, marks=pytest.mark.box),
+        pytest.param("serial_cost --cases crowd_shards", 6, marks=pytest.mark.box),
         pytest.param("round_trips --cases get_list cp_tree cold peer", 6, marks=pytest.mark.box),
         pytest.param("disk_cost --cases xfs_list busy_file", 2, marks=pytest.mark.box),
         pytest.param("prediction --cases disk_2", 4, marks=pytest.mark.box),
