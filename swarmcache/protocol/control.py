@@ -265,7 +265,8 @@ ACTING_TRACKERS_MAX = 16
 
 class FailoverReport(Struct, frozen=True):
     """A node's part in recent failovers. ``stand_ins``: the acting trackers that it has used.
-    ``leases_until_s``: when the leases that it has granted itself expire, on its own clock."""
+    ``leases_until_s``: when the leases that it has granted or given up expire, on its own clock.
+    """
 
     stand_ins: Annotated[list[Name], Meta(max_length=ACTING_TRACKERS_MAX)]
     leases_until_s: float

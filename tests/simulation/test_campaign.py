@@ -93,6 +93,21 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
 
 
 @pytest.mark.slow
+def test_a_restarted_tracker_waits_for_a_lease_that_an_acting_tracker_did_not_adopt() -> None:
+    """Identified by its seed, which also draws the requests for a directory."""
+    bug = PlantedBug(
+        "it is not reported",
+        "core.node.session:Session._failover_report",
+        "self._given_up_until_s",
+        "0.0",
+    )
+
+    assert run_seed(980722).failure is None
+    with planted(bug):
+        assert "all slots were in use" in (run_seed(980722).failure or "")
+
+
+@pytest.mark.slow
 def test_two_trackers_have_their_own_slots_until_shortly_after_a_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

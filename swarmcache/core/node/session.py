@@ -27,6 +27,7 @@ from swarmcache.protocol.control import (
     REPLICAS_MAX,
     DiskStatus,
     Evictions,
+    FailoverReport,
     Heartbeat,
     HeldLease,
     HeldWrite,
@@ -85,6 +86,7 @@ class Session:
         self._period_s = period_s
         self._progress = progress
         self._stood_in = False  # the last connection was to an acting tracker
+        self._given_up_until_s = -math.inf  # when the leases that were not adopted expire
         self._heartbeat_at_s: float | None = None
         self._sent_s = 0.0
         self._unanswered_s = math.inf  # when the oldest heartbeat without a reply was sent
@@ -151,7 +153,7 @@ class Session:
             hung=self.hung_mounts(now_s) or UNSET,
             groups=self.serves_groups or UNSET,
             pack_groups=True,
-            failover=event.failover or UNSET,
+            failover=self._failover_report(event.failover),
             site=self._site,
         )
         self._site_due = False
@@ -162,6 +164,19 @@ class Session:
         self._sent_s = now_s
         self.send(register, effects)
         self.schedule_heartbeat(now_s)
+
+    def leases_given_up(self, until_s: float) -> None:
+        """Record when the leases expire that a tracker has not adopted.
+
+        A client may use such a lease until then, although no later registration lists it.
+        """
+        self._given_up_until_s = until_s
+
+    def _failover_report(self, report: FailoverReport | None) -> FailoverReport | UnsetType:
+        """The answer to the roll call, extended to the leases that this node has given up."""
+        if report is None:
+            return UNSET
+        return FailoverReport(report.stand_ins, max(report.leases_until_s, self._given_up_until_s))
 
     def end(self, reason: str, now_s: float) -> None:
         """The connection is lost."""

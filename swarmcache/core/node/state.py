@@ -40,7 +40,7 @@ from swarmcache.core.node.torrenting.in_flight import (
     InFlight,
 )
 from swarmcache.core.node.torrents import Torrents
-from swarmcache.core.node.writes import Writes
+from swarmcache.core.node.writes import PIECE_S, Writes
 from swarmcache.core.waits import patience
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
@@ -284,11 +284,7 @@ class NodeState:
                 self._writes.renewed(message, now_s, effects)
                 self._downloads.renewed(message, now_s)
             case control.Registered():
-                self.session.answered(now_s)
-                self.session.has_pack_groups = message.pack_groups is True
-                self._reads.registered(message)
-                self._writes.registered(message, now_s, effects)
-                self._scans.registered(message.coordinates_scans, now_s, effects)
+                self._handle_registered(message, now_s, effects)
             case control.ScanTurn() | control.ScanResult():
                 self._scans.on_answer(message, now_s, effects)
             case control.Joined():
@@ -316,6 +312,21 @@ class NodeState:
                 self.batched_files.holders_received(message, now_s, effects)
             case control.ServeGroup():
                 self.batched_files.serve_group(message, now_s, effects)
+
+    def _handle_registered(
+        self, message: control.Registered, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Continue with the leases that the tracker has adopted, and give up the others."""
+        self.session.answered(now_s)
+        self.session.has_pack_groups = message.pack_groups is True
+
+        lease_ids = {lease.lease_id for lease in self.leases.held() + self._writes.held()}
+        if not lease_ids.issubset(message.adopted):
+            self.session.leases_given_up(self.leases.until_s + PIECE_S)
+
+        self._reads.registered(message)
+        self._writes.registered(message, now_s, effects)
+        self._scans.registered(message.coordinates_scans, now_s, effects)
 
     def _handle_peers(
         self, message: control.Peers, now_s: float, effects: list[NodeEffect]

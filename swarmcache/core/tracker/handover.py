@@ -12,9 +12,9 @@ The tracker starts the grace period when
 * it has granted nothing yet, and a registering node reports an acting tracker.
 
 After a short downtime a *roll call* can end the grace period early. A node that registers has
-stepped down if it was acting tracker, and reports when the leases that it has granted expire. It
-also names the acting trackers that it has used. Once these and all nodes of the journal's roster
-have reported, the grace period lasts only as long as those leases. Mostly there are none.
+stepped down if it was acting tracker, and reports when the leases that it has granted or given up
+expire. It also names the acting trackers that it has used. Once these and all nodes of the
+journal's roster have reported, the grace period lasts only as long as those leases.
 
 Invariant: no lease is granted while an acting tracker that can reach this one may have outstanding
 leases.

@@ -41,6 +41,7 @@ from swarmcache.core.tracker.state import TrackerState
 from swarmcache.core.tracker.writes import TURN_S
 from swarmcache.protocol.control import (
     EndWrite,
+    FailoverReport,
     Heartbeat,
     HeldWrite,
     Lease,
@@ -235,6 +236,23 @@ def test_a_lease_that_is_not_adopted_is_requested_again_after_the_last_piece() -
 
     assert bench.wait(2.5 + PIECE_S - 0.01) == []
     assert bench.wait(0.02) == [WantWrite(write_id, SERVER, "ada")]
+
+
+@pytest.mark.parametrize(
+    ("adopted", "granted_until_s", "reported_s"),
+    [([], 3.0, 102.5 + PIECE_S), ([], 110.0, 110.0), ([7], 3.0, 3.0)],
+)
+def test_the_roll_call_waits_for_a_lease_that_was_not_adopted(adopted, granted_until_s, reported_s):
+    bench = NodeBench()
+    bench.begin()
+    bench.apply(TrackerLost("it was killed"))
+    bench.apply(TrackerConnected(is_acting=True))
+    bench.from_tracker(Registered(LEASE_S, 104.0, adopted))
+    bench.apply(TrackerLost("it has resigned"))
+
+    register, *_ = bench.apply(TrackerConnected(failover=FailoverReport(["a:1"], granted_until_s)))
+
+    assert register.failover == FailoverReport(["a:1"], reported_s)
 
 
 # --- the tracker's state machine ------------------------------------------------------------------
