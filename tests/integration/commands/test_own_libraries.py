@@ -197,6 +197,15 @@ def record_as_in_0_8(site, *directories):
     site.record.write_text("".join(f"{line}\n" for line in lines))
 
 
+@pytest.mark.parametrize("libraries", [[], ["libpython-module.so"]], ids=["0.8.0", "0.9.0"])
+def test_the_record_of_a_release_is_used(site, libraries):
+    record_as_in_0_8(site, site.module)
+    with site.record.open("a") as record:
+        record.writelines(f"{site.module / name}\n" for name in libraries)
+
+    assert site.starts_for_get() == 1
+
+
 def give_away(site, what):
     """Let another account than the installation's change the module's library in some way."""
     library = site.module / "libpython-module.so"
