@@ -32,6 +32,7 @@ def measure(options: Options) -> list[Figure]:
 
 
 def _ways_by_size(options: Options) -> dict[int, list[str]]:
+    """The selected ways. To save time, the serial ones get many files only with ``--files``."""
     names = options.choose_cases(WAYS)
     if options.files or options.quick:
         return {options.files or QUICK_FILES: names}
