@@ -52,6 +52,15 @@ def test_the_calls_for_a_cold_list_overlap(client, files, tmp_path, monkeypatch,
     assert contents(answers) == contents(files)
 
 
+def test_a_second_request_has_only_cached_hits(client, files):
+    client.get_many(files, strict=True)
+
+    answers = client.get_many(files)
+
+    assert [(answer.cached, answer.hit) for answer in answers] == [(True, True)] * COUNT
+    assert contents(answers) == contents(files)
+
+
 def test_answers_keep_their_order_among_missing_files(client, files, tmp_path, monkeypatch):
     for file in files[::3]:
         file.unlink()
