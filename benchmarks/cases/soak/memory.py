@@ -2,6 +2,8 @@
 
 A new daemon grows until SQLite's page cache and its bounded tables are full. A busy one also holds
 buffers, and its mapped files come and go. So only idle, anonymous memory can show a leak.
+
+Warming up takes thousands of requests. Set ``--minutes`` so that half of the run has that many.
 """
 
 from __future__ import annotations
