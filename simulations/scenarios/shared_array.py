@@ -1,4 +1,14 @@
-"""A job array under ``run --share``: each job has a daemon, and one of them is the tracker."""
+"""A job array under ``run --share``: each job has a daemon, and one of them is the tracker.
+
+The jobs elect that tracker through a meeting place. Each gets the file, computes and ends. A tenth
+is killed, and so is the tracker's job in the middle of the first download. At the start the place
+names a tracker that is gone. An operation on it takes 10 ms, and one listing in four is up to 60 s
+old.
+
+The simulation fails if the slot limit is exceeded, or a job gets the original path or runs alone.
+The times include the 3 s for which a new tracker grants nothing, so ``efficiency`` says little
+about small files.
+"""
 
 from __future__ import annotations
 
