@@ -22,13 +22,14 @@ from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 LARGE_BYTES = 2 << 20  # not packed
+WHOLE_DISK = "[cache]\nmax_usage = '99%'\nmin_free = 0\n"
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     with LocalDaemons(tmp_path_factory.mktemp("names")) as local:
         local.start_tracker()
-        yield local.start_daemon("node", "[cache]\nmax_usage = '99%'\nmin_free = 0\n")
+        yield local.start_daemon("node", WHOLE_DISK)
 
 
 @pytest.fixture
@@ -142,15 +143,18 @@ def test_a_read_only_cache_gives_the_copy_and_a_warning(client, link, monkeypatc
 @pytest.mark.slow
 def test_a_daemon_removes_the_aliases_of_forgotten_copies(link, tmp_path):
     links = [link_to(link.resolve(), tmp_path / f"work/{n}/input") for n in range(SWEEP_STEPS)]
-    with LocalDaemons(tmp_path) as local:
+
+    # On a disk, each of the 512 removals may wait for a discard, behind the writes of other tests.
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as in_memory, LocalDaemons(tmp_path) as local:
+        cache_dir = Path(in_memory, "cache")
         local.start_tracker()
-        node = local.start_daemon()
+        node = local.start_daemon(settings=WHOLE_DISK, cache_dir=cache_dir)
         work = Path(os.fsdecode(node.get(*links)[0])).parents[1]
         assert node.run("rm", link.resolve()).returncode == 0
         node.end()
         assert work.exists()
 
-        local.start_daemon()
+        local.start_daemon(settings=WHOLE_DISK, cache_dir=cache_dir)
 
         wait_until(lambda: not work.exists(), PATIENCE_S, "the sweep")
 
