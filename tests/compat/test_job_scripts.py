@@ -16,7 +16,7 @@ from tests.compat import jobs, processes
 from tests.compat.frozen import RELEASES, restore
 from tests.support import mock_hub
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 BIN = os.environ.get("RELEASE_BIN", os.path.dirname(sys.executable))
 SCRIPTS = {
@@ -24,6 +24,11 @@ SCRIPTS = {
     for release in RELEASES
     for path in sorted(release.glob("jobs/*.sh"))
 }
+LATEST_README = [name for name, path in SCRIPTS.items() if path.stem == "readme"][-1]
+NAMES = [
+    pytest.param(name, marks=pytest.mark.smoke) if name == LATEST_README else name
+    for name in SCRIPTS
+]
 OWN_SWARM = {"readme", "array", "start", "missing_prefetch"}
 # Each contains its own name.
 SOURCES = (
@@ -73,7 +78,7 @@ def fill_home(home, nfs):
     (home / "files.txt").write_text(f"{nfs}/corpus/dev.hdf\n{nfs}/corpus/train.hdf\n")
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_job_script_gives_its_results(site, tmp_path, name, request):
     cluster, daemon = site
     script, nfs = SCRIPTS[name].read_text(), cluster.files / name

@@ -9,7 +9,7 @@ import pytest
 from tests.compat import live, processes
 from tests.compat.frozen import differences, load
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -24,10 +24,12 @@ def current_json_keys():
         return live.json_keys(cluster, *live.start(cluster))
 
 
+@pytest.mark.smoke
 def test_metrics_keep_their_names_types_and_labels(release, running):
     assert differences(load(release, "metrics"), live.metrics(*running[:2])) == []
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("as_root", [False, pytest.param(True, marks=pytest.mark.as_root)])
 def test_json_outputs_keep_their_keys(release, as_root):
     """The fixtures were made by root, and ``cached_by`` is sent to no other user."""
@@ -36,6 +38,7 @@ def test_json_outputs_keep_their_keys(release, as_root):
     assert [each for each in found if as_root or not each.endswith(".cached_by is missing")] == []
 
 
+@pytest.mark.smoke
 def test_http_routes_still_accept_connections(release, running):
     assert differences(load(release, "routes"), live.routes(*running[:2])) == []
 

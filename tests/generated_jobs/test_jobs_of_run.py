@@ -8,7 +8,7 @@ from tests.generated_jobs.jobs import DAEMONS_OF_RUN
 pytestmark = pytest.mark.slow
 
 SEEDS = first_seeds(DAEMONS_OF_RUN, 20)
-QUICK_SEEDS = [pytest.param(seed, marks=pytest.mark.smoke) for seed in SEEDS[:6]]
+QUICK_SEEDS = [pytest.param(seed, marks=pytest.mark.smoke) for seed in SEEDS[:2]]
 
 
 @pytest.mark.parametrize("seed", [*QUICK_SEEDS, *SEEDS[len(QUICK_SEEDS) :]])

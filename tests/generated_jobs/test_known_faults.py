@@ -6,7 +6,7 @@ from tests.generated_jobs.generator import MANY, SET, VENV
 from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
 from tests.generated_jobs.trees import SITE_PACKAGES
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 DATA, INDEX, IMAGES = f"{SET}/ref.fa", f"{SET}/ref.fa.fai", f"{SET}/images"
 FILES = (Entry(DATA, size=40), Entry(INDEX, size=30))

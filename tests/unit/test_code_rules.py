@@ -81,6 +81,7 @@ def too_long(source):
     return functions + [f"line {number}" for number, line in lines if len(line) > LINE_COLUMNS_MAX]
 
 
+@pytest.mark.slow
 def test_no_module_uses_a_forbidden_name():
     package = ROOT / "swarmcache"
     found = {}
@@ -92,6 +93,7 @@ def test_no_module_uses_a_forbidden_name():
     assert {module: names for module, names in found.items() if names} == {}
 
 
+@pytest.mark.slow
 def test_functions_and_lines_are_short():
     folders = ("swarmcache", "simulations", "tests", "testbed", "benchmarks")
     files = [file for folder in folders for file in (ROOT / folder).glob("**/*.py")]

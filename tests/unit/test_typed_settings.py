@@ -288,6 +288,7 @@ def test_variables_that_only_share_the_prefix_are_ignored(file):
 # --- encodings ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @seeded
 @given(
     st.data(), st.sampled_from(["/run/d.sock", "/run/$USER/d.sock", "~/d.sock", "$HOME//ü", "d"])

@@ -39,7 +39,7 @@ from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, Loc
 from tests.support.no_threads import refuse_call_threads
 from tests.support.scripted_daemon import Asked, ScriptedDaemon
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 MIB = 1024 * 1024
 MTIME_NS = 1_600_000_000_123_456_789
@@ -156,6 +156,7 @@ def tree_of(directory: Path) -> dict[Path, tuple[int, str | bytes | int]]:
 # --- what a copy is ------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("size_bytes", [0, 3 * MIB + 17])
 def test_a_copy_has_bytes_mode_and_time_and_is_cached_without_being_read_again(
     nodes: Nodes, server: Path, tmp_path: Path, size_bytes: int
@@ -189,6 +190,7 @@ def test_holes_are_preserved(tmp_path: Path) -> None:
     assert target.stat().st_blocks * 512 <= 2 * MIB
 
 
+@pytest.mark.smoke
 def test_a_reader_of_the_destination_keeps_the_old_content(tmp_path: Path) -> None:
     source, target = make(tmp_path / "source"), tmp_path / "target"
     target.write_text("before")
@@ -230,6 +232,7 @@ def test_a_link_stays_and_its_target_is_replaced(tmp_path: Path) -> None:
         assert (tmp_path / name).read_bytes() == source.read_bytes()
 
 
+@pytest.mark.smoke
 def test_several_sources_go_into_a_directory_and_one_that_fails_does_not_stop_the_others(
     nodes: Nodes, server: Path, tmp_path: Path
 ) -> None:
@@ -377,6 +380,7 @@ def test_wrong_usage_says_what_was_expected(nodes: Nodes, tmp_path: Path) -> Non
         assert b"expected SRC and DST" in done.stderr or b"must be a directory" in done.stderr
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("target", "error"),
     [
@@ -411,6 +415,7 @@ def test_an_impossible_destination_loses_nothing(tmp_path: Path, target: str, er
 # --- what goes wrong -----------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_a_source_that_changes_meanwhile_is_not_copied(tmp_path: Path) -> None:
     source, target = make(tmp_path / "source", 2 * MIB), tmp_path / "target"
     target.write_text("before")
@@ -500,6 +505,7 @@ def test_a_full_file_server_leaves_the_destination_as_it_was(
     assert (server / "small").read_bytes() == small.read_bytes()
 
 
+@pytest.mark.smoke
 def test_without_a_daemon_the_file_is_copied_with_a_warning(tmp_path: Path) -> None:
     source, target = make(tmp_path / "source"), tmp_path / "target"
 

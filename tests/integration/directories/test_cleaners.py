@@ -38,6 +38,7 @@ def copy_of(node, source):
     return Path(os.fsdecode(copy))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cleaner", CLEANERS)
 def test_the_next_get_after_a_cleaner_is_cached(node, tmp_path, cleaner):
     old, new = tmp_path / "old", tmp_path / "new"

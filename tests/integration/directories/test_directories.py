@@ -123,6 +123,7 @@ def test_a_sparse_file_is_admitted_by_its_data(tmp_path):
             assert contents(client.get(image.parent, strict=True)) == contents(image.parent)
 
 
+@pytest.mark.slow
 def test_max_stale_uses_the_snapshot_of_another_node(cluster, tree, scans):
     put(tree / "a", b"old")
     cluster.a.get(tree, strict=True)

@@ -135,6 +135,7 @@ def test_forget_removes_a_part_from_all_copies_unless_one_is_protected(cluster, 
     assert contents(get(node, model)) == contents(model)
 
 
+@pytest.mark.slow
 def test_prefetched_directory_is_located_and_is_a_hit(cluster, model):
     placed = run(cluster.a, "prefetch", "--all", model)
     assert names(line for line in placed if line["placed"]) == sorted(
@@ -226,6 +227,7 @@ def test_verify_takes_the_checksums_of_the_latest_request(cluster):
     assert [line["note"] for line in lines] == [""] * len(files)
 
 
+@pytest.mark.slow
 def test_ls_and_forget_agree_that_a_named_copy_is_in_use(cluster, model):
     copy = get(cluster.a, model)
     cluster.a.wait_until_idle()

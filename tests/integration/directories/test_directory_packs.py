@@ -22,7 +22,7 @@ from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.users import OWN_NAME
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 SMALL_NODE = '[cache]\nmax_usage = "48MiB"\n[transfer]\nuploads_max = 1\n'
@@ -165,6 +165,7 @@ def test_a_changed_writable_file_costs_only_its_own_pack_of_a_group(cluster, tre
     assert 0 < other.from_file_server_bytes <= PACK_MAX_BYTES
 
 
+@pytest.mark.smoke
 def test_a_late_node_gets_the_parts_of_a_group_from_a_copy(cluster, tree, monkeypatch):
     for number in range(40):
         put(tree / f"{number:02}", 300_000)

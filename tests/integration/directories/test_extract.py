@@ -29,7 +29,7 @@ from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
 ROOM_BYTES = 8 * MIB
@@ -97,6 +97,7 @@ def in_two_frames(data):
     return zstd.compress(data[:700]) + zstd.compress(data[700:])
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "compress", [bytes, gzip.compress, bz2.compress, lzma.compress, in_two_frames]
 )
@@ -197,6 +198,7 @@ def test_the_path_of_an_archive_selects_its_extraction(node, client, tmp_path):
     assert unpacked(node, archive) == []
 
 
+@pytest.mark.smoke
 def test_a_zip_file_comes_from_a_peer_and_follows_changes(local, node, tmp_path):
     members = [("d/run", 0o100755, b"one"), ("l", stat.S_IFLNK, b"d/run"), ("e/", 0, b"")]
     archive = saved(tmp_path, zipped(*members))
@@ -238,6 +240,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("case", REFUSED)
 def test_a_bad_archive_is_refused_and_leaves_nothing(node, client, tmp_path, case):
     content, reason = REFUSED[case]
@@ -249,6 +252,7 @@ def test_a_bad_archive_is_refused_and_leaves_nothing(node, client, tmp_path, cas
     assert unpacked(node, archive) == []
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("options", [(), ("--writable", "*")])
 def test_links_may_lead_outside_and_are_never_followed(node, tmp_path, options):
     (outside := tmp_path / "outside").mkdir()
@@ -319,6 +323,7 @@ def test_an_archive_is_accepted_if_only_its_content_fits(local, tmp_path):
     assert "from the original path" in answer.reason
 
 
+@pytest.mark.smoke
 def test_directories_and_links_keep_the_times_of_the_archive(client, tmp_path):
     directories = [member(name, kind=tarfile.DIRTYPE) for name in (".", "d")]
     top = Path(client.extract(saved(tmp_path, tar(*directories, member("d/f"), link("d/l", "f")))))

@@ -21,7 +21,7 @@ from tests.integration.directories.test_directories import contents
 from tests.support.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 # It keeps few packs in memory, and so serves most from its copy.
 DAEMON = f"""
@@ -57,6 +57,7 @@ def make_tree(top, count, seed):
     return top
 
 
+@pytest.mark.smoke
 def test_killed_workers_change_no_byte_and_no_file_is_fetched_twice(nodes, monkeypatch, capsys):
     tree = make_tree(nodes.sources / "killed", START_FILES, seed=1)
     size_bytes = sum(path.stat().st_size for path in tree.glob("*/*"))

@@ -60,6 +60,7 @@ def with_links(node, top, uid=None):
     return copy
 
 
+@pytest.mark.slow
 def test_each_directory_writes_its_own_form_without_the_file_server(cluster, top):
     copy = with_links(cluster.a, top)
 

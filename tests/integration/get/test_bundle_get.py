@@ -25,7 +25,7 @@ from swarmcache.protocol.local import Ls, Pin
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 SIZE_BYTES = 100_000
 LARGE_BYTES = 2 << 20  # not packed
@@ -115,6 +115,7 @@ def lines_of(path: str | Path) -> list[Path]:
     return [Path(line) for line in Path(path).read_text().removesuffix("\n").split("\n")]
 
 
+@pytest.mark.smoke
 def test_the_result_has_a_line_for_each_line_in_the_same_order(sources: Sources) -> None:
     a, b, tree = sources.put("a", "b", "tree/c")
     bundle = sources.bundle("train.tsv.bundle", "a", b, "", "tree", "./a")
@@ -175,6 +176,7 @@ def test_a_bundle_without_cachable_members_is_returned_itself(sources: Sources) 
     assert sources.get(sources.directory / "no.bundle", code=1)[0] == []
 
 
+@pytest.mark.smoke
 def test_bundles_files_and_directories_in_one_call(sources: Sources) -> None:
     a, b, c = sources.put("a", "b", "tree/c")
     first, second = sources.bundle("1.bundle", "a", "b"), sources.bundle("2.bundle", "b", c)
@@ -257,6 +259,7 @@ def test_a_copy_evicted_by_a_later_member_is_not_listed(
 # --- all or nothing ------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_all_or_nothing_gives_all(sources: Sources) -> None:
     a, b, _ = sources.put("a", "b", "c")
     answer = sources.answer(sources.bundle("x.bundle", a, b, a), all_or_nothing=True)

@@ -15,7 +15,7 @@ from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 COUNT = 20
 # Reads wait while the file "pause" exists, and fail for sources named "bad". Uploads are corrupt
@@ -103,6 +103,7 @@ def assert_equal(copies, paths):
         assert os.access(copy, os.X_OK) == os.access(path, os.X_OK)
 
 
+@pytest.mark.smoke
 def test_a_crowd_reads_a_directory_once_and_downloads_no_file_singly(cluster, make):
     paths = make(1_100_000)
     clients = (cluster.a, cluster.b, cluster.c)

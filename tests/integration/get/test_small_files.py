@@ -18,7 +18,7 @@ from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import LocalDaemons, LocalNode
 
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+pytestmark = pytest.mark.slow
 
 LOOK_UP_FILES = 64  # so that a few files need several lookups
 COUNT = LOOK_UP_FILES + 10
@@ -60,6 +60,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         yield Pair(tmp_path, local)
 
 
+@pytest.mark.smoke
 def test_all_files_come_from_the_peer_in_batches(pair: Pair) -> None:
     assert not any(answer.hit for answer in pair.get(pair.holder))
 

@@ -246,6 +246,7 @@ def test_a_directory_whose_only_file_has_moved_and_left_a_link_is_copied(
     assert {path.name: path.read_text() for path in copy.iterdir()} == {"file-0": "file-0"}
 
 
+@pytest.mark.slow
 def test_concurrent_jobs_update_a_changed_directory(node: LocalNode, tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     begin = threading.Barrier(8)
@@ -601,6 +602,7 @@ def test_an_interrupted_call_leaves_no_source_open(
     assert not has_open(*files)
 
 
+@pytest.mark.slow
 def test_threads_share_a_client(client: swarmcache.Client, tmp_path: Path) -> None:
     files = small_files(tmp_path, 40)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ def request(copies: list[Candidate], user: str, size_bytes: int) -> tuple[list[C
     return choose_fairly(copies, size_bytes, NOW_S, shares), shares
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @example([copy(number, 10, 1000.0, "ann") for number in range(10)], "ben", 70)
 @given(caches, st.sampled_from(USERS), st.integers(1, 300))

@@ -120,6 +120,7 @@ async def test_only_unauthenticated_connections_are_displaced(
                 await link.wait_closed()
 
 
+@pytest.mark.slow
 async def test_little_is_read_before_authentication() -> None:
     """Thousands of connections with one full frame each would exhaust the memory."""
     size_bytes = 2 << 20  # below the frame limit of authenticated connections

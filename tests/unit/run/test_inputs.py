@@ -121,6 +121,7 @@ NODES = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True)
 @given(st.lists(st.sampled_from([DATA, PREFETCH, ARCHIVE]), min_size=2, max_size=2), NODES)
 def test_a_job_starts_only_with_paths_that_are_valid_on_all_nodes(inputs, reports):

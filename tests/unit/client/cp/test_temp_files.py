@@ -138,6 +138,7 @@ def test_writers_and_cleaners_can_run_concurrently(directory_fd: int) -> None:
             thread.join()
 
 
+@pytest.mark.slow
 def test_doctor_does_not_blame_the_directory_for_a_full_stdout(
     tmp_path: Path,
 ) -> None:

@@ -66,6 +66,7 @@ def test_a_node_without_internet_is_told_what_to_run_elsewhere(hub, tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_a_listing_that_leaves_the_repository_is_refused(hub, tmp_path):
     hub.push({"../a": b"1"})
     assert "the download failed" in message("hf://org/model", tmp_path)

@@ -1,5 +1,6 @@
 """Which scan may change a name that overlapping copies share."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,6 +33,7 @@ scans = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300)
 @given(st.lists(scans, max_size=8))
 def test_a_name_never_returns_to_an_older_state(requests):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -134,6 +135,7 @@ def test_replies_hold_only_missing_members_and_converge() -> None:
     assert requests <= 5
 
 
+@pytest.mark.slow
 def test_successive_requests_cover_different_ring_segments() -> None:
     known = 2 * MARKED_MAX
     theirs = AntiEntropy(view_of(range(known + 50)), Random(1))

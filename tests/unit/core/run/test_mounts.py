@@ -1,5 +1,6 @@
 """Which directories are mounted whole."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ def below(top):
     return [top, *(each for child in top.children for each in below(child))]
 
 
+@pytest.mark.slow
 @given(st.recursive(directories(st.builds(list)), lambda it: directories(st.lists(it, max_size=5))))
 def test_the_budget_holds_without_covering_a_blocked_directory(top):
     blocked = {id(each) for each in below(top) if each.blocked}

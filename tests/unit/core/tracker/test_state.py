@@ -1372,6 +1372,7 @@ def test_locate_counts_holders_and_lists_the_earliest() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_locate_reply_fits_in_a_message() -> None:
     """Even with the longest addresses and the largest request."""
     bench = Bench()

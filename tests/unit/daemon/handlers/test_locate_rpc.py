@@ -110,6 +110,7 @@ def answering(
     return handle
 
 
+@pytest.mark.slow
 async def test_a_node_reports_its_replicas(asker: LocateHandler, cache: CacheDir) -> None:
     version, data = a_file(9000)
     publish(cache, version, data)
@@ -123,12 +124,14 @@ async def test_a_node_reports_its_replicas(asker: LocateHandler, cache: CacheDir
     assert again == []
 
 
+@pytest.mark.slow
 async def test_an_answer_is_passed_on(asker: LocateHandler) -> None:
     places = [ReplicaPlace(b"/cache/\xff", True), None]
     async with node(answering(ReplicasFound(places))) as address, asyncio.timeout(DEADLINE_S):
         assert places == await asker.remote_places(address, "ann", [FILE, FILE])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answers", "reason"),
     [

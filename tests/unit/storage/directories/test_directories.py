@@ -142,6 +142,7 @@ def open_cache(tmp_path):
     opened[0].close()
 
 
+@pytest.mark.slow
 def test_copy_equals_each_of_a_series_of_random_snapshots(open_cache):
     cache, rng = open_cache(), random.Random(1)
     for _ in range(40):
