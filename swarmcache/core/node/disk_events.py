@@ -46,6 +46,9 @@ class DiskEvents:
         match event:
             case ev.SpaceReserved() | ev.ChunksRecovered():
                 self._handle_space(event, now_s, effects)
+            case ev.DiskProgressed():
+                if (fetching := self._downloads.wanted.get(event.version_id)) is not None:
+                    fetching.disk_progressed(event, now_s)
             case ev.FilePublished():
                 self._downloads.published(event.version_id, now_s, effects)
             case ev.SpaceRefused() | ev.PublishFailed() | ev.WriteFailed():
@@ -95,6 +98,7 @@ class DiskEvents:
             return
 
         fetching.progress_at_s = now_s
+        fetching.disk_progress = None
         fetching.postpone_reachability_check(now_s)
         if isinstance(event, ev.SpaceReserved):
             fetching.chunk_size_bytes = event.chunk_size_bytes

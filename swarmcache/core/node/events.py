@@ -11,6 +11,7 @@ Events and effects are read-only by convention. Like those of the other state ma
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -171,6 +172,25 @@ class ChunksRecovered(Struct):
 
     version_id: VersionId
     digests: dict[int, Digest]
+
+
+class DiskWork(Enum):
+    """The kinds of work on the cache disk that a request waits for, and that grow with its size."""
+
+    EVICTING = auto()  # removing other copies to make room
+    CHECKING = auto()  # hashing a partial file or an unverified copy
+    COPYING = auto()  # making a replica of what ``cp`` has written
+
+
+class DiskProgressed(Struct):
+    """The disk work that a file version waits for has advanced. Not the final event of an effect.
+
+    ``done``: the work so far, in files for ``EVICTING`` and otherwise in bytes.
+    """
+
+    version_id: VersionId
+    work: DiskWork
+    done: int
 
 
 class FilePublished(Struct):
@@ -530,6 +550,7 @@ DiskEvent: TypeAlias = (
     SpaceReserved
     | SpaceRefused
     | ChunksRecovered
+    | DiskProgressed
     | FilePublished
     | PublishFailed
     | WriteFailed

@@ -3,10 +3,10 @@
 Chunk scheduling is in ``torrenting/download.py``.
 
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
-timeout is much longer while the local disk works on the file. Waiting for the file server is no
-stall, because the original is on that server too: only ``FILE_SERVER_WAIT_S`` limits it. A download
-without requests continues as long as it makes progress. A group has no requests of its own, and is
-abandoned when one would time out.
+timeout is much longer while the local disk works on the file, and each step of that work is
+progress. Waiting for the file server is no stall, because the original is on that server too: only
+``FILE_SERVER_WAIT_S`` limits it. A download without requests continues as long as it makes
+progress. A group has no requests of its own, and is abandoned when one would time out.
 
 Invariant: ``due_s`` is never later than the next timeout of a request or of the download; requests
 are in order of arrival.
@@ -24,6 +24,7 @@ from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core import waits
 from swarmcache.core.groups import Group
+from swarmcache.core.node.events import DiskProgressed
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrenting.open_members import OpenMembers
 from swarmcache.protocol.control import PROGRESS_MAX, SLOW_READ_S
@@ -77,6 +78,7 @@ class Fetching:
     version, hung or not. ``slow_at_s``: when the download was last known to wait for a slow file
     server. ``read_error``: why this node's last read failed. ``needs_client``: only a waiting
     client can read the source. ``paused``: the tracker was told to grant this download no lease.
+    ``disk_progress``: the last report of the disk work that it waits for.
     """
 
     version: FileVersion
@@ -100,6 +102,7 @@ class Fetching:
     read_error: str = ""
     needs_client: bool = False
     paused: bool = False
+    disk_progress: DiskProgressed | None = None
     requests: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -186,6 +189,12 @@ class Fetching:
         self.progress_at_s = now_s
         self.postpone_reachability_check(now_s)
         return True
+
+    def disk_progressed(self, report: DiskProgressed, now_s: float) -> None:
+        """Count a step of disk work as progress, unless the download waits for something else."""
+        if self.waits_for_disk:
+            self.progress_at_s = now_s
+            self.disk_progress = report
 
     def retry(self, now_s: float) -> Fetching:
         """A new attempt after a disk error. It takes over the waiting requests."""

@@ -1,0 +1,75 @@
+"""Work on the cache disk counts as progress for as long as it advances."""
+
+import pytest
+
+from swarmcache.core.node.events import (
+    AnswerOriginal,
+    ChunksRecovered,
+    DiskProgressed,
+    DiskWork,
+    ReplicaOffered,
+    RequestGone,
+    SpaceReserved,
+)
+from swarmcache.errors import ReasonCode
+from tests.unit.core.node.test_state import CHUNK_BYTES, Bench, of, version
+
+FILE = version()
+
+
+def waiting_for(work):
+    """A node on which a request waits for this work."""
+    bench = Bench()
+    if work is DiskWork.COPYING:
+        bench.apply(ReplicaOffered(2, FILE.version_id))
+    bench.want(FILE)
+    if work is DiskWork.CHECKING:
+        bench.apply(SpaceReserved(FILE.version_id, CHUNK_BYTES))
+    return bench
+
+
+def advance(bench, work, step_s):
+    for done in range(1, 21):
+        bench.wait_until(bench.now_s + step_s)
+        bench.apply(DiskProgressed(FILE.version_id, work, done))
+
+
+@pytest.mark.parametrize("work", DiskWork)
+def test_a_request_falls_back_a_minute_after_the_last_step_of_the_disk(work):
+    bench = waiting_for(work)
+
+    advance(bench, work, step_s=50)
+    bench.wait_until(bench.now_s + 59)
+    assert not of(AnswerOriginal, bench.seen)
+
+    (answer,) = of(AnswerOriginal, bench.wait_until(bench.now_s + 1))
+    assert answer.reason_code == ReasonCode.DISK_FAILED
+
+
+def test_a_check_continues_without_a_client():
+    bench = waiting_for(DiskWork.CHECKING)
+    bench.apply(RequestGone(1))
+
+    advance(bench, DiskWork.CHECKING, step_s=50)
+
+    assert bench.state.fetching(FILE.version_id) is not None
+
+
+def test_disk_work_is_no_progress_for_a_download_that_waits_for_chunks():
+    bench = Bench()
+    bench.begin(FILE)
+
+    advance(bench, DiskWork.EVICTING, step_s=0.25)
+
+    assert of(AnswerOriginal, bench.seen)
+
+
+def test_the_last_report_is_kept_until_the_work_ends():
+    bench = waiting_for(DiskWork.CHECKING)
+    fetching = bench.state.fetching(FILE.version_id)
+
+    advance(bench, DiskWork.CHECKING, step_s=1)
+    assert fetching.disk_progress.done == 20
+
+    bench.apply(ChunksRecovered(FILE.version_id, {}))
+    assert fetching.disk_progress is None
