@@ -259,9 +259,13 @@ class PartialFiles:
                     version_id = VersionId(bytes.fromhex(name))
                     self.account.partials[version_id] = sum(map(allocated_bytes, pair))
                     kept |= {name, name + JOURNAL_SUFFIX}
-        for name in names - kept:
-            if VERSION_ID_NAME.fullmatch(name):
-                self.hide(name)
+
+        # The links go first, because only a file and its journal together lead to them.
+        unwanted = names - kept
+        for name in filter(VERSION_ID_NAME.fullmatch, unwanted):
+            self.hide(name)
+
+        for name in unwanted:
             unlink_if_there(name, self.fd)
 
     def _stat(self, name: str) -> os.stat_result:
