@@ -35,7 +35,7 @@ APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install
 
 .NOTPARALLEL:
 .PHONY: help demo test test-long test-cluster test-jobs check lint docs docs-serve bench simulate \
-    test-guards test-lowest test-benchmarks coverage constraints bytecode dist \
+    test-guards test-large test-lowest test-benchmarks coverage constraints bytecode dist \
     cluster-setup cluster-programs box-packages bench-packages clean
 
 help: ## list the targets
@@ -58,6 +58,10 @@ test-jobs: .venv/.ready bytecode ## generated jobs, compared with plain runs and
 
 test-guards: .venv/.mutation bytecode ## mutation testing of the guards; ARGS="isolation" for some
 	.venv/bin/python -m tests.mutation $(ARGS)
+
+# In one process, because modelled time is real time: a case needs idle cores.
+test-large: .venv/.ready box-packages bytecode ## real daemons with modelled bytes, at real size (as root)
+	.venv/bin/python -m pytest tests/large $(ARGS)
 
 test-benchmarks: cluster-setup bytecode ## the smallest variant of each benchmark (as root)
 	$(PYTEST) -m benchmarks $(ARGS)

@@ -588,7 +588,7 @@ def _closed_ancestor(path: Path) -> Path | None:
     return None
 
 
-def _private_directories(kept: Sequence[Path]) -> Iterator[str]:
+def private_directories(kept: Sequence[Path]) -> Iterator[str]:
     """Shell lines that give a host its own /run and /var/tmp, and let every user reach `kept`.
 
     pytest's temporary directories and an interpreter below /root are closed to other users, so the
@@ -780,7 +780,7 @@ class Box:
                 # its window as reno does (RFC 9438, 4.3).
                 "echo reno > /proc/sys/net/ipv4/tcp_congestion_control",
                 "ip link set dev lo up",
-                *_private_directories(kept),
+                *private_directories(kept),
                 f"mount --bind {directory}/etc_hosts /etc/hosts",
                 f"mount -t tmpfs -o mode=755 hosts {directory}/hosts",
                 f"mkdir -p {directory}/hosts/{host.name}/disk",

@@ -22,6 +22,7 @@ from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
 
 pytest_plugins = ["tests.support.nfs"]
+collect_ignore = ["large"]  # unless it is named, as by "make test-large"
 
 # No deadlines: on a shared machine, the duration of an example says nothing about the code.
 settings.register_profile("swarmcache", deadline=None, derandomize=True)

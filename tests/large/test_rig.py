@@ -1,0 +1,39 @@
+"""The rig itself: bytes take their modelled time, and a replacement that is outdated is loud."""
+
+import time
+
+import pytest
+
+from testbed.modelled_bytes.cluster import make_file
+from testbed.modelled_bytes.hardware import GB, Hardware
+from testbed.modelled_bytes.replacements import ModelOutdated, replace
+from tests.large.outcomes import succeed
+
+
+def test_the_server_a_link_and_a_disk_each_limit_a_download(cluster):
+    reader, slow_link, slow_disk = cluster.start_nodes(3)
+    file = make_file(cluster.export / "file", 2 * GB)
+    cluster.set_server(0.5 * GB)
+    slow_link.set_hardware(Hardware(link=0.5 * GB))
+    slow_disk.set_hardware(Hardware(disk=0.5 * GB))
+
+    for node in cluster.nodes:
+        began_s = time.monotonic()
+        succeed(node.get(file), within_s=30)
+        assert time.monotonic() - began_s > 3.99
+
+    assert cluster.read_bytes == reader.read_bytes == file.stat().st_size
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "problem"),
+    [
+        ("swarmcache.net.no_module", "send_range", "is gone"),
+        ("swarmcache.net.chunk_server:NoClass", "send_range", "is gone"),
+        ("swarmcache.net.chunk_server", "no_function", "is gone"),
+        ("swarmcache.net.chunk_server", "send_range", "has other parameters"),
+    ],
+)
+def test_a_replacement_that_does_not_fit_is_refused(owner, name, problem):
+    with pytest.raises(ModelOutdated, match=problem):
+        replace(owner, name, lambda real: None)
