@@ -161,11 +161,13 @@ class Progress:
 
     ``index``: its position among the files of the call. ``joined``: the daemon was already fetching
     it for another request. ``waiting_for_slot``: what ``waiting_for`` describes is a file server's
-    queue.
+    queue. ``disk_work_done``: not 0 if it describes work on the cache disk; the number changes
+    whenever that advances.
     """
 
     __slots__ = (
         "asked",
+        "disk_work_done",
         "from_file_server_bytes",
         "from_peers_bytes",
         "index",
@@ -191,6 +193,7 @@ class Progress:
         if queued is None:  # version 0.2.0 sends only the text
             queued = self.waiting_for.startswith("a slot")
         self.waiting_for_slot = bool(queued)
+        self.disk_work_done = int(message.get("disk_work_done", 0))
         self.joined = message.get("joined") is True
 
     def complete(self, answer: Answer) -> None:
@@ -201,3 +204,4 @@ class Progress:
         fetched_bytes = answer.from_peers_bytes + answer.from_file_server_bytes
         self.recovered_bytes = max(0, answer.size_bytes - fetched_bytes)
         self.waiting_for, self.waiting_for_slot = "", False
+        self.disk_work_done = 0

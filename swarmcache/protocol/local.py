@@ -479,7 +479,8 @@ class Original(Struct, tag_field="answer", tag="original"):
 class Progress(Struct, tag_field="answer", tag="progress"):
     """Not final: a download's progress. ``joined``: it had started before the request.
 
-    ``index``: which file of a ``LookUp`` it is about.
+    ``index``: which file of a ``LookUp`` it is about. ``disk_work_done``: set while it waits for
+    long work on the cache disk, and changes whenever that advances.
     """
 
     size_bytes: int
@@ -491,6 +492,7 @@ class Progress(Struct, tag_field="answer", tag="progress"):
     joined: bool = False
     waiting_for_slot: bool | None = None  # None: as in version 0.2.0, only ``waiting_for`` tells
     index: int | msgspec.UnsetType = msgspec.UNSET
+    disk_work_done: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeStatus(Struct, tag_field="answer", tag="status"):

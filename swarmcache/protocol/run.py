@@ -317,7 +317,8 @@ class Serving(Message):
 class Fetching(Message):
     """The progress of the node's inputs. ``total_bytes`` is None while it is unknown.
 
-    ``advanced``: it has got bytes, or has waited for a slot or a scan, since the last such message.
+    ``advanced``: since the last such message it has got bytes, its disk work has advanced, or it
+    has waited for a slot or a scan.
     ``waiting_for``: what delays it, in words. The files are those in directories.
     """
 

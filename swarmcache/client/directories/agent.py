@@ -132,12 +132,15 @@ class Agent:
             file_workers().interrupt()
 
     def add_progress(self, total: Progress) -> int:
-        """Add the bytes of the large files, and return how many of them are complete."""
+        """Add the progress of the large files, and return how many of them are complete."""
         for progress in list(self._large.values()):
             total.from_peers_bytes += progress.from_peers_bytes
             total.from_file_server_bytes += progress.from_file_server_bytes
             total.recovered_bytes += progress.recovered_bytes
             total.peers = max(total.peers, progress.peers)
+            if progress.disk_work_done:
+                total.disk_work_done += progress.disk_work_done
+                total.waiting_for = total.waiting_for or progress.waiting_for
         return len(self._large_done)
 
     def _run(self, task: Scan | ReadPack | GetFiles, payload: bytes) -> None:

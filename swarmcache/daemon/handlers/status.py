@@ -8,10 +8,12 @@ from typing import Any
 import msgspec
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.quantities import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.eviction_figures import describe_evictions
 from swarmcache.core.groups import Group
+from swarmcache.core.node.events import DiskProgressed, DiskWork
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.core.node.queries.members import member_fields
 from swarmcache.core.node.state import NodeState
@@ -217,7 +219,13 @@ def progress_of(state: NodeState, version: FileVersion) -> Progress:
     """The progress of a wanted file. One that comes with a group arrives all at once."""
     progress = Progress(version.size_bytes, 0, 0, 0, 0)
     fetching = state.batched_files.awaited(version.version_id)
-    if fetching is not None and (download := fetching.download) is not None:
+    if fetching is None:
+        return progress
+
+    if fetching.disk_progress is not None:
+        progress.waiting_for = waiting_for(state, fetching)
+        progress.disk_work_done = fetching.disk_progress.done
+    if (download := fetching.download) is not None:
         progress.peers = len(download.peers)
         progress.waiting_for = waiting_for(state, fetching)
         progress.waiting_for_slot = state.session.connected and fetching.waiting_for_slot
@@ -230,8 +238,20 @@ def progress_of(state: NodeState, version: FileVersion) -> Progress:
 
 def waiting_for(state: NodeState, fetching: Fetching) -> str:
     """What blocks a download, for display; empty if nothing does."""
+    if fetching.disk_progress is not None:
+        return _disk_work(fetching.disk_progress)
     if fetching.is_delayed_by_file_server(now_s()):
         return file_server(fetching.file_server)
     if not state.session.connected:
         return "the tracker"
     return f"a slot of {fetching.file_server}" if fetching.waiting_for_slot else ""
+
+
+def _disk_work(report: DiskProgressed) -> str:
+    match report.work:
+        case DiskWork.EVICTING:
+            return f"the eviction of other copies ({report.done:,} files so far)"
+        case DiskWork.CHECKING:
+            return f"the check of an earlier copy ({rounded_size(report.done)} so far)"
+        case DiskWork.COPYING:
+            return f"the caching of what cp wrote ({rounded_size(report.done)} so far)"

@@ -33,6 +33,7 @@ from swarmcache.core.node.events import (
     AddReplica,
     AnswerNoSlot,
     AnswerSlot,
+    DiskWork,
     RefuseReplica,
     ReplicaDropped,
     ReplicaOffered,
@@ -47,6 +48,7 @@ from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import no_response
 from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.daemon.transfers.disk_progress import DiskProgress, eviction_progress
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits, is_replica
 from swarmcache.disk import User
@@ -230,6 +232,7 @@ class WriteHandler:
     async def _make(self, offer: Offer) -> None:
         """Create the replica, or abandon it if the user's file hangs, since others wait for it."""
         version, user = offer.version, offer.user
+        version_id = version.version_id
         chunk_size_bytes = self._context.chunk_size_bytes(version.size_bytes)
         waits = self._waits[user.uid]
         copy = ReplicaCopy(self._cache, version, chunk_size_bytes, offer.digest, [user], waits)
@@ -240,10 +243,14 @@ class WriteHandler:
         submit = partial(self._context.threads.copy.submit, user.uid, None)
         making = _keeping_open(submit, make, offer.file, offer.copy)
         try:
-            while not (await asyncio.wait([making], timeout=HANG_CHECK_S))[0]:
-                hangs = waits.waited_s() > READ_MAX_S
-                if hangs and await asyncio.to_thread(copy.abandon):
-                    raise SourceFailed(f"the copy could not be read for {READ_MAX_S:g} s")
+            with (
+                eviction_progress(self._context, version_id),
+                DiskProgress(self._context, version_id, DiskWork.COPYING, lambda: waits.done_bytes),
+            ):
+                while not (await asyncio.wait([making], timeout=HANG_CHECK_S))[0]:
+                    hangs = waits.waited_s() > READ_MAX_S
+                    if hangs and await asyncio.to_thread(copy.abandon):
+                        raise SourceFailed(f"the copy could not be read for {READ_MAX_S:g} s")
             await making
         finally:
             making.cancel()  # if it is still queued

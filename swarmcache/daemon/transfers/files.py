@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial as bind
@@ -25,12 +25,14 @@ from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.node import events
 from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
+from swarmcache.core.node.events import DiskWork
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.daemon.sources.reader import RangeSink, read_range
 from swarmcache.daemon.transfers.chunk_io import ChunkIO
+from swarmcache.daemon.transfers.disk_progress import DiskProgress, eviction_progress
 from swarmcache.daemon.transfers.predecessors import Predecessors
 from swarmcache.disk import ChunkSource, Partial, User
 from swarmcache.errors import DiskFailed, LeaseExpired, LocalError, SourceFailed, SwarmcacheError
@@ -49,6 +51,9 @@ SYNC_PAUSE_S = 0.1
 REOPEN_MAX_S = 3.0
 # More downloads than can end between a cache miss in a thread and its handling in the event loop.
 RECENT_MAX = 4096
+# The checks of partial files share the hashing threads round-robin, in slices of this length. So
+# each of several hundred advances within the disk's timeout.
+CHECK_SLICE_S = 0.1
 
 Task = asyncio.Task[None]
 
@@ -398,7 +403,8 @@ class FileTransfers:
         """Open the partial file and report that; then report the chunks that it has already."""
         version_id = effect.version.version_id
         try:
-            partial, predecessors = await self._begin(effect)
+            with eviction_progress(self._context, version_id):
+                partial, predecessors = await self._begin(effect)
         except LocalError as error:
             self._submit(events.SpaceRefused(version_id, str(error), error.reason_code))
             return
@@ -412,9 +418,8 @@ class FileTransfers:
         self._submit(events.SpaceReserved(version_id, partial.layout.chunk_size_bytes, older))
         digests: dict[int, Digest] = {}
         if partial.resumable:
-            pool = self._context.threads.digest
             try:
-                digests = await self._context.loop.run_in_executor(pool, self._recover, partial)
+                digests = await self._recover(partial)
             except LocalError as error:
                 self._submit(events.WriteFailed(version_id, str(error), error.reason_code))
             if self._stopping.is_set():
@@ -444,12 +449,27 @@ class FileTransfers:
             await asyncio.wait_for(self._context.disk_restored.wait(), REOPEN_MAX_S)
         return await self._context.on_all_disks(begin)
 
-    def _recover(self, partial: Partial) -> dict[int, Digest]:
-        """Hash the chunks that an earlier download left, until ``stop``. Runs in a thread."""
+    async def _recover(self, partial: Partial) -> dict[int, Digest]:
+        """Hash the chunks that an earlier download left, until ``stop``. Raises LocalError."""
+        context, version_id = self._context, partial.version.version_id
+        next_slice = bind(self._check_slice, partial.recover())
         digests: dict[int, Digest] = {}
-        for chunk, digest in partial.recover():
+
+        with DiskProgress(context, version_id, DiskWork.CHECKING, lambda: partial.checked_bytes):
+            while not self._stopping.is_set():
+                intact = await context.loop.run_in_executor(context.threads.digest, next_slice)
+                if not intact:
+                    break
+                digests |= intact
+        return digests
+
+    def _check_slice(self, chunks: Iterator[tuple[int, Digest]]) -> dict[int, Digest]:
+        """The intact chunks of one time slice; none only at the end. Runs in a thread."""
+        end_s = now_s() + CHECK_SLICE_S
+        digests: dict[int, Digest] = {}
+        for chunk, digest in chunks:
             digests[chunk] = digest
-            if self._stopping.is_set():
+            if self._stopping.is_set() or now_s() >= end_s:
                 break
         return digests
 
@@ -463,7 +483,8 @@ class FileTransfers:
             # links to another, possibly newer version. Such a link is replaced when the user is
             # handed this version, after a check of the source.
             partial.users += users
-            await self._context.on_disk(partial.publish, ())
+            with eviction_progress(self._context, version_id):
+                await self._context.on_disk(partial.publish, ())
         except LocalError as error:
             self._submit(events.PublishFailed(version_id, str(error), error.reason_code))
             return

@@ -28,6 +28,7 @@ from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.daemon.sources.reader import Source, SourceAccess
 from swarmcache.daemon.transfers.chunk_io import ChunkIO
+from swarmcache.daemon.transfers.disk_progress import eviction_progress
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import ChunkSource, User
 from swarmcache.errors import DiskFailed, LocalError, SourceChanged, SourceFailed
@@ -127,9 +128,10 @@ class GroupTransfers:
     async def _reserve(self, download: _Download) -> None:
         group, user = download.group, download.lent.user
         try:
-            batches = await self._context.on_all_disks(
-                self._cache.begin_batch, group.members, MEMBER_CHUNK_BYTES, user.name
-            )
+            with eviction_progress(self._context, group.version_id):
+                batches = await self._context.on_all_disks(
+                    self._cache.begin_batch, group.members, MEMBER_CHUNK_BYTES, user.name
+                )
             download.writer = GroupWriter(download.files, batches, user)
             if sum(len(batch.versions) for batch in batches) < len(group.members):
                 raise LocalError("a file of the group is on the disk already")

@@ -28,9 +28,13 @@ from swarmcache.storage.downloads.partial import READ_SIZE_BYTES, digest_range
 
 
 class Waits:
-    """Times the blocking calls on one user's files, of which one runs at a time."""
+    """Times the blocking calls on one user's files, of which one runs at a time.
+
+    ``done_bytes``: the work on all of that user's replicas, which queue for one thread.
+    """
 
     def __init__(self) -> None:
+        self.done_bytes = 0
         self._since_s: float | None = None
 
     def waited_s(self) -> float:
@@ -122,7 +126,11 @@ class ReplicaCopy:
 
     def _fill(self, partial: Partial, copy_fd: int) -> None:
         """Store all chunks. Raises LocalError, or SourceChanged if the copy has other bytes."""
-        recovered = dict(partial.recover()) if partial.resumable else {}
+        recovered: dict[int, Digest] = {}
+        for chunk, digest in partial.recover():
+            recovered[chunk] = digest
+            self._waits.done_bytes += partial.layout.length_bytes(chunk)
+
         cloned = not recovered and partial.clone(copy_fd)
         whole = blake3()
         buffer = memoryview(bytearray(READ_SIZE_BYTES))
@@ -140,6 +148,7 @@ class ReplicaCopy:
                 if not cloned:
                     partial.write_piece(offset, piece)
                 offset += len(piece)
+                self._waits.done_bytes += len(piece)
             if recovered.get(chunk, hasher.digest()) != hasher.digest():
                 raise LocalError("the cache holds different content for this file version")
             partial.commit_chunk(chunk, Digest(hasher.digest()))

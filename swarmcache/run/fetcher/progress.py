@@ -20,6 +20,7 @@ class RequestProgress:
 
     steps: dict[str, Figures] = field(default_factory=dict)  # "copying" and "unpacking"
     waiting_for: str = ""
+    disk_work_done: dict[str, int] = field(default_factory=dict)  # by path
 
 
 class NodeProgress:
@@ -81,4 +82,8 @@ class NodeProgress:
         # A scan may take any time. The daemon gives up on one that hangs.
         is_scanning = getattr(progress, "files", None) == 0
         if has_new_bytes or is_scanning or progress.waiting_for_slot:
+            self.advance()
+
+        if progress.disk_work_done != request.disk_work_done.get(progress.asked, 0):
+            request.disk_work_done[progress.asked] = progress.disk_work_done
             self.advance()

@@ -405,6 +405,7 @@ class UserFiles:
             except PermissionError:
                 self.make_removable(path.rpartition(b"/")[0])
                 remove(name, dir_fd=self._locate(path)[1])
+            self._root.removed_files += 1
             return True
         return False
 

@@ -126,6 +126,7 @@ class Partial:
         self.file = file
         # Users who get a link on ``publish``, unless theirs leads to another version by then.
         self.users: list[User] = []
+        self.checked_bytes = 0  # what ``recover`` has read, intact or not
         self._owner = owner
         self._visit = owner.gate.visit  # entered before the lock, which a hung writer may keep
         self._journal_fd = journal_fd
@@ -174,6 +175,7 @@ class Partial:
                     digest = self._digest(chunk)
                 finally:
                     self._end_use()
+                self.checked_bytes += self.layout.length_bytes(chunk)
                 if digest is None or digest not in digests:
                     if not hidden:
                         self.users += self._owner.hide(self)

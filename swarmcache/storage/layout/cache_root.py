@@ -48,7 +48,8 @@ class CacheRoot:
     """One cache directory, open for the lifetime of ``stack``.
 
     ``path`` has no symbolic links; ``own`` is the path of ``.swarmcache``. ``fd``, ``objects_fd``
-    and ``partial_fd`` are directories on one file system.
+    and ``partial_fd`` are directories on one file system. ``removed_files`` counts the removals of
+    replicas and of entries of cached directories. It only shows progress, so it has no lock.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class CacheRoot:
         Raises DirectoryUnusable, DiskFailed, LocalError.
         """
         self.durability = durability
+        self.removed_files = 0
         self.path, self.fd = open_cache_root(root, make=make, durability=durability)
         stack.callback(os.close, self.fd)
         self.own = f"{os.fsdecode(self.path)}/{OWN_DIRECTORY}"

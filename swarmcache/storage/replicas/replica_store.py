@@ -175,6 +175,7 @@ class ReplicaStore:
         # Freeing a large file is slow, so it happens after the lock is released.
         self.lock.close_later(self.objects.keep(replica.version_id))
         self.objects.remove(replica.version_id)
+        self.root.removed_files += 1
 
     # --- quarantine -------------------------------------------------------------------------------
 

@@ -252,7 +252,7 @@ async def test_hashing_partial_files_blocks_no_other_download(
         events.append(await asyncio.wait_for(digesting.events.get(), DEADLINE_S))
 
     digesting.resume.set()
-    while len(events) < 2 * len(versions) + 2:
+    while sum(isinstance(event, ChunksRecovered) for event in events) <= len(versions):
         events.append(await asyncio.wait_for(digesting.events.get(), DEADLINE_S))
     recovered = [event for event in events if isinstance(event, ChunksRecovered)]
     assert {event.version_id: len(event.digests) for event in recovered} == {

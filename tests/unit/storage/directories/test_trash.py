@@ -164,3 +164,16 @@ def test_a_user_at_the_limit_waits_for_the_room_under_that_limit(tmp_path):
         assert cache.all_directories[0].account.charges()[ME.name] <= 5 * MIB
     finally:
         cache.close()
+
+
+def test_each_evicted_file_and_replica_counts_as_progress(open_cache, tmp_path):
+    cache = open_cache(room_mib=7)
+    (disk,) = cache.all_directories
+    Tree("/d", FILES).get(cache)
+    store(cache, b"/first", bytes(5 * MIB))
+    assert disk.root.removed_files >= len(FILES) - in_bins(tmp_path) > 8
+
+    disk.registry.trash.empty()
+    before = disk.root.removed_files
+    store(cache, b"/second", bytes(5 * MIB))
+    assert disk.root.removed_files == before + 1
