@@ -289,7 +289,9 @@ class ControlPlane:
     def tracker_lost(self, lost: tuple[Node, int, str]) -> None:
         """A node notices that its session has ended, and starts to reconnect."""
         node, session, reason = lost
-        if node.session == session:
+        if node.stopped:  # or the event could follow the start of its next session
+            node.inbox.append((self.tracker_lost, lost))
+        elif node.session == session:
             host = self._hosts[session]
             node.session = None
             self._runtime.post(node, TrackerLost(f"lost the tracker: {reason}"))
