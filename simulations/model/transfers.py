@@ -36,10 +36,14 @@ from swarmcache.core.node.events import (
     PeerBusy,
     PeerUnreachable,
     ReplicaDropped,
+    SpanProgressed,
     UploadSlotFree,
     WriteFailed,
 )
 from swarmcache.core.node.torrenting.upload_slots import Upload, idle_after_s
+
+# Shorter transfers report no progress, which saves an event for each.
+REPORTED_MIN_BYTES = 4 << 20
 
 
 class Transfer(Flow):
@@ -319,10 +323,24 @@ class Transfers:
         else:
             fetch.admitted = True
             self.serving[source][fetch] = None
+            if isinstance(fetch, Fetch) and fetch.length_bytes >= REPORTED_MIN_BYTES:
+                self._report_progress_later(fetch)
             if source.upload_slots.waiting:
                 self._queued[source].append(fetch)
             else:
                 self._network.start(fetch)
+
+    def _report_progress_later(self, fetch: Fetch) -> None:
+        self._engine.at(self._engine.now_s + fetch.stall_s / 4, self._report_progress, fetch)
+
+    def _report_progress(self, fetch: Fetch) -> None:
+        """Tell the receiver of a long transfer that bytes are arriving."""
+        if fetch.over or fetch.node.incarnation != fetch.incarnation:
+            return
+        if fetch.due_s >= 0.0:
+            progressed = SpanProgressed(fetch.effect.version_id, fetch.source.name)
+            self.runtime.post(fetch.node, progressed)
+        self._report_progress_later(fetch)
 
     def _request_fails(self, fetch: Transfer) -> bool:
         """Whether a fault ends (or will end) this request before its first byte."""

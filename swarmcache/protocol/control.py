@@ -418,8 +418,8 @@ class Holding(Message, tag="holding"):
 class Missing(Message, tag="missing", omit_defaults=True):
     """The download has stalled, and no responsive partner has these chunks.
 
-    ``unreachable``: partners that the node cannot reach. It asks to read their chunks under a
-    lease.
+    ``unreachable``: partners that the node cannot reach, or that stay busy. It asks to read their
+    chunks under a lease.
     """
 
     version_id: WireVersionId

@@ -78,6 +78,11 @@ def test_a_wait_for_a_slot_between_two_polls_restarts_the_stall_timeout() -> Non
 
 
 @pytest.mark.slow
+def test_a_resumed_node_does_not_take_the_end_of_its_old_session_for_that_of_the_new() -> None:
+    assert run_seed(1100095).failure is None
+
+
+@pytest.mark.slow
 def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
     """Identified by its seed, because it depends on the timing of many jobs."""
     bug = PlantedBug(
@@ -86,7 +91,7 @@ def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
 
     assert run_seed(700333).failure is None
 
-    plan = with_other_choices(700333, 14)
+    plan = with_other_choices(700333, 5)
     assert run_plan(plan).failure is None
     with planted(bug):
         assert "reads chunks that a peer holds" in (run_plan(plan).failure or "")

@@ -69,6 +69,7 @@ class BatchedFiles:
     def fetch_ended(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
         if isinstance(event, ev.FilesArrived):
             self._torrents.unreachable.reached(event.node, data_port=True)
+            self._torrents.busy.received(event.node, now_s)
             count = len(event.version_ids)
             # ``Downloads.want`` has counted the files that a download waits for.
             self._session.count_misses(

@@ -1,7 +1,8 @@
 """The life cycle of every download, from request to reply.
 
 Invariants: a request gets exactly one reply; a download that a client waits for makes progress, or
-waits for a slot or for the file server, or falls back to the original path within ``stall_s``.
+waits for a slot, the file server, a busy peer or a stream, or falls back to the original path
+within ``stall_s``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.pending_io import PendingIO
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.stalls import why_stalled
+from swarmcache.core.node.stream_rotation import StreamRotation
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrenting.in_flight import FetchEnded, InFlight
 from swarmcache.core.node.torrenting.open_members import NODE_MAX_BYTES
@@ -59,6 +61,7 @@ class Downloads:
         self._file_workers = file_workers
         self._requests: dict[int, VersionId] = {}
         self._in_memory: set[VersionId] = set()  # the downloads that have ``open_members``
+        self._rotation = StreamRotation(wanted, flights)
         self.wanted = wanted
         self.flights = flights
         self.pending_io = PendingIO()
@@ -216,13 +219,40 @@ class Downloads:
         requests = download.requests(now_s, capacity)
         if len(requests) >= capacity:
             self.flights.starve(version_id)
+        waits = capacity <= 0 and any(map(download.lacks_stream_to, download.peers.values()))
+        self.wanted[version_id].set_waiting_for_stream(waits, now_s)
+
         for request in requests:
             self.pending_io.begin(version_id)
             self.flights.begin(request, buffer_bytes, now_s)
         effects.extend(requests)
 
-    def fetch_ended(self, event: FetchEnded, now_s: float, effects: list[NodeEffect]) -> None:
-        """Apply the outcome of a chunk request, and resume the downloads that lacked a buffer."""
+    def span_progressed(self, event: ev.SpanProgressed, now_s: float) -> None:
+        """Count the bytes of a span that is still arriving, unless its peer keeps failing."""
+        fetching = self.wanted.get(event.version_id)
+        if fetching is not None and fetching.has_working_peer(event.node):
+            fetching.progress_at_s = now_s
+            fetching.postpone_reachability_check(now_s)
+            self._torrents.busy.received(event.node, now_s)
+
+    def peer_delays(
+        self, version_id: VersionId, node: str, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Handle a partner's notice that its responses are late."""
+        fetching = self.wanted[version_id]
+        download = fetching.download
+        if download is None or not fetching.has_working_peer(node):
+            return
+
+        self._torrents.busy.answered(fetching, now_s)
+        if download.peer_delays(node):
+            effects.append(ev.KeepWaiting(version_id, download.peers[node].address))
+        self._arm(version_id, now_s)
+
+    def fetch_ended(
+        self, event: FetchEnded, request: ev.FetchChunk, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Apply the outcome of a chunk request, and resume the downloads that lacked a stream."""
         if not isinstance(event, ev.PeerUnreachable):
             self._torrents.unreachable.reached(event.node, data_port=True)
         self.end_io(event.version_id, effects)
@@ -242,15 +272,20 @@ class Downloads:
                         self._torrents.delivered(fetching, event.node, now_s, effects)
                     if download.held != held:
                         fetching.progress_at_s = now_s
+                    self._rotation.delivered(fetching, request, now_s)
                 case ev.ChunkCorrupt():
                     download.chunk_corrupt(event.chunk, event.node, now_s)
                 case ev.ChunkAbsent():
                     download.chunk_absent(event.chunk, event.node, now_s)
                 case ev.PeerBusy():
                     download.peer_busy(event.chunk, event.node, now_s)
+                    self._torrents.busy.answered(fetching, now_s)
                 case ev.PeerUnreachable():
                     download.peer_failed(event.chunk, event.node, now_s, event.reason)
-            self.advance(event.version_id, now_s, effects)
+
+        if successor := self._rotation.hand_over(request, now_s):
+            self.advance(successor, now_s, effects)
+        self.advance(event.version_id, now_s, effects)
         for version_id in self.flights.take_starved():
             self.advance(version_id, now_s, effects)
 
@@ -441,13 +476,14 @@ class Downloads:
         if missing := fetching.take_missing_report(now_s):
             self._session.send(control.Missing(version_id, mask_to_bytes(missing)), effects)
         if fetching.take_reachability_check(now_s):
-            self._torrents.report_unreachable(fetching, now_s, effects)
+            self._torrents.report_stranded(fetching, now_s, effects)
         self.advance(version_id, now_s, effects)
 
     def check(self) -> None:
         """Assert the invariants."""
         self.timers.check()
         self.flights.check()
+        self._rotation.check()
         self.pending_io.check()
         for request, version_id in self._requests.items():
             assert request in self.wanted[version_id].requests, "a request would be forgotten"

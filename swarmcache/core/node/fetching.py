@@ -5,8 +5,10 @@ Chunk scheduling is in ``torrenting/download.py``.
 A request times out after ``stall_s`` without progress, however long the whole download takes. The
 timeout is much longer while the local disk works on the file, and each step of that work is
 progress. Waiting for the file server is no stall, because the original is on that server too: only
-``FILE_SERVER_WAIT_S`` limits it. A download without requests continues as long as it makes
-progress. A group has no requests of its own, and is abandoned when one would time out.
+``FILE_SERVER_WAIT_S`` limits it. The same limit applies while the download is *queued*: its peers
+answer that they are busy, or it waits for one of the node's streams. A download without requests
+continues as long as it makes progress or is queued. A group has no requests of its own, and is
+abandoned when one would time out.
 
 Invariant: ``due_s`` is never later than the next timeout of a request or of the download; requests
 are in order of arrival.
@@ -79,6 +81,10 @@ class Fetching:
     server. ``read_error``: why this node's last read failed. ``needs_client``: only a waiting
     client can read the source. ``paused``: the tracker was told to grant this download no lease.
     ``disk_progress``: the last report of the disk work that it waits for.
+
+    ``queued_at_s``: when it was last known to be queued. ``waits_for_stream``: other downloads have
+    all streams. ``busy_since_s``: since when it has had busy answers without a gap. ``bypasses``:
+    all ``reported`` peers are merely busy. ``slice_began_s``: see ``stream_rotation.py``.
     """
 
     version: FileVersion
@@ -103,6 +109,11 @@ class Fetching:
     needs_client: bool = False
     paused: bool = False
     disk_progress: DiskProgressed | None = None
+    queued_at_s: float = -math.inf
+    waits_for_stream: bool = False
+    busy_since_s: float = math.inf
+    bypasses: bool = False
+    slice_began_s: float = -math.inf
     requests: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -177,18 +188,28 @@ class Fetching:
         if self.joined:
             self.membership = Membership.WAITING_FOR_SLOT if waiting else Membership.JOINED
 
-    def receiving_from(self, node: str, now_s: float) -> bool:
-        """A peer is slow, but sends or waits for its disk. Returns whether that counts as progress.
+    def is_queued(self, now_s: float) -> bool:
+        """It waits for busy peers, or for one of the node's streams."""
+        return now_s < self._queued_until_s
 
-        It does not if the peer's requests keep failing.
-        """
-        peer = self.download.peers.get(node) if self.download is not None else None
-        if peer is None or peer.error:
+    def set_waiting_for_stream(self, waiting: bool, now_s: float) -> None:
+        """Record whether it waits for a stream. The stall timeout starts when that wait ends."""
+        if self.waits_for_stream:
+            self.queued_at_s = now_s
+        self.waits_for_stream = waiting
+
+    def waits_for_stream_to(self, node: str) -> bool:
+        """Whether it could go on if another download's stream to this peer ended."""
+        if self.download is None:
             return False
+        peer = self.download.peers.get(node)
+        is_refused = peer is not None and peer.choked and self.download.lacks_stream_to(peer)
+        return is_refused or self.waits_for_stream
 
-        self.progress_at_s = now_s
-        self.postpone_reachability_check(now_s)
-        return True
+    def has_working_peer(self, node: str) -> bool:
+        """Whether this node is a partner whose requests are not failing."""
+        peer = self.download.peers.get(node) if self.download is not None else None
+        return peer is not None and not peer.error
 
     def disk_progressed(self, report: DiskProgressed, now_s: float) -> None:
         """Count a step of disk work as progress, unless the download waits for something else."""
@@ -257,9 +278,9 @@ class Fetching:
         return now_s < self.delivered_at_s + UNTRIED_FACTOR * self.unreachable_after_s
 
     def skip_reachability_timeout(self, now_s: float) -> None:
-        """All partners are known to be unreachable: make the first check due now.
+        """Earlier downloads have found its partners unreachable or busy: check that now.
 
-        Only the first, since the tracker may answer a report with another introduction.
+        Only once, since the tracker may answer a report with another introduction.
         """
         if not self.reachability_checked:
             self.reachability_due_s = now_s
@@ -287,7 +308,8 @@ class Fetching:
         # the next request.
         if self.needs_client and self.phase is not Phase.PUBLISHING:
             return self.progress_at_s
-        return self.progress_at_s + ABANDON_S
+        limit_s = self.progress_at_s + FILE_SERVER_WAIT_S
+        return max(self.progress_at_s + ABANDON_S, min(self._queued_until_s, limit_s))
 
     def _deadline_s(self, since_s: float) -> float:
         """When a request that began at ``since_s`` times out."""
@@ -295,7 +317,15 @@ class Fetching:
         limit_s = idle_since_s + max(FILE_SERVER_WAIT_S, timeout_s)
         if self._waits_for_reader:
             return limit_s
-        return min(max(idle_since_s, self.slow_at_s) + timeout_s, limit_s)
+        stalls_at_s = max(idle_since_s, self.slow_at_s) + timeout_s
+        return min(max(stalls_at_s, self._queued_until_s), limit_s)
+
+    @property
+    def _queued_until_s(self) -> float:
+        """Until when the download counts as queued, unless an event comes first."""
+        if self.phase is not Phase.TRANSFERRING:
+            return -math.inf
+        return math.inf if self.waits_for_stream else self.queued_at_s + self.stall_s
 
     def _expects_chunks(self) -> bool:
         return self.joined and self.phase is not Phase.PUBLISHING

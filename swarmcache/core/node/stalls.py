@@ -20,6 +20,9 @@ def why_stalled(
         cause = f"the file server {fetching.file_server} hangs or is too slow"
     elif fetching.waits_for_disk:
         code, cause = ReasonCode.DISK_FAILED, "the cache disk does not respond"
+    elif fetching.is_queued(now_s):
+        waited_s, code = FILE_SERVER_WAIT_S, ReasonCode.STALLED
+        cause = "the peers that have the missing chunks are busy"
     elif not session.connected:
         code, cause = ReasonCode.NO_TRACKER, session.reason
     elif session.was_silent(now_s - waited_s / 2, now_s):

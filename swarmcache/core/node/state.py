@@ -139,8 +139,7 @@ class NodeState:
                 if (lease := self.leases.detach(event.lease_id)) is not None:
                     self._downloads.end_io(lease.version_id, effects)
             case ev.SpanProgressed():
-                if (fetching := self._fetching.get(event.version_id)) is not None:
-                    fetching.receiving_from(event.node, now_s)
+                self._downloads.span_progressed(event, now_s)
             case ev.KeysChanged():
                 self.session.heartbeat_now(now_s)
                 self._handle_time(now_s, effects)
@@ -356,8 +355,8 @@ class NodeState:
                 if message.unchoke:
                     download.peer_unchoked(node)
                     self._downloads.advance(version_id, now_s, effects)
-                if message.delayed and self._fetching[version_id].receiving_from(node, now_s):
-                    effects.append(ev.KeepWaiting(version_id, download.peers[node].address))
+                if message.delayed:
+                    self._downloads.peer_delays(version_id, node, now_s, effects)
                 if message.complete:
                     download.availability.mark_complete(node)
                 if message.coming is not None:
@@ -372,7 +371,7 @@ class NodeState:
             self.session.count_chunks(span.count, span.length_bytes)
             chunks = range(span.chunk, span.chunk + span.count)
             self.batched_files.chunks_received(event.version_id, chunks, now_s, effects)
-        self._downloads.fetch_ended(event, now_s, effects)
+        self._downloads.fetch_ended(event, span, now_s, effects)
 
     # --- time -----------------------------------------------------------------------------------
 

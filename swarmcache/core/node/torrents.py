@@ -2,7 +2,7 @@
 
 The node is in the torrent of every file version that it fetches, and of every replica that a
 partner wants. ``Downloads`` owns the downloads; this module adds and removes their peers. It also
-tracks the peers that are distrusted (they sent corrupt data) or unreachable, across all torrents.
+tracks the peers that are distrusted (they sent corrupt data), unreachable or busy, in any torrent.
 
 Invariant: this node's chunks are announced to each connected partner in a torrent as soon as they
 are known; a file version is either fetched or seeded, never both.
@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import mask_to_bytes
+from swarmcache.core.node.busy_peers import BusyPeers
 from swarmcache.core.node.events import (
     DistrustPeer,
     ManifestLoaded,
@@ -64,6 +65,7 @@ class Torrents:
         self._partners = Partners(node)
         self._seeds = Seeds()
         self.unreachable = UnreachablePeers()
+        self.busy = BusyPeers()
 
     def distrusted(self, now_s: float) -> Collection[str]:
         """The nodes that have sent corrupt data within the last ``DISTRUST_S``."""
@@ -252,7 +254,7 @@ class Torrents:
                 fetching.download.remove_peer(node)
                 yield version_id
 
-    # --- unreachable peers ----------------------------------------------------------------------
+    # --- unreachable and busy peers -------------------------------------------------------------
 
     def all_unreachable(self, version_id: VersionId, now_s: float) -> bool:
         """Whether earlier downloads have found every partner in this torrent unreachable."""
@@ -280,38 +282,60 @@ class Torrents:
                 outages[node] = known[node]
         return outages
 
-    def report_unreachable(
-        self, fetching: Fetching, now_s: float, effects: list[NodeEffect]
-    ) -> None:
-        """No peer has delivered for a while. If one is unreachable, ask to read its chunks.
+    def report_stranded(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> None:
+        """No peer has delivered for a while. Ask to read the chunks of unreachable and busy ones.
 
         Partners that have not replied yet are named too: if the firewall is on this node, trying
         them all would take longer than the client waits. Soon after a chunk that is unlikely, so
         what they offer is not asked for yet.
         """
-        download, trusting = fetching.download, fetching.trusts_untried_peers(now_s)
-        stranded = (
-            download.availability.stranded(trust_untried=trusting) if download is not None else 0
-        )
-        outages = self.outages(fetching, now_s) if stranded else {}
-        if download is None or not outages:
+        download = fetching.download
+        if download is None:
             return
+        busy = self.busy.to_bypass(fetching)
+        outages = self.outages(fetching, now_s)
+        trusting = not outages or fetching.trusts_untried_peers(now_s)
+        stranded = download.availability.stranded(trust_untried=trusting, bypassed=busy)
+
+        if stranded and outages:
+            unreachable = self._note_outages(download, outages, now_s, effects)
+            self._report(fetching, stranded, dict.fromkeys(unreachable + busy), effects)
+        elif stranded and busy:
+            self._report(fetching, stranded, busy, effects)
+            fetching.bypasses = True
+        elif fetching.bypasses:
+            self._withdraw_report(fetching, fetching.reported[0], effects)
+
+    def _note_outages(
+        self,
+        download: Download,
+        outages: dict[str, Outage],
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> list[str]:
+        """Remember and log outages. Returns their nodes, and the partners that have not replied."""
         for node, outage in outages.items():
-            self.unreachable.add(node, outage, now_s, effects)
-        version_id = fetching.version.version_id
+            view = download.peers.get(node)
+            if view is None or not view.delays:  # its request has passed any firewall
+                self.unreachable.add(node, outage, now_s, effects)
+
+        version_id = download.version.version_id
         nodes = dict.fromkeys(outages)
         for partner in self._partners.of(version_id):
             view = download.peers.get(partner.address.node)
             if view is None or not view.responsive:
                 nodes[partner.address.node] = None
-        self._report(fetching, stranded, nodes, effects)
+        return list(nodes)
 
     def delivered(
         self, fetching: Fetching, node: str, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """A peer has sent a chunk. If it was reported as unreachable, correct the report, or the
-        tracker would still lease that peer's chunks to this node."""
+        """A peer has sent a chunk. Correct a report that this outdates, or the tracker would
+        still lease the reported chunks to this node."""
         fetching.delivered_at_s = now_s
+        self.busy.received(node, now_s)
+        if fetching.bypasses:
+            self._withdraw_report(fetching, node, effects)
         if node not in fetching.reported or fetching.download is None:
             return
         if others := [other for other in self.outages(fetching, now_s) if other != node]:
@@ -321,15 +345,20 @@ class Torrents:
                 others,
                 effects,
             )
-        else:  # only a report that names a peer replaces the previous one
-            self._report(fetching, 0, [node], effects)
-            fetching.reported = ()
+        else:
+            self._withdraw_report(fetching, node, effects)
+
+    def _withdraw_report(self, fetching: Fetching, node: str, effects: list[NodeEffect]) -> None:
+        """Report that no chunk is stranded. Only a report that names a peer replaces the last."""
+        self._report(fetching, 0, [node], effects)
+        fetching.reported = ()
 
     def _report(
         self, fetching: Fetching, stranded: int, nodes: Iterable[str], effects: list[NodeEffect]
     ) -> None:
         """Tell the tracker that the ``stranded`` chunks cannot be had from these nodes."""
         fetching.reported = named = list(nodes)[:LOADS_MAX]
+        fetching.bypasses = False
         missing = Missing(fetching.version.version_id, mask_to_bytes(stranded), named)
         self._session.send(missing, effects)
 

@@ -8,7 +8,7 @@ fetched from it), and some other members if the partners are few. The chunk is r
 server again only if none has it. A replica holder that joins guards all unread chunks. A torrent
 ends when no member is downloading.
 
-A member that cannot reach a guardian (a firewall, a wrong advertised address) is *stranded*: it
+A member that gets nothing from a guardian (a firewall, no free upload slot) is *stranded*: it
 gets leases for that guardian's chunks, although they have been read before. Each chunk is first
 re-read by one stranded member, from which the others can usually fetch it. Only a member that is
 still stranded ``REREAD_SPREAD_S`` later reads it once more.

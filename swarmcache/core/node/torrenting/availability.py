@@ -9,7 +9,7 @@ held chunk has a digest.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from random import Random
 
 from swarmcache.base.ids import NO_DIGEST, Digest
@@ -41,13 +41,16 @@ class Availability:
                 reach |= peer.mask
         return self._chunks.missing & ~reach
 
-    def stranded(self, *, trust_untried: bool) -> int:
+    def stranded(self, *, trust_untried: bool, bypassed: Collection[str] = ()) -> int:
         """The chunks that are neither held, being read nor offered by a responsive peer.
 
-        With ``trust_untried``, every peer counts as responsive until a request to it fails.
+        With ``trust_untried``, every peer counts as responsive until a request to it fails. The
+        ``bypassed`` peers never do.
         """
         stranded = self._chunks.full & ~self._chunks.held & ~self._chunks.reading
-        for peer in self._peers.values():
+        for node, peer in self._peers.items():
+            if node in bypassed:
+                continue
             if peer.source and (peer.responsive or (trust_untried and not peer.error)):
                 stranded &= ~peer.mask
         return stranded

@@ -40,7 +40,7 @@ class Backoffs:
         """A peer has delivered a span, so its next backoff is the shortest."""
         self.replied(peer)
         peer.failures = 0
-        peer.choked = False
+        self.unchoke(peer)
         peer.busy_backoff_s = 0.0
 
     def choke(self, peer: PeerView, missing: int) -> None:
@@ -52,6 +52,16 @@ class Backoffs:
     def unchoke(self, peer: PeerView) -> None:
         """A peer has a free upload slot again."""
         peer.choked = False
+        peer.delays = False
+
+    def end_wait(self, peer: PeerView) -> None:
+        """This node has just freed an upload slot of a busy peer, so ask it without a backoff."""
+        peer.choked = False
+        peer.not_before_s = 0.0
+
+    def delayed(self, peer: PeerView) -> None:
+        """A peer reports that its responses are late."""
+        peer.delays = True
 
     def wait_for_busy(self, peer: PeerView, request_s: float, now_s: float) -> None:
         """Back off from a busy peer. ``request_s``: how long a request takes, or 0."""

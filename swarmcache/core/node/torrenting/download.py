@@ -122,7 +122,7 @@ class Download:
         if is_new:
             near = self._rack.meet(node, address.rack)
             streams = self._window.streams_to(node)  # it may reconnect before they have ended
-            peer = PeerView(address, source=source, busy=busy, streams=streams, near=near)
+            peer = PeerView(address, source=source, was_full=busy, streams=streams, near=near)
             self.peers[node] = peer
             self._announcements.partners_changed(address.rack)
             self.pace.count_partners(len(self.peers))
@@ -170,6 +170,40 @@ class Download:
         """The partner has a free upload slot again."""
         if node in self.peers:
             self._backoffs.unchoke(self.peers[node])
+
+    def peer_delays(self, node: str) -> bool:
+        """The partner reports a delay. Returns whether its requests should wait for it.
+
+        They had better time out if they keep the download from asking another partner.
+        """
+        self._backoffs.delayed(self.peers[node])
+        idle = [peer for peer in self.peers.values() if peer.source and not peer.streams]
+        ready = [peer for peer in idle if not (peer.choked or peer.delays or peer.error)]
+        return not any(peer.mask & ~self._chunks.held for peer in ready)
+
+    # --- sharing streams with the node's other downloads ------------------------------------------
+
+    def share_window(self, other_streams: int, other_downloads: int) -> None:
+        """Leave streams to the node's other downloads; see ``Window.share``."""
+        self._window.share(other_streams, other_downloads)
+
+    def lacks_stream_to(self, peer: PeerView) -> bool:
+        """Whether the download has no stream, although it has something to ask this peer for."""
+        if self._window.streams or peer.error or not peer.source:
+            return False
+        return self._chunks.wanted(peer.mask) != 0
+
+    def drain(self, stream: int) -> None:
+        """Let this stream end with its outstanding requests."""
+        if stream in self._window.streams:
+            self._window.streams[stream].draining = True
+
+    def take_over_slot(self, node: str) -> None:
+        """Another download has freed an upload slot of this node. Ask it next, if it was busy."""
+        peer = self.peers.get(node)
+        if peer is not None and peer.choked and peer.source:
+            self._backoffs.end_wait(peer)
+            self._peer_picker.prefer(peer)
 
     # --- chunks from the disk and the file server -------------------------------------------------
 
@@ -283,10 +317,6 @@ class Download:
 
     # --- messages to send -------------------------------------------------------------------------
 
-    def share_window(self, other_streams: int, other_downloads: int) -> None:
-        """Leave streams to the node's other downloads; see ``Window.share``."""
-        self._window.share(other_streams, other_downloads)
-
     def requests(self, now_s: float, streams_max: int) -> list[FetchChunk]:
         """The requests to send now: the first of up to ``streams_max`` new streams, then those that
         fill the pipelines. They count as in flight from here on."""
@@ -337,7 +367,7 @@ class Download:
 
     def _fill_pipeline(self, stream: Stream, peer: PeerView, now_s: float) -> list[FetchChunk]:
         """Request the peer's rarest chunks until the stream has the peer's depth."""
-        if not peer.source or peer.not_before_s > now_s:
+        if stream.draining or not peer.source or peer.not_before_s > now_s:
             return []
         available = self.availability.picker.available
         if peer.streams > 1 and self._peer_picker.untried(self._chunks.wanted(available), now_s):

@@ -2,6 +2,7 @@
 
 All downloads share it. A stream needs one buffer, however many requests it has outstanding. A
 download that finds the budget exhausted is queued and resumed, FIFO, when a stream ends.
+``stream_rotation.py`` makes streams end.
 
 Invariant: there are at most ``STREAMS_MAX`` streams, and their buffers are within the budget.
 """
@@ -48,6 +49,10 @@ class InFlight:
         """How many more streams with a buffer of this size may begin."""
         left_bytes = self.buffers_bytes_max - self._total_bytes
         return min(STREAMS_MAX - len(self._requests), left_bytes // buffer_bytes)
+
+    def is_open(self, stream: StreamId) -> bool:
+        """Whether a stream has outstanding requests."""
+        return stream in self._requests
 
     def others_than(self, version_id: VersionId) -> tuple[int, int]:
         """The streams of all other downloads, and how many downloads have any."""

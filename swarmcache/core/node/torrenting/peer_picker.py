@@ -129,5 +129,5 @@ class PeerPicker:
         if self._rack.partners:
             peers = [peer for peer in peers if not peer.near] or peers
         random = self._rng.random
-        loads = [peer.streams + (peer.busy and not peer.service_s) + random() for peer in peers]
+        loads = [peer.streams + (peer.was_full and not peer.service_s) + random() for peer in peers]
         return peers[loads.index(min(loads))]

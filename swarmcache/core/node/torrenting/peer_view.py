@@ -14,7 +14,7 @@ ALL = -1  # the mask of all chunks
 class PeerView:
     """A download's view of one partner. Each group of fields is kept by one part of the download.
 
-    * ``near``: it is in this node's rack. ``busy``: it had no free upload slot when it was added.
+    * ``near``: it is in this node's rack. ``was_full``: it had no free upload slot when added.
       ``spans``: it serves spans, which daemons up to 0.3.0 do not.
     * ``mask``: the chunks that it has announced. ``complete``: it has all. ``source``: it is not
       distrusted.
@@ -23,7 +23,7 @@ class PeerView:
       ``lead_when_choked``: the missing chunks that it had then. ``busy_backoff_s``: the current
       backoff from a busy peer; 0 once it delivers. ``responsive``: it replied to the last request
       that ended. ``error``: why requests have been failing since ``failing_since_s``; empty if they
-      are not.
+      are not. ``delays``: it has reported a delay, and neither a chunk nor a free slot since.
     * ``depth``: the most requests on one stream. ``service_s``: a stream's smoothed time per chunk.
       ``turnaround_s``: smoothed too; see ``streams.py``.
     * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
@@ -34,7 +34,7 @@ class PeerView:
     # Download
     address: NodeAddress
     near: bool = False
-    busy: bool = False
+    was_full: bool = False
     spans: bool = False
 
     # Availability
@@ -47,6 +47,7 @@ class PeerView:
 
     # Backoffs
     choked: bool = False
+    delays: bool = False
     lead_when_choked: int = 0
     busy_backoff_s: float = 0.0
     failures: int = 0
@@ -64,6 +65,11 @@ class PeerView:
     announced: int = 0
     turns: int = ALL
     waiting_since_s: float = math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        """Since its last chunk it has refused a request or reported a delay."""
+        return self.choked or self.delays or self.busy_backoff_s > 0
 
     @property
     def is_untried(self) -> bool:

@@ -27,12 +27,13 @@ DEPTH_MAX = 64
 @dataclass(slots=True, eq=False)
 class Stream:
     """``requests``: the outstanding chunks, each with its position in the pipeline when it was
-    requested. ``free_since_s``: when the last request ended."""
+    requested. ``free_since_s``: when the last request ended. ``draining``: it gets no more."""
 
     node: str
     number: int
     requests: dict[int, int] = field(default_factory=dict)
     free_since_s: float = -math.inf
+    draining: bool = False
 
     def service_s(self, chunk: int, elapsed_s: float) -> float:
         """The mean time per chunk while this one was outstanding. Unlike the time between two

@@ -1,0 +1,76 @@
+"""When a node stops waiting for busy peers, and reads from the file server instead.
+
+A peer is *busy* if it answers and does not send: it refuses requests, or reports a delay. Reading
+its chunks again loads the file server, and helps only a node whose link is idle. So a download
+*bypasses* its busy peers only while the node receives from no peer at all.
+
+A holder whose disk hangs stays busy for ever, and a small file must not wait for the end of an
+unrelated large one. So after a longer time, only the download's own partners count.
+"""
+
+from __future__ import annotations
+
+import math
+
+from swarmcache.core.node.fetching import Fetching
+from swarmcache.core.node.torrenting.upload_slots import DELAYED_S
+
+# Busy peers answer more often than this. After a longer gap the node has had nothing to ask for, as
+# behind a slow file server, and its wait starts again.
+ANSWER_GAP_MAX_S = 2 * DELAYED_S
+# How much longer a download waits if a partner is downloading the file too. What the busy peer
+# sends to others then spreads, and the tracker introduces a further partner each second.
+CROWD_FACTOR = 2.5
+# How much longer a download waits while the node receives from other peers than its partners.
+UNRELATED_FACTOR = 5
+
+
+class BusyPeers:
+    """What one node has lately got from its peers: bytes, or only answers."""
+
+    def __init__(self) -> None:
+        self._received_at_s: dict[str, float] = {}  # by peer
+        # The first and the last busy answer since the node has received bytes.
+        self._first_answer_s = math.inf
+        self._last_answer_s = -math.inf
+
+    def received(self, node: str, now_s: float) -> None:
+        """Bytes have arrived from this peer."""
+        self._received_at_s[node] = now_s
+        self._first_answer_s = math.inf
+        self._last_answer_s = -math.inf
+
+    def answered(self, fetching: Fetching, now_s: float) -> None:
+        """A peer of this download has refused a request, or reported a delay."""
+        if now_s > self._last_answer_s + ANSWER_GAP_MAX_S:
+            self._first_answer_s = now_s
+        self._last_answer_s = now_s
+
+        if now_s > fetching.queued_at_s + ANSWER_GAP_MAX_S:
+            fetching.busy_since_s = now_s
+        fetching.busy_since_s = min(fetching.busy_since_s, now_s)
+        fetching.queued_at_s = now_s
+
+        if self._gets_nothing(fetching):  # or each file of a list would wait again
+            fetching.skip_reachability_timeout(now_s)
+
+    def to_bypass(self, fetching: Fetching) -> list[str]:
+        """The busy peers whose chunks this download should now read from the file server."""
+        peers = fetching.download.peers if fetching.download is not None else {}
+        received_s = [self._received_at_s.get(node, -math.inf) for node in peers]
+        unserved_s = fetching.queued_at_s - max([fetching.busy_since_s, *received_s])
+        is_left_out = unserved_s >= UNRELATED_FACTOR * fetching.unreachable_after_s
+
+        if is_left_out or self._gets_nothing(fetching):
+            return [node for node, peer in peers.items() if peer.is_busy]
+        return []
+
+    def _gets_nothing(self, fetching: Fetching) -> bool:
+        """Whether the node has had only busy answers for as long as this download waits."""
+        waited_s = self._last_answer_s - self._first_answer_s
+        download = fetching.download
+        if download is None or waited_s < fetching.unreachable_after_s:
+            return False
+
+        has_only_holders = all(map(download.availability.is_complete, download.peers))
+        return has_only_holders or waited_s >= CROWD_FACTOR * fetching.unreachable_after_s
