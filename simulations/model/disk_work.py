@@ -273,14 +273,27 @@ class DiskWork:
     def publish_batch(self, node: Node, versions: Sequence[FileVersion]) -> None:
         """Publish small files or packs, of one chunk each, for which space is available."""
         for version in versions:
-            version_id = version.version_id
-            layout = ChunkLayout(version.size_bytes, max(version.size_bytes, CHUNK_SIZE_MIN_BYTES))
-            node.disk.begin(version_id, layout)
-            replica = node.disk.replicas[version_id]
-            replica.digests[0] = content_digest(version_id, layout, 0)
-            replica.published = True
-            replica.active = False
-            replica.last_used_s = self._engine.now_s
+            self._put(node, version, max(version.size_bytes, CHUNK_SIZE_MIN_BYTES))
+
+    def preload(self, node: Node, version: FileVersion) -> None:
+        """Give a node a replica before its daemon connects to the tracker."""
+        self._runtime.versions[version.version_id] = version
+        replica = self._put(node, version, node.settings.chunk_size_for(version.size_bytes))
+        replica.settled = replica.durable = True
+
+    def _put(self, node: Node, version: FileVersion, chunk_size_bytes: int) -> Replica:
+        """Write and publish a whole file at once."""
+        version_id = version.version_id
+        layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
+        node.disk.begin(version_id, layout)
+
+        replica = node.disk.replicas[version_id]
+        for chunk in range(layout.chunk_count):
+            replica.digests[chunk] = content_digest(version_id, layout, chunk)
+        replica.published = True
+        replica.active = False
+        replica.last_used_s = self._engine.now_s
+        return replica
 
     def files_announced(self, node: Node, version_ids: Sequence[VersionId]) -> None:
         """Record that the state machine knows of these published small files."""

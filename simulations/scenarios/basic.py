@@ -171,30 +171,33 @@ class Crowd:
             self.cluster.file_server.current[self.version.path] = self.version
             self.clients.on_done = self._job_done
 
-    def want_at(self, at_s: float, node: Node, path: bytes, *, keeps_asking: bool = True) -> None:
+    def want_at(
+        self, at_s: float, node: Node, path: bytes, *, keeps_asking: bool = True, user: str = USER
+    ) -> Client:
         """Start a job on a node, ``at_s`` after ``CROWD_AT_S``."""
         assert self.clients is not None, "a crowd without jobs of its own"
-        client = Client(node, path, keeps_asking=keeps_asking)
+        client = Client(node, path, user, keeps_asking=keeps_asking)
         self.clients.want_at(CROWD_AT_S + at_s, client)
         self._unfinished += 1
+        return client
 
-    def get_directory(self, node: Node, scan_s: float) -> None:
+    def get_directory(self, node: Node, scan_s: float, at_s: float = 0.0) -> None:
         """Start a job that gets ``cluster.directories.source``."""
-        start_s = CROWD_AT_S + scan_s * node.index / len(self.cluster.nodes)
+        start_s = CROWD_AT_S + at_s + scan_s * node.index / len(self.cluster.nodes)
         self.cluster.directories.on_done = self._directory_done
         self.cluster.directories.begin_at(start_s, DirectoryJob(node, scan_s))
         self.cluster.requests += 1
-        self.cluster.wanted_bytes += self.version.size_bytes
+        self.cluster.wanted_bytes += self.cluster.directories.source.size_bytes
         self._unfinished += 1
 
     def _directory_done(self, _: DirectoryJob) -> None:
         self._waits_s.append(self.cluster.engine.now_s - CROWD_AT_S)
         self._one_finished()
 
-    def copy(self, node: Node, size_bytes: int, user: str) -> None:
-        """Start a copy from a node to the file server at ``CROWD_AT_S``."""
+    def copy(self, node: Node, size_bytes: int, user: str, at_s: float = 0.0) -> None:
+        """Start a copy from a node to the file server, ``at_s`` after ``CROWD_AT_S``."""
         self.cluster.writers.on_done = self._copied
-        self.cluster.writers.write_at(CROWD_AT_S, Writer(node, size_bytes, user))
+        self.cluster.writers.write_at(CROWD_AT_S + at_s, Writer(node, size_bytes, user))
         self._unfinished += 1
 
     def _copied(self, _: Writer) -> None:

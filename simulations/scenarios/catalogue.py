@@ -9,6 +9,7 @@ from simulations.scenarios import basic as scenarios
 from simulations.scenarios import disturbed as disturbed_scenarios
 from simulations.scenarios import workloads as workload_scenarios
 from simulations.scenarios.basic import Result, Watch
+from simulations.scenarios.busy_cluster import busy_cluster
 from simulations.scenarios.shared_array import shared_array
 
 Scenario = Callable[[ClusterSettings, int, Watch | None], Result]
@@ -22,6 +23,7 @@ SCENARIOS: dict[str, Scenario] = {
     "mixed_directory": workload_scenarios.mixed_directory,
     "working_set": workload_scenarios.working_set,
     "copy_storm": workload_scenarios.copy_storm,
+    "busy_cluster": busy_cluster,
     "racks": workload_scenarios.racks,
     "churn": scenarios.churn,
     "tracker_restart": disturbed_scenarios.tracker_restart,
