@@ -37,7 +37,6 @@ class BusyPeers:
     def received(self, node: str, now_s: float) -> None:
         """Bytes have arrived from this peer."""
         self._received_at_s[node] = now_s
-        self._first_answer_s = math.inf
         self._last_answer_s = -math.inf
 
     def answered(self, fetching: Fetching, now_s: float) -> None:
@@ -48,7 +47,7 @@ class BusyPeers:
 
         if now_s > fetching.queued_at_s + ANSWER_GAP_MAX_S:
             fetching.busy_since_s = now_s
-        fetching.busy_since_s = min(fetching.busy_since_s, now_s)
+        fetching.busy_since_s = min(fetching.busy_since_s, now_s)  # after a wait for a stream
         fetching.queued_at_s = now_s
 
         if self._gets_nothing(fetching):  # or each file of a list would wait again
