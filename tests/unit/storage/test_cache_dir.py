@@ -271,7 +271,7 @@ def test_publish_waits_for_a_second_copy_of_a_chunk_that_is_still_being_written(
     version, data = a_file(CHUNK_BYTES)
     partial = cache.begin(version, CHUNK_BYTES)
     in_write, go_on = hold_up_writes(monkeypatch)
-    slow = threading.Thread(target=write, args=(partial, data, 0), name="slow")
+    slow = threading.Thread(target=partial.write_piece, args=(0, data), name="slow")
     slow.start()
     assert in_write.wait(10)
     write(partial, data, 0)
