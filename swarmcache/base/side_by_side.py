@@ -53,18 +53,19 @@ def parallel_map(
     function: Callable[[Item], Result],
     items: Iterable[Item],
     run: Callable[[Work], None] = lambda work: work(),
+    calls_max: int | None = None,
 ) -> list[Result]:
     """Return ``function(item)`` for each item, in order.
 
     After an exception no further call begins, and that of the earliest item is raised. Each thread
     calls ``run(work)``, which must call ``work()``, and can first set up the thread, for example
-    with a user's credentials.
+    with a user's credentials. ``calls_max`` replaces ``CALLS_MAX`` for this loop.
     """
     loop = _Loop(function, list(items))
     try:
         while loop.has_work() and not loop.helpers:
             run(loop.work_until_slow)
-            loop.start_helpers(run)
+            loop.start_helpers(run, calls_max or CALLS_MAX)
         if loop.has_work():
             run(loop.work)
     finally:
@@ -167,13 +168,13 @@ class _Loop:
             self._waiting.clear()
             self._errors[index] = error
 
-    def start_helpers(self, run: Callable[[Work], None]) -> None:
+    def start_helpers(self, run: Callable[[Work], None], calls_max: int) -> None:
         """Start as many helpers as the work needs and the limits allow, which may be none."""
         if sys.is_finalizing():  # a new thread would never run
             return
 
         helpers_max = _helpers_max()
-        for _ in range(min(len(self._waiting), CALLS_MAX) - 1):
+        for _ in range(min(len(self._waiting), calls_max) - 1):
             if len(_helpers) >= helpers_max:
                 return
 

@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from itertools import groupby
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
@@ -40,7 +39,8 @@ from swarmcache.client.files.source import HUB_NAME_REFUSED, is_directory
 from swarmcache.client.request import originals
 from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers
-from swarmcache.filesystem.overlapping import list_details, map_steps, small_files_among
+from swarmcache.filesystem.bulk_reads import BulkReader, Read
+from swarmcache.filesystem.overlapping import list_details, map_steps
 from swarmcache.filesystem.source_files import STEP_BYTES, Reader, TimedFile, open_raw
 
 _LOCAL = LocalFileSystem()
@@ -185,36 +185,18 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         raw, size_bytes = self._in_time(open_raw, path, mode, self._timeout_s)
         return writers.open_append(raw, self, path, size_bytes)
 
-    def _cache_small_files(self, paths: dict[int, Any]) -> dict[int, str | None]:
-        """Cache the small files among numbered paths with one request; return each one's copy.
+    def _absolute_or_none(self, path: Any) -> str | None:
+        """The absolute form of a path; None for an hf:// name, or for what is no path."""
+        try:
+            absolute = self._strip_protocol(path)
+        except (ValueError, AttributeError, TypeError):
+            return None
+        return absolute if isinstance(absolute, str) else None
 
-        One that fails has None, so that its own read reports the cause or falls back.
-        """
-        absolute = {}
-        for index, path in paths.items():
-            with suppress(ValueError, AttributeError, TypeError):  # an hf:// name, or no path
-                absolute[index] = self._strip_protocol(path)
-        if len(absolute) <= 1:
-            return {}
-
-        small = small_files_among(list(dict.fromkeys(absolute.values())), self._timeout_s)
-        answers = zip(small, self.client.get_many(small, self._timeout_s), strict=True)
-        copies = {path: answer.path if answer.cached else None for path, answer in answers}
-        return {index: copies[path] for index, path in absolute.items() if path in copies}
-
-    def _read_many(self, paths: list[str], read: Callable[[int, str | None], Any]) -> list[Any]:
-        """Call ``read`` with the index of each path, and its copy if that is known.
-
-        Only the calls for small files overlap. Each other file takes a request of its own.
-        """
-        results: list[Any] = []
-        for indexes in batches(range(len(paths)), LOOK_AHEAD_MAX):
-            copies = self._cache_small_files({index: paths[index] for index in indexes})
-            for are_small, neighbours in groupby(indexes, copies.__contains__):
-                arguments = [(index, copies.get(index)) for index in neighbours]
-                apply = map_steps if are_small else map
-                results += apply(lambda each: read(*each), arguments)
-        return results
+    def _read_many(self, paths: list[Any], read: Read) -> list[Any]:
+        """Call ``read`` with the index of each path, and its copy if that is known."""
+        absolute = list(map(self._absolute_or_none, paths))
+        return BulkReader(self.client, self._timeout_s).read_all(absolute, read)
 
     def _read(self, path: str, copy: str | None = None) -> Reader:
         """Open the cached copy of a file, or its original after a fallback.
@@ -415,15 +397,12 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
             _LOCAL._strip_protocol(each) for each in targets if each and not isfilelike(each)
         }
 
+        reader = BulkReader(self.client, self._timeout_s)
         for batch in batches(zip(sources, targets, strict=False), LOOK_AHEAD_MAX):
-            unchanged = {
-                index: source
-                for index, (source, _) in enumerate(batch)
-                if self._strip_protocol(source) not in written
-            }
-            copies = self._cache_small_files(unchanged)
-            for index, (source, target) in enumerate(batch):
-                yield source, target, copies.get(index)
+            paths = [self._strip_protocol(source) for source, _ in batch]
+            copies = reader.cache_small_files([path for path in paths if path not in written])
+            for path, (source, target) in zip(paths, batch, strict=True):
+                yield source, target, copies.get(path)
 
     # Given two lists, the inherited versions of these two expand nothing.
     def put(

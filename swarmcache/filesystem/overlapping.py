@@ -3,31 +3,21 @@
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable, Sequence
-from itertools import compress
 from typing import Any, TypeVar
 
 from fsspec.implementations.local import LocalFileSystem
 
-from swarmcache.client.calls.threads import (
-    CLEANUP_S,
-    Call,
-    TimedOut,
-    call,
-    check_cancelled,
-    side_by_side,
-)
-
-# Larger files wait for bandwidth rather than round trips, and a batch of them could fill the cache.
-SMALL_FILE_MAX_BYTES = 1 << 20
+from swarmcache.client.calls.threads import CLEANUP_S, Call, check_cancelled, side_by_side
 
 _LOCAL = LocalFileSystem()
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-def map_steps(step: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+def map_steps(
+    step: Callable[[_Item], _Result], items: Sequence[_Item], calls_max: int | None = None
+) -> list[_Result]:
     """``side_by_side`` for methods of the file system, each of which keeps its own timeout.
 
     The caller's thread only waits, so that a signal cancels all steps even on a hung mount.
@@ -40,27 +30,10 @@ def map_steps(step: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[
         return step(item)
 
     whole = Call(supervises=True)
-    (results,) = whole.results(lambda _: (side_by_side(run_step, items),), None, None, CLEANUP_S)
+    (results,) = whole.results(
+        lambda _: (side_by_side(run_step, items, calls_max),), None, None, CLEANUP_S
+    )
     return results
-
-
-def small_files_among(paths: list[str], timeout_s: float | None) -> list[str]:
-    """The small regular files among these paths; none after a timeout."""
-    names = list(map(os.fsencode, paths))
-    try:
-        are_small = call(lambda _: side_by_side(_is_small_file, names), names, timeout_s)
-    except TimedOut:
-        return []
-    return list(compress(paths, are_small))
-
-
-def _is_small_file(path: bytes) -> bool:
-    check_cancelled()
-    try:
-        status = os.stat(path)
-    except (OSError, ValueError):
-        return False
-    return stat.S_ISREG(status.st_mode) and status.st_size <= SMALL_FILE_MAX_BYTES
 
 
 def list_details(path: str) -> list[dict[str, Any]]:

@@ -336,7 +336,9 @@ def call(
     return result
 
 
-def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
+def side_by_side(
+    function: Callable[[Item], Result], items: Iterable[Item], calls_max: int | None = None
+) -> list[Result]:
     """Return ``function(item)`` for each item, in order, from calls that overlap if they wait.
 
     This is ``parallel_map`` of ``base/side_by_side.py``. Its threads join the current ``Call``, so
@@ -356,7 +358,7 @@ def side_by_side(function: Callable[[Item], Result], items: Iterable[Item]) -> l
         if _thread.get_ident() != caller:
             note_exit()
 
-    return parallel_map(function, items, run)
+    return parallel_map(function, items, run, calls_max)
 
 
 def enter_directories_of(paths: Sequence[bytes], names: Names | None = None) -> None:

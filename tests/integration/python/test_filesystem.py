@@ -1,6 +1,7 @@
 """The fsspec file system against a real daemon, including fsspec's own suite."""
 
 import pickle
+import threading
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -8,11 +9,15 @@ import fsspec
 import pytest
 from fsspec.tests import abstract
 
-from swarmcache.filesystem import SwarmcacheFileSystem
+from swarmcache.api import Client
+from swarmcache.errors import NotCached
+from swarmcache.filesystem import SwarmcacheFileSystem, bulk_reads
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 
 pytestmark = pytest.mark.slow
+
+DEADLINE_S = 20.0
 
 
 @pytest.fixture(scope="module")
@@ -97,21 +102,72 @@ def test_missing_files_and_directories_raise_the_usual_errors(fs, tmp_path):
         fs.open(tmp_path)
 
 
-@pytest.mark.parametrize("is_small", [True, False])
-@pytest.mark.usefixtures("overlapping")
-def test_only_the_reads_of_small_files_overlap(fs, tmp_path, monkeypatch, is_small):
-    monkeypatch.setattr("swarmcache.filesystem.overlapping.SMALL_FILE_MAX_BYTES", int(is_small))
-    contents = {str(tmp_path / name): name.encode() for name in "abcdefgh"}
+@pytest.fixture
+def contents(tmp_path, monkeypatch, overlapping):
+    """The bytes of files by path. Those with an even number are small, and the others large."""
+    monkeypatch.setattr(bulk_reads, "SMALL_FILE_MAX_BYTES", 2)
+    monkeypatch.setattr(bulk_reads, "LARGE_REQUESTS_MAX", 2)
+
+    contents = {f"{tmp_path}/{number}": b"%d." % number * (1 + number % 2) for number in range(8)}
     for path, content in contents.items():
         Path(path).write_bytes(content)
-    overlap, read = Overlap(), SwarmcacheFileSystem._read
+    return contents
 
-    def slow_read(*arguments):
-        overlap.round_trip()
-        return read(*arguments)
 
-    monkeypatch.setattr(SwarmcacheFileSystem, "_read", slow_read)
+def call_before(monkeypatch, owner, name, hook):
+    """Make a method first call ``hook`` with its path."""
+    method = getattr(owner, name)
+
+    def hooked(self, path, *arguments, **options):
+        hook(path)
+        return method(self, path, *arguments, **options)
+
+    monkeypatch.setattr(owner, name, hooked)
+
+
+def test_the_reads_of_small_files_overlap(fs, contents, monkeypatch):
+    small = dict(list(contents.items())[::2])
+    all_reading = threading.Barrier(len(small), timeout=DEADLINE_S)
+    call_before(monkeypatch, SwarmcacheFileSystem, "_read", lambda _: all_reading.wait())
+
+    assert fs.cat(list(small)) == small
+    assert fs.cat_ranges(list(small), 0, None) == list(small.values())
+
+
+def test_large_files_are_requested_a_few_at_a_time(fs, contents, monkeypatch):
+    overlap = Overlap()
+    together = threading.Barrier(bulk_reads.LARGE_REQUESTS_MAX, timeout=DEADLINE_S)
+    call_before(monkeypatch, Client, "get", overlap.round_trip)
+    call_before(monkeypatch, Client, "get", lambda _: together.wait())
 
     assert fs.cat(list(contents)) == contents
-    assert fs.cat_ranges(list(contents), 0, 1) == list(contents.values())
-    assert (overlap.most > 1) == is_small
+    assert fs.cat_ranges(list(contents), 0, None) == list(contents.values())
+    assert overlap.most <= bulk_reads.LARGE_REQUESTS_MAX
+
+
+def test_the_ranges_of_a_file_share_one_request(fs, contents, monkeypatch):
+    requested = []
+    monkeypatch.setattr(bulk_reads, "LOOK_AHEAD_MAX", 3)
+    call_before(monkeypatch, Client, "get_many", requested.extend)
+    urls = list(map(fs.unstrip_protocol, contents))
+
+    found = fs.cat_ranges([*contents, *urls], [0] * len(contents) + [1] * len(urls), None)
+
+    assert found == [content[start:] for start in (0, 1) for content in contents.values()]
+    assert sorted(requested) == list(contents)
+
+
+def test_a_large_file_that_fails_beside_others_is_requested_alone(fs, contents, monkeypatch):
+    large = dict(list(contents.items())[1::2])
+    refused, retries = set(), Overlap()
+
+    def refuse_once(path):
+        if path not in refused:
+            refused.add(path)
+            raise NotCached("the other files have taken the space")
+        retries.round_trip()
+
+    call_before(monkeypatch, Client, "get", refuse_once)
+
+    assert fs.cat(list(large)) == large
+    assert retries.most == 1
