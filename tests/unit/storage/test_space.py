@@ -73,6 +73,17 @@ def test_runs_cover_the_data_and_find_every_block_of_zeros(data, offset):
     assert marks == [not any(data[max(start, 0) : start + 4]) for start in starts]
 
 
+def test_a_piece_of_a_sparse_file_is_written_on_both_sides_of_a_hole(cache):
+    version, _ = sparse_file(16 * MIB, 5000, 8192)
+    partial = cache.begin(version, CHUNK_BYTES)
+    piece = b"before" + bytes(MIB) + b"after"
+
+    partial.write_piece(0, piece)
+
+    assert os.pread(partial.file.fd, len(piece), 0) == piece
+    assert partial.data_bytes in range(1, MIB // 4)
+
+
 def test_a_sparse_file_stays_sparse_and_is_charged_for_its_data(root):
     version, data = sparse_file(16 * MIB, 5000, 8192)
     cache = small_cache(root, MIB)

@@ -255,6 +255,23 @@ def test_the_roll_call_waits_for_a_lease_that_was_not_adopted(adopted, granted_u
     assert register.failover == FailoverReport(["a:1"], reported_s)
 
 
+@pytest.mark.parametrize("adopted", [[7], [8]])
+def test_the_roll_call_waits_if_only_one_of_two_leases_was_adopted(adopted):
+    bench = NodeBench()
+    bench.begin()
+    bench.from_tracker(WriteLease(8, bench.want(2), 102.5))
+    bench.apply(WriterAnswered(2))
+
+    bench.apply(TrackerLost("it was killed"))
+    bench.apply(TrackerConnected(is_acting=True))
+    bench.from_tracker(Registered(LEASE_S, 104.0, adopted))
+    bench.apply(TrackerLost("it has resigned"))
+
+    register, *_ = bench.apply(TrackerConnected(failover=FailoverReport(["a:1"], 3.0)))
+
+    assert register.failover == FailoverReport(["a:1"], 102.5 + PIECE_S)
+
+
 # --- the tracker's state machine ------------------------------------------------------------------
 
 

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
@@ -264,6 +265,68 @@ def test_a_source_that_changes_while_it_is_read_is_noticed(
         reading.read(1, 2, meddle=lambda: change(path))
 
     assert reading.digests == {}
+
+
+def test_a_commit_beside_the_reads_checks_the_source(reading, path, monkeypatch):
+    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
+
+    with pytest.raises(SourceChanged):
+        reading.read(0, 6, meddle=lambda: os.utime(path, ns=(0, 0)))
+
+    assert reading.digests == {}
+
+
+@pytest.fixture
+def in_turn(monkeypatch, streams_in_turn):
+    """Read one chunk at a time, and end each read or commit before the next begins."""
+    monkeypatch.setattr(ReadWindow, "range_piece_bytes", CHUNK_BYTES)
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "expected"), [(0.0, [[0], [1], [2], [3], [4]]), (3600.0, [[0, 1], [2, 3], [4]])]
+)
+@pytest.mark.usefixtures("in_turn")
+def test_a_commit_is_due_after_an_interval_or_a_span(reading, monkeypatch, interval_s, expected):
+    monkeypatch.setattr(reader, "commit_interval_s", lambda _: interval_s)
+    monkeypatch.setattr(reader, "SPAN_MAX_BYTES", 2 * CHUNK_BYTES)
+    monkeypatch.setattr(reader, "time", SimpleNamespace(monotonic=lambda: 10_000.0))
+    commits = []
+
+    sink = RangeSink(lambda: True, lambda *_: None, commits.append)
+    read_range(reading.fd, reading.version, LAYOUT, 0, 5, sink)
+
+    assert list(map(list, commits)) == expected
+
+
+@pytest.mark.parametrize("failing", range(3))
+@pytest.mark.usefixtures("in_turn")
+def test_a_commit_that_fails_ends_the_range_with_its_error(reading, monkeypatch, failing):
+    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
+
+    def commit(digests):
+        if failing in digests:
+            raise NoSpace("the disk is full")
+
+    sink = RangeSink(lambda: True, lambda *_: None, commit)
+    with pytest.raises(NoSpace):
+        read_range(reading.fd, reading.version, LAYOUT, 0, 3, sink)
+
+
+def test_a_commit_that_is_slow_delays_no_read_and_has_one_successor(reading, monkeypatch):
+    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(ReadWindow, "range_piece_bytes", CHUNK_BYTES)
+    commits, has_last_chunk = [], threading.Event()
+
+    def commit(digests):
+        commits.append(list(digests))
+        if 3 in digests:
+            has_last_chunk.set()
+        assert has_last_chunk.wait(10)
+
+    sink = RangeSink(lambda: True, lambda *_: None, commit)
+    read_range(reading.fd, reading.version, LAYOUT, 0, 4, sink)
+
+    assert sorted(commits) == [[0], [1, 2, 3]]
 
 
 def test_a_source_that_is_another_version_is_not_read(reading: Reading, path: Path) -> None:

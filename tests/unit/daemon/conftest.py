@@ -1,0 +1,18 @@
+"""Fixtures for the tests of the daemon's parts."""
+
+import pytest
+
+from swarmcache.daemon.sources.reader import SourceAccess
+
+
+@pytest.fixture
+def streams_in_turn(monkeypatch):
+    """Make each call in a reader's stream thread end before the next begins."""
+    start = SourceAccess.start
+
+    def start_and_wait(*arguments):
+        future = start(*arguments)
+        future.exception()
+        return future
+
+    monkeypatch.setattr(SourceAccess, "start", start_and_wait)
