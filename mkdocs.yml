@@ -99,6 +99,7 @@ nav:
           - Leases and failover: internals/leases-and-failover.md
           - Storage: internals/storage.md
           - Snapshots and packs: internals/directories.md
+          - Recursive copies: internals/recursive-copy.md
           - The code archive: internals/code-archive.md
           - Gossip: internals/gossip.md
           - Protocols: internals/protocols.md

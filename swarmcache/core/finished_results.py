@@ -28,7 +28,7 @@ def withheld(
 ) -> set[bytes]:
     """The entries and new directories to leave out. ``growing`` are among the entries."""
     written_ns = min(entries[path].mtime_ns for path in growing)
-    growing_series = {_series(path) for path in growing}
+    growing_series = {series(path) for path in growing}
     incomplete = new_directories & {parent for path in growing for parent in parents(path)}
     complete = new_directories - incomplete
 
@@ -40,7 +40,7 @@ def withheld(
         parts.add(part)
 
         is_independent = not (
-            entry.may_be_marker or entry.replaces or _series(path) in growing_series
+            entry.may_be_marker or entry.replaces or series(path) in growing_series
         )
         if entry.mtime_ns >= written_ns or not (directory or is_independent):
             result.add(part)
@@ -55,7 +55,7 @@ def parents(path: bytes) -> Iterator[bytes]:
     return accumulate(b"/" + name for name in path.split(b"/")[1:-1])
 
 
-def _series(path: bytes) -> tuple[bytes, bytes]:
+def series(path: bytes) -> tuple[bytes, bytes]:
     """What the shards of one save have in common: their directory, and a suffix but for digits."""
     directory, _, name = path.rpartition(b"/")
     suffix = name.rpartition(b".")[2] if b"." in name else b""

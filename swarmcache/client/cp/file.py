@@ -36,6 +36,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
+from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
@@ -48,7 +49,7 @@ from swarmcache.client.cp.temp_files import (
 )
 from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
-from swarmcache.client.files.source import Source, open_source
+from swarmcache.client.files.source import Source, open_source, real_path_of
 from swarmcache.errors import (
     CopyFailed,
     SourceUnreadable,
@@ -62,7 +63,11 @@ _CREATING = "create a temporary file in the destination directory"
 
 
 class FileCopy:
-    """The copy of one file. ``index``: its number in the reports of progress."""
+    """The copy of one file. ``index``: its number in the reports of progress.
+
+    ``accepts``: says whether to copy the source, given its status after the wait for the slot.
+    ``capture``: an earlier version of the source, to copy in its place.
+    """
 
     _found: os.stat_result  # of the source, before its first byte is read
     _status: os.stat_result  # of the complete copy
@@ -76,9 +81,14 @@ class FileCopy:
         target: bytes,
         *,
         follow: bool,
+        accepts: Callable[[os.stat_result], bool] = lambda _: True,
+        capture: Capture | None = None,
     ) -> None:
         self.outcome = CopyOutcome(source, target)
         self.source_grew = False  # and that is why the copy failed
+        self.source_moved_on = False  # likewise: it is gone, or its version is not accepted
+        self._accepts = accepts
+        self._capture = capture
         self._run = run
         self._position = position
         self._using_slot = ExitStack()
@@ -146,7 +156,10 @@ class FileCopy:
         except (SourceUnreadable, CopyFailed) as error:
             self._fail(error)
             return None
-        return self._written(place.path, staged)
+
+        written = self._written(place.path, staged)
+        written.replaces = bool(staged and place.former)
+        return written
 
     def stage_at(self, staged: bytes) -> Written | None:
         """Like ``stage``, for a path in a staged directory, which has no file to replace."""
@@ -170,15 +183,19 @@ class FileCopy:
         cause = error.__cause__
         if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._position.is_alone:
             self._position.give_way()
+        if isinstance(error, SourceUnreadable) and isinstance(cause, FileNotFoundError):
+            self.source_moved_on = True
         self.outcome.record(error)
 
     def _written(self, path: bytes, staged: bytes) -> Written:
         digest = Digest(self._digest.digest())
-        return Written(self.outcome, path, staged, self._status, self._found, digest)
+        source_status = self._capture.status if self._capture else self._found
+        return Written(self.outcome, path, staged, self._status, source_status, digest)
 
     def _open_source(self, stack: ExitStack) -> Source:
-        """Open the source. Raises SourceUnreadable."""
-        source = open_source(self.outcome.source)
+        """Open the source. Raises SourceUnreadable, CopyFailed."""
+        path = self.outcome.source
+        source = self._capture.open(real_path_of(path)) if self._capture else open_source(path)
         stack.callback(source.close)
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         return source
@@ -201,6 +218,10 @@ class FileCopy:
         self._wait(slot)  # can take hours, in which source and destination may change
 
         self._found = os.fstat(source.fd)
+        if self._capture is None and not self._accepts(self._found):
+            self.source_moved_on = True
+            raise CopyFailed("the source was changed before it was copied")
+
         source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         place.recheck(source)

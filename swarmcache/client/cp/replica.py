@@ -36,7 +36,7 @@ class Written:
     """A complete and closed copy, whose status was ``status``.
 
     ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.
-    ``source_status``: that of the source when it was read.
+    ``source_status``: that of the source when it was read. ``replaces``: ``path`` has another file.
     """
 
     outcome: CopyOutcome
@@ -45,6 +45,7 @@ class Written:
     status: os.stat_result
     source_status: os.stat_result
     digest: Digest
+    replaces: bool = False
 
 
 def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:

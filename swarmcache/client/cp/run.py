@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import os
 import threading
@@ -90,6 +91,7 @@ class Run:
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.end_s = now_s() + self.timeout_s
         self.fault = ""
+        self.file_numbers = itertools.count()  # for the progress of a tree
         self.modes = Modes()
         self.offers = Offers(client.connections, self.end_s)
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device

@@ -1,4 +1,4 @@
-"""Decides whether files that were read one after another belong to one state of their source.
+"""Tells what a job has done to a source file, and what kind of file that is.
 
 ``cp -r`` may run while a job saves a checkpoint, and must not publish a mixture of two. A *marker*
 is a file or link that declares other files complete.
@@ -10,12 +10,12 @@ import os
 import re
 import stat
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import closing, suppress
-from dataclasses import dataclass
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.files.source import open_source
+from swarmcache.core.late_entries import Change
 from swarmcache.errors import SourceUnreadable
 
 MARKER_MAX_BYTES = 4096
@@ -28,18 +28,10 @@ _CHECKPOINT_PATH = re.compile(
     rb"|\.(pt|pth|safetensors|distcp|chk|cpt)\b",
     re.IGNORECASE,
 )
+_ONE_CHECKPOINT = re.compile(rb"(checkpoint|ckpt|step|epoch|iter)[-_=]?\d", re.IGNORECASE)
 _MARKER_NAME = re.compile(rb"index|latest|manifest|meta", re.IGNORECASE)
 _BINARY = re.compile(rb"[\x00-\x06]")  # terminal output has later control characters
 _SAMPLE_BYTES = 8192  # binary formats have such bytes in their header, and raw numbers soon after
-
-
-@dataclass(frozen=True, slots=True)
-class History:
-    """The status of a source file when it was first listed, when it was read, and at the end."""
-
-    listed: os.stat_result
-    read: os.stat_result
-    last: os.stat_result
 
 
 def is_log(path: bytes) -> bool:
@@ -59,6 +51,11 @@ def is_log(path: bytes) -> bool:
 def names_checkpoint(path: bytes) -> bool:
     """Whether a relative path says that its file is part of a checkpoint."""
     return _CHECKPOINT_PATH.search(path) is not None
+
+
+def names_one_checkpoint(name: bytes) -> bool:
+    """Whether a name is that of a single checkpoint, and not of a place for several."""
+    return _ONE_CHECKPOINT.search(name) is not None
 
 
 def may_be_marker(path: bytes, status: os.stat_result) -> bool:
@@ -86,6 +83,20 @@ def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
         time.sleep(wait_s)
 
 
+def is_fresh(status: os.stat_result) -> bool:
+    """Whether a file was written so recently that its save may only be pausing."""
+    return time.time() - status.st_mtime < PAUSE_MAX_S
+
+
+def outwait_pause(left_s: float) -> bool:
+    """Sleep until a save that is only pausing has written again, if that much time is left."""
+    if left_s <= PAUSE_MAX_S:
+        return False
+
+    time.sleep(PAUSE_MAX_S)
+    return True
+
+
 def has_grown(before: os.stat_result, after: os.stat_result) -> bool:
     return before.st_ino == after.st_ino and before.st_size < after.st_size
 
@@ -97,19 +108,12 @@ def is_rewritten(before: os.stat_result, after: os.stat_result) -> bool:
     return after.st_size == before.st_size and after.st_mtime_ns != before.st_mtime_ns
 
 
-def outdated(files: Sequence[History]) -> list[int]:
-    """The positions of the files whose copies may not fit the others.
-
-    One rewritten file, such as a marker, does no harm if all that was read is older than its new
-    content. Several large ones show that a checkpoint is being saved over the one that was read.
-    """
-    rewritten = {
-        index: file for index, file in enumerate(files) if is_rewritten(file.read, file.last)
-    }
-    large_count = sum(file.read.st_size > MARKER_MAX_BYTES for file in rewritten.values())
-    if large_count > 1:
-        return list(rewritten)
-
-    steady = (file for file in files if not has_grown(file.listed, file.last))
-    newest_read_ns = max((file.read.st_ctime_ns for file in steady), default=0)
-    return [index for index, file in rewritten.items() if file.last.st_ctime_ns <= newest_read_ns]
+def change_of(path: bytes, before: os.stat_result, after: os.stat_result | None) -> Change:
+    """How a file or link has changed. ``after`` is None if it is gone."""
+    if after is None:
+        return Change.REMOVED
+    if not has_grown(before, after):
+        return Change.REWRITTEN if is_rewritten(before, after) else Change.NONE
+    if not stat.S_ISREG(after.st_mode):  # a new link has got the inode number of the old one
+        return Change.REWRITTEN
+    return Change.LOGGED if is_log(path) else Change.GROWN

@@ -80,6 +80,7 @@ class Staging:
         notes = for_each(_remove, list(self._paths.values()))
         self.notes.extend(filter(None, notes))
         self._paths.clear()
+        self._unused_locks = threading.Semaphore(LOCKED_MAX)
 
 
 def _remove(path: bytes) -> str:

@@ -90,6 +90,11 @@ def remote(tmp_path):
     return tmp_path / "server" / "run"
 
 
+def keep_growing(file, pauses):
+    append(file, b"\0")
+    pauses.append(lambda: append(file, b"\0"))
+
+
 @pytest.fixture
 def one_at_a_time(monkeypatch):
     """For a test that acts between the reads of two files."""
@@ -220,12 +225,12 @@ def once_at(suffix, action):
 def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, remote):
     rotate = once_at(b"step3/.metadata", lambda: shutil.rmtree(local / "step2"))
 
-    found = errors(cp(local, remote.parent, on_progress=rotate))
+    outcomes = cp(local, remote.parent, on_progress=rotate)
 
-    assert found["0"] == "it was removed during the copy"
-    assert found["step2"] == found["latest"]
-    assert found["latest"] == f"withheld, because '{local}/step2/shards/0' was not copied"
-    assert {path.name for path in remote.glob("step*")} == {"step1"}
+    assert errors(outcomes) == {}
+    assert [each.source for each in outcomes if each.notes] == [bytes(local / "step2")]
+    assert {path.name for path in remote.glob("step*")} == {"step1", "step3"}
+    assert (remote / "latest").read_text() == "step3"
     assert_resumable(remote)
 
 
@@ -234,7 +239,7 @@ def test_after_a_failure_only_older_new_directories_appear(local, remote):
     (local / "meta").mkdir()
     (local / "meta" / "newest").write_text("step3")
     os.utime(local / "meta", (1, 1))
-    damage = once_at(b"step3/shards/0", (local / "step3/shards/1").unlink)
+    damage = once_at(b"step3/shards/1", lambda: os.truncate(local / "step3/shards/1", 1))
 
     found = errors(cp(local, remote.parent, on_progress=damage))
 
@@ -244,13 +249,14 @@ def test_after_a_failure_only_older_new_directories_appear(local, remote):
 
 
 @pytest.mark.usefixtures("one_at_a_time")
-def test_a_checkpoint_that_is_saved_during_the_copy_comes_with_its_marker(local, remote):
+def test_a_checkpoint_that_is_saved_during_the_copy_is_left_with_its_markers(local, remote):
     (local / "args").write_text("copied before the marker")
 
     outcomes = cp(local, remote.parent, on_progress=once_at(b"args", lambda: save(local, 4)))
 
     assert errors(outcomes) == {}
-    assert (remote / "latest").read_text() == "step4"
+    assert (remote / "latest").read_text() == os.readlink(remote / "best") == "step3"
+    assert not (remote / "step4").exists()
     assert_resumable(remote)
 
 
@@ -272,8 +278,8 @@ def replace(path, content):
 
 
 @pytest.mark.parametrize("size_bytes", [1, SHARD_BYTES])
-@pytest.mark.usefixtures("one_at_a_time")
-def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, remote, size_bytes):
+@pytest.mark.usefixtures("one_at_a_time", "pauses")
+def test_a_checkpoint_that_is_replaced_during_the_copy_is_not_mixed(local, remote, size_bytes):
     def save_again(content):
         for name in "012":
             replace(local / "step3" / "shards" / name, content * size_bytes)
@@ -283,6 +289,21 @@ def test_a_checkpoint_that_is_overwritten_during_the_copy_is_withheld(local, rem
     outcomes = cp(
         local, remote.parent, on_progress=once_at(b"3/shards/1", lambda: save_again(b"b"))
     )
+
+    assert errors(outcomes) == {}
+    shards = list(visible(remote / "step3/shards").values())
+    assert shards in ([b"a" * size_bytes] * 3, [b"b" * size_bytes] * 3)
+
+
+@pytest.mark.usefixtures("one_at_a_time")
+def test_a_checkpoint_that_is_overwritten_in_place_is_withheld(local, remote):
+    put_results(local, "z/last")
+
+    def save_again():
+        for name in "01":
+            (local / "step3" / "shards" / name).write_bytes(bytes(SHARD_BYTES))
+
+    outcomes = cp(local, remote.parent, on_progress=once_at(b"z/last", save_again))
 
     assert errors(outcomes)["0"] == "it was overwritten during the copy"
     assert not (remote / "step3").exists()
@@ -372,7 +393,8 @@ def test_a_save_that_pauses_during_the_whole_copy_is_noticed(local, tmp_path, mo
     with model.open("ab" if is_open else "rb"):
         outcomes = cp(local, tmp_path / "new")
 
-    assert (tmp_path / "new").exists() != is_open
+    assert (tmp_path / "new/model.pt").exists() != is_open
+    assert visible(tmp_path / "new/step3") == visible(local / "step3")
     assert ("still being written" in str(errors(outcomes))) == is_open
 
 
@@ -391,10 +413,11 @@ def test_a_log_that_is_rewritten_while_it_is_read_fails(local, remote, content):
     "start", [b"", b"PK\3\4", b"\0 \0\0\0\0\0\0{" + b" " * SHARD_BYTES], ids=len
 )
 @pytest.mark.usefixtures("one_at_a_time")
-def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigger, start):
+def test_a_growing_checkpoint_is_withheld_with_its_markers(local, remote, trigger, start, pauses):
     (model := local / "step3" / "model").write_bytes(start)
+    grow = once_at(trigger, lambda: keep_growing(model, pauses))
 
-    outcomes = cp(local, remote.parent, on_progress=once_at(trigger, lambda: append(model, b"\0")))
+    outcomes = cp(local, remote.parent, on_progress=grow)
 
     assert set(errors(outcomes)) == {"model", "step3", "latest", "best"}
     assert {path.name for path in remote.glob("step*")} == {"step1", "step2"}
@@ -508,8 +531,11 @@ def test_what_may_belong_to_a_growing_file_is_withheld(local, remote):
 
 @pytest.mark.parametrize(("source", "target"), [("step3/.", "out"), (".", "checkpoint-9")])
 @pytest.mark.usefixtures("one_at_a_time")
-def test_a_directory_that_is_named_as_a_checkpoint_is_never_divided(local, remote, source, target):
+def test_a_directory_that_is_named_as_a_checkpoint_is_never_divided(
+    local, remote, source, target, pauses
+):
     grow = growing_at(b"shards/1", local / source / "state.bin")
+    pauses.append(lambda: append(local / source / "state.bin", b"\0"))
 
     outcomes = cp(f"{local}/{source}", remote / target, on_progress=grow)
 

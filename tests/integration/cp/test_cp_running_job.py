@@ -1,30 +1,31 @@
 """``cp -r`` beside a job that saves, renames and rotates checkpoints at each step of the copy.
 
-The model: a directory that appears has what its source had at the end, and any other is named in a
-message. A job that keeps adding files gets what it had at the start, and no error.
+The generated jobs and their rules are in ``tests/support/running_job.py``.
 ``CP_SEEDS=100:1000`` runs further seeds.
 """
 
 import itertools
 import os
-import random
 import shutil
 
 import pytest
 
-from swarmcache.client.cp import source_changes
+from swarmcache.client.connection.slot import Slot
+from swarmcache.client.cp.tree import listing
 from tests.integration.cp.test_cp_checkpoints import (
     SHARD_BYTES,
     append,
     cp,
     errors,
     hidden,
+    keep_growing,
     once_at,
     replace,
     visible,
 )
+from tests.support.running_job import sync_beside_job
 
-FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:60").split(":"))
+FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:120").split(":"))
 QUICK_SEEDS = 12
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed >= QUICK_SEEDS else [])
@@ -34,9 +35,8 @@ DATA = bytes(SHARD_BYTES)
 
 
 @pytest.fixture(autouse=True)
-def _quick_and_repeatable(monkeypatch):
+def _quick_and_repeatable(monkeypatch, pauses):
     monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
-    monkeypatch.setattr(source_changes, "PAUSE_MAX_S", 0.0)
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _: None)
 
@@ -54,81 +54,11 @@ def target(request, tmp_path):
     return tmp_path / "results"
 
 
-class Training:
-    """A seeded job. Each item of ``steps`` makes one change to its directory."""
-
-    def __init__(self, top, chance):
-        self.top = top
-        self.saved = {}  # the content of each complete checkpoint, by name
-        self.steps = self._train()
-        self._chance = chance
-        self._renames_directory = chance.random() < 0.3
-        self._renames_files = chance.random() < 0.4
-        self._kept = chance.choice([2, 3, 1000])
-
-    def advance(self, count):
-        for _ in itertools.islice(self.steps, count):
-            pass
-
-    def _train(self):
-        for number in itertools.count(100):
-            name = f"step-{number}"
-            yield from self._save(name)
-            replace(self.top / "latest", name.encode())
-            append(self.top / "train.log", b"saved\n")
-            yield
-
-            if (old := self.top / f"step-{number - self._kept}").exists():
-                shutil.rmtree(old)
-                yield
-
-    def _save(self, name):
-        directory = self.top / (f"tmp-{name}" if self._renames_directory else name)
-        directory.mkdir()
-        yield
-
-        shards = [f"shard-{number}.pt" for number in range(self._chance.randint(1, 3))]
-        for file in [*shards, "state.json"]:
-            path = directory / (f"{file}.tmp" if self._renames_files else file)
-            path.write_bytes(DATA + name.encode() if file in shards else name.encode())
-            yield
-            if file in shards and self._chance.random() < 0.3:
-                append(path, DATA)
-                yield
-            path.rename(directory / file)
-
-        self.saved[name] = visible(directory)
-        directory.rename(self.top / name)
-
-
-def messages_about(outcomes, path):
-    """The errors and notes for a path and for the directories above it."""
-    names = {bytes(each) for each in (path, *path.parents)}
-    found = (each for each in outcomes if os.path.normpath(each.destination) in names)
-    return [text for each in found for text in (each.error, *each.notes) if text]
-
-
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_directory_appears_complete_or_is_withheld_with_a_message(out, target, seed):
-    chance = random.Random(seed)
-    job = Training(out, chance)
-    job.advance(chance.randint(8, 20))
-    changes = chance.choice([3, 6, 12, 1000])
-    job.steps = itertools.islice(job.steps, changes)
+def test_a_copy_beside_a_generated_job_keeps_the_rules(tmp_path, seed):
+    _, broken_rules = sync_beside_job(tmp_path, seed)
 
-    outcomes = cp(f"{out}/.", target, on_progress=lambda _: job.advance(chance.randint(0, 2)))
-
-    for source in out.glob("*step-*"):
-        copy = target / source.name
-        if copy.exists():
-            assert visible(source).items() <= visible(copy).items()
-        else:
-            assert messages_about(outcomes, copy)
-
-    if (target / "latest").exists():
-        name = (target / "latest").read_text()
-        assert job.saved[name].items() <= visible(target / name).items()
-    assert hidden(target.parent) == []
+    assert broken_rules == []
 
 
 def add_files(directory, name):
@@ -156,9 +86,7 @@ def test_a_job_that_keeps_adding_files_gets_what_it_had_and_no_error(out, target
     outcomes = cp(f"{out}/.", target, on_progress=go_on)
 
     assert errors(outcomes) == {}
-    assert before.items() <= visible(target).items() <= visible(out).items()
-    for missing in visible(out).keys() - visible(target).keys():
-        assert messages_about(outcomes, target / missing)
+    assert visible(target) == before
 
 
 @pytest.fixture
@@ -189,20 +117,17 @@ def test_a_save_that_ends_during_the_copy_arrives_whole(out, saving, target):
     assert [each for each in outcomes if each.error or each.notes] == []
 
 
-def test_a_save_that_does_not_end_is_withheld_with_an_error(out, saving, tmp_path):
+def test_a_save_that_does_not_end_is_withheld_with_an_error(out, saving, tmp_path, pauses):
     (target := tmp_path / "results").mkdir()
-
-    def write_on(progress):
-        if b"step-2" in progress.source:
-            append(saving / "optimizer.pt", DATA)
+    write_on = once_at(b"2/model.pt", lambda: keep_growing(saving / "optimizer.pt", pauses))
 
     outcomes = cp(f"{out}/.", target, on_progress=write_on)
 
-    assert set(errors(outcomes)) == {"optimizer.pt", "step-2", "latest"}
+    assert set(errors(outcomes)) == {"step-2", "latest"}
     assert os.listdir(target) == ["step-1"]
 
 
-def test_a_marker_keeps_its_earlier_version_if_its_checkpoint_is_withheld(out, saving, target):
+def test_a_marker_keeps_its_earlier_version_if_its_checkpoint_is_late(out, saving, target):
     def save_another(progress):
         if progress.source.endswith(b"2/model.pt") and not (out / "step-3").exists():
             (out / "step-3").mkdir()
@@ -216,25 +141,16 @@ def test_a_marker_keeps_its_earlier_version_if_its_checkpoint_is_withheld(out, s
     assert errors(outcomes) == {}
     assert sorted(os.listdir(target)) == ["latest", "step-1", "step-2"]
     assert (target / "latest").read_text() == "step-1"
-    assert messages_about(outcomes, target / "step-3")
 
 
-@pytest.mark.parametrize("has_later_file", [False, True])
-def test_an_earlier_version_arrives_only_beside_the_files_of_its_time(
-    saving, tmp_path, has_later_file
-):
-    def overwrite(_):
-        replace(saving / "model.pt", os.urandom(SHARD_BYTES))
-        if has_later_file and not (saving / "optimizer.pt").exists():
-            (saving / "optimizer.pt").write_bytes(DATA)
+def test_an_earlier_version_does_not_arrive_beside_later_files(saving, tmp_path):
+    def save_again():
+        replace(saving / "model.pt", DATA + b"later")
+        (saving / "optimizer.pt").write_bytes(DATA)
 
-    outcomes = cp(saving, tmp_path / "copy", on_progress=overwrite)
+    outcomes = cp(saving, tmp_path / "copy", on_progress=once_at(b"model.pt", save_again))
 
-    if has_later_file:
-        assert "model.pt" in errors(outcomes) and not (tmp_path / "copy").exists()
-    else:
-        assert errors(outcomes) == {} and visible(tmp_path / "copy") == {"model.pt": DATA}
-        assert messages_about(outcomes, tmp_path / "copy/model.pt")
+    assert (errors(outcomes), visible(tmp_path / "copy")) == ({}, visible(saving))
 
 
 def test_a_part_of_a_late_save_replaces_no_part_of_an_earlier_one(out, saving, tmp_path):
@@ -253,4 +169,128 @@ def test_a_part_of_a_late_save_replaces_no_part_of_an_earlier_one(out, saving, t
     outcomes = cp(f"{out}/.", last.parent, on_progress=save_last)
 
     assert (errors(outcomes), visible(last)) == ({}, before)
-    assert messages_about(outcomes, last / "model.pt")
+
+
+@pytest.mark.parametrize(("trigger", "is_later"), [(b"md.xtc", True), (b"traj.trr", False)])
+def test_a_replaced_checkpoint_arrives_with_its_logs(out, target, trigger, is_later):
+    for name in ("md.log", "md.xtc", "state.cpt", "state_prev.cpt", "traj.trr"):
+        (out / name).write_bytes(DATA)
+        os.utime(out / name, (1, 1))
+    before = visible(out)
+
+    def save():
+        append(out / "md.log", b"checkpoint")
+        (out / "new").write_bytes(DATA + b"later")
+        (out / "state.cpt").rename(out / "state_prev.cpt")
+        (out / "new").rename(out / "state.cpt")
+
+    outcomes = cp(f"{out}/.", target, on_progress=once_at(trigger, save))
+
+    assert errors(outcomes) == {}
+    assert visible(target) == (visible(out) if is_later else before)
+
+
+def test_what_is_rotated_during_the_wait_for_the_slot_has_a_successor(
+    out, saving, target, monkeypatch
+):
+    def rotate(_):
+        if saving.exists():
+            shutil.copytree(saving, out / "step-3")
+            (out / "latest").write_text("step-3")
+            shutil.rmtree(out / "step-1")
+            shutil.rmtree(saving)
+        return True
+
+    monkeypatch.setattr(Slot, "is_valid", rotate)
+
+    assert errors(cp(f"{out}/.", target)) == {}
+    assert visible(target) == visible(out)
+
+
+def test_the_slot_is_kept_between_passes(out, saving, target, monkeypatch):
+    events = []
+    monkeypatch.setattr(Slot, "begin", lambda _: events.append("asked"))
+    monkeypatch.setattr(Slot, "is_valid", lambda _: True)
+
+    cp(f"{out}/.", target, on_progress=once_at(b"2/model.pt", (saving / "done").touch))
+
+    assert (events, visible(target)) == (["asked"], visible(out))
+
+
+def test_a_marker_that_moves_during_the_listing_comes_with_its_data(
+    out, saving, target, monkeypatch
+):
+    capture = listing.capture
+
+    def save_first(*arguments):
+        shutil.copytree(saving, out / "step-3")
+        replace(out / "latest", b"step-3")
+        return capture(*arguments)
+
+    monkeypatch.setattr(listing, "capture", save_first)
+
+    assert errors(cp(f"{out}/.", target)) == {}
+    assert visible(target) == visible(out)
+
+
+def test_a_marker_from_memory_has_its_mode_and_mtime(out, target):
+    (out / "a").touch()
+    (marker := out / "latest").write_text("9")
+    marker.chmod(0o640)
+    os.utime(marker, (1, 1))
+
+    cp(f"{out}/.", target, on_progress=once_at(b"/a", lambda: marker.write_text("10")))
+
+    copy = target / "latest"
+    assert (copy.read_text(), copy.stat().st_mode & 0o777, copy.stat().st_mtime) == ("9", 0o640, 1)
+
+
+def test_the_removal_of_the_only_source_is_an_error(saving, target):
+    (saving / "optimizer.pt").write_bytes(DATA)
+
+    outcomes = cp(saving, target, on_progress=once_at(b"model.pt", lambda: shutil.rmtree(saving)))
+
+    assert (set(errors(outcomes)), visible(target)) == ({"step-2"}, {})
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_directory_that_may_be_one_checkpoint_is_completed(out, tmp_path, pauses, ends):
+    (model := out / "final_model").mkdir()
+    (model / "a").write_bytes(DATA)
+    before = visible(out)
+    save = once_at(b"/a", lambda: keep_growing(model / "b", [] if ends else pauses))
+
+    outcomes = cp(out, tmp_path / "copy", on_progress=save)
+
+    assert (errors(outcomes), hidden(tmp_path)) == ({}, [])
+    assert visible(tmp_path / "copy") == (visible(out) if ends else before)
+    assert any(each.notes for each in outcomes) != ends
+
+
+def test_a_repeat_completes_a_destination_after_a_signal_between_passes(out, saving, tmp_path):
+    target = tmp_path / "copy"
+
+    def save_and_interrupt(_):
+        (saving / "done").touch()
+        if target.exists():
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        cp(out, target, on_progress=save_and_interrupt)
+    cp(out, target)
+
+    assert (visible(target), hidden(tmp_path)) == (visible(out), [])
+
+
+def test_an_empty_file_that_is_touched_holds_back_nothing(out, target):
+    for name in ("a", "heartbeat"):
+        (out / name).touch()
+    before = visible(out)
+
+    def go_on():
+        os.utime(out / "heartbeat", (1, 1))
+        (out / "late").touch()
+
+    outcomes = cp(f"{out}/.", target, on_progress=once_at(b"/a", go_on))
+
+    assert (errors(outcomes), visible(target)) == ({}, before)

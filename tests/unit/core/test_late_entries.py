@@ -1,56 +1,214 @@
-"""What ``cp -r`` leaves out beside the entries that a running job has not finished."""
+"""What one pass of ``cp -r`` publishes beside a running job."""
 
 import pytest
 
-from swarmcache.core.late_entries import LateCopy, left_out
+from swarmcache.core.finished_results import parents
+from swarmcache.core.late_entries import Change, Directory, File, decide, may_copy
+
+NONE, LOGGED, GROWN, REWRITTEN, REMOVED = Change
+CHECKPOINT = Directory(is_checkpoint=True, suggests_checkpoint=True)
+SUGGESTIVE = Directory(suggests_checkpoint=True)
+GONE = Directory(is_removed=True)
 
 
-def late(mtime_ns, *, marker=False, needed=True, replaces=False):
-    return LateCopy(mtime_ns, marker, needed, replaces)
+def data(change=NONE, at=5, **facts):
+    return File(at, change, **facts)
 
 
-def test_without_a_gap_everything_arrives():
-    copies = {b"/d/a": late(1, marker=True, needed=False, replaces=True), b"/d/e/b": late(2)}
-
-    assert left_out(copies, {b"/d/e"}, {}) == set()
+def model(change=NONE, **facts):
+    return data(change, suggests_checkpoint=True, **facts)
 
 
-def test_each_late_directory_around_a_gap_is_left_out_whole():
-    copies = {b"/d/1/a": late(1), b"/d/2/a": late(2), b"/d/2/e/a": late(3), b"/d/3/a": late(4)}
-    directories = {b"/d/1", b"/d/2", b"/d/2/e", b"/d/3"}
-    gaps = {b"/d/2/e/b": 9, b"/d/3": 9}
+def marker(change=NONE, **facts):
+    return data(change, may_be_marker=True, **facts)
 
-    assert left_out(copies, directories, gaps) == {*copies, *directories, *gaps} - {
-        b"/d/1",
-        b"/d/1/a",
+
+LOST = data(REMOVED, is_missed=True)
+REPLACED = model(REWRITTEN, is_missed=True)
+HALF_SAVED = model(GROWN, is_missed=True)
+
+
+def judge(tree, late=""):
+    """The verdict's sets that are not empty, as text. Unlisted directories exist at both ends."""
+    entries = {f"/r/{name}".encode(): entry for name, entry in tree.items()}
+    files = {path: each for path, each in entries.items() if isinstance(each, File)}
+    directories = {above: Directory(is_new=False) for path in entries for above in parents(path)}
+    directories |= {path: each for path, each in entries.items() if path not in files}
+
+    verdict = decide(files, directories, {f"/r/{name}".encode() for name in late.split()})
+    return {
+        kind: " ".join(sorted(path.decode().removeprefix("/r/") for path in paths))
+        for kind, paths in verdict._asdict().items()
+        if paths
     }
 
 
-@pytest.mark.parametrize("needed", [False, True])
-def test_a_marker_is_left_out_unless_it_is_older_than_all_that_is_missing(needed):
-    markers = {b"/d/%d" % time: late(time, marker=True, needed=needed) for time in (4, 5, 6)}
-    copies = {b"/d/e/a": late(5), b"/d/e/b": late(7), b"/d/data": late(8), **markers}
-
-    found = left_out(copies, {b"/d/e"}, {b"/d/e/c": 9})
-
-    assert found & {b"/d/data", *markers} == {b"/d/5", b"/d/6"}
-
-
-def test_a_gap_elsewhere_takes_no_marker_from_a_new_directory():
-    copies = {b"/d/e/new": late(2, marker=True), b"/d/e/again": late(2, marker=True, needed=False)}
-
-    assert left_out(copies, set(), {b"/d/gap": 1}) == {b"/d/gap", b"/d/e/again"}
-
-
-def test_nothing_is_replaced_beside_or_above_a_gap():
-    copies = {path: late(1, replaces=True) for path in (b"/d/a", b"/d/e/a", b"/d/f/a")}
-
-    assert left_out(copies, set(), {b"/d/e/gap": 2}) == {b"/d/a", b"/d/e/a", b"/d/e/gap"}
+@pytest.mark.parametrize(
+    ("file", "at_first", "on_retry"),
+    [
+        (marker(), True, True),
+        (model(LOGGED), True, True),
+        (marker(LOGGED), False, True),
+        (data(GROWN), True, True),
+        (data(GROWN, is_from_start=False), False, False),
+        (model(GROWN), False, False),
+        (data(REWRITTEN), False, True),
+        (model(REWRITTEN), False, False),
+        (marker(REWRITTEN), False, False),
+        (data(REMOVED), False, False),
+    ],
+)
+def test_no_later_version_stands_in_for_a_marker_or_checkpoint(file, at_first, on_retry):
+    assert (may_copy(file, is_retry=False), may_copy(file, is_retry=True)) == (at_first, on_retry)
 
 
-def test_each_gap_and_each_directory_above_it_counts():
-    copies = {b"/d/e/a": late(1, replaces=True), b"/d/f/a": late(1, replaces=True)}
-    markers = {b"/d/f/g/marker": late(3, marker=True), b"/d/marker": late(3, marker=True)}
-    gaps = {b"/d/e/gap": 2, b"/d/f/g/gap": 2}
+@pytest.mark.parametrize(
+    ("directory", "expected"),
+    [
+        (Directory(), {}),
+        (SUGGESTIVE, {"saves": "d"}),
+        (SUGGESTIVE._replace(has_checkpoints=True), {}),
+        (CHECKPOINT, {"unfinished": "d", "saves": "d"}),
+        (CHECKPOINT._replace(is_new=False), {}),
+    ],
+)
+def test_a_late_entry_holds_back_only_a_new_checkpoint_around_it(directory, expected):
+    assert judge({"c": CHECKPOINT, "d": directory, "d/a": model()}, late="d/b e") == expected
 
-    assert left_out(copies | markers, set(), gaps) == {*copies, *markers, *gaps}
+
+def test_a_file_that_is_replaced_after_its_copy_holds_back_nothing():
+    tree = {"d": CHECKPOINT, "d/a": model(REWRITTEN, is_fresh=True), "latest": marker(REWRITTEN)}
+
+    assert judge(tree) == {"saves": "d"}
+
+
+@pytest.mark.parametrize("file", [LOST, REPLACED])
+def test_a_checkpoint_that_lacks_a_file_is_unfinished(file):
+    verdict = judge({"d": CHECKPOINT._replace(is_new=False), "d/rank/a": file})
+
+    assert "d" in verdict["unfinished"].split() and verdict["saves"] == "d"
+
+
+@pytest.mark.parametrize(
+    ("directory", "is_from_start", "unfinished", "saves"),
+    [
+        (Directory(), True, "d d/b", "d/b"),
+        (Directory(), False, "d/b", "d/b"),
+        (SUGGESTIVE, False, "d d/b", "d d/b"),
+        (Directory(is_new=False), True, "d/b", "d/b"),
+        (Directory(has_checkpoints=True), True, "d/b", "d/b"),
+    ],
+)
+def test_a_half_saved_file_holds_back_what_may_be_its_checkpoint(
+    directory, is_from_start, unfinished, saves
+):
+    file = HALF_SAVED._replace(is_from_start=is_from_start)
+    tree = {"d": directory, "d/a": model(), "d/b": file, "notes": marker(at=9)}
+
+    assert judge(tree) == {"unfinished": unfinished, "saves": saves}
+
+
+@pytest.mark.parametrize(
+    ("tree", "expected"),
+    [
+        ({"d": GONE}, {"removed": "d"}),
+        ({"d": GONE, "d/a": data(REMOVED)}, {}),
+        ({"d": GONE, "d/a": data(REMOVED, is_fresh=True)}, {"removed": "d"}),
+        ({"d": GONE._replace(is_named=True), "d/a": data(REMOVED, is_fresh=True)}, {}),
+        ({"d": CHECKPOINT._replace(is_removed=True), "d/a": LOST}, {"removed": "d d/a"}),
+    ],
+)
+def test_a_removed_directory_arrives_only_if_it_was_finished_and_read(tree, expected):
+    assert judge({"newer": model(at=9), "latest": marker(at=9), **tree}) == expected
+
+
+@pytest.mark.parametrize(
+    ("old", "waiting"),
+    [
+        (LOST, "dangling unknown"),
+        (GONE, "dangling unknown"),
+        (marker(REMOVED, is_missed=True), None),
+    ],
+)
+def test_a_marker_that_may_point_to_removed_data_waits(old, waiting):
+    tree = {
+        "old": old,
+        "new": CHECKPOINT,
+        "new/state": marker(REWRITTEN),
+        "plot.png": data(REWRITTEN),
+        "valid": marker(REWRITTEN, points_to=b"/r/new"),
+        "dangling": marker(REWRITTEN, points_to=b"/r/old"),
+        "unknown": marker(REWRITTEN),
+    }
+
+    assert judge(tree).get("waiting") == waiting
+
+
+def test_the_markers_of_unfinished_data_wait():
+    tree = {
+        "top": Directory(),
+        "top/a": REPLACED,
+        "top/b": REPLACED._replace(mtime_ns=8),
+        "top/done": marker(),
+        "older": marker(at=4),
+        "pointer": marker(at=4, points_to=b"/r/top/a"),
+        "log": marker(LOGGED),
+        "step": CHECKPOINT,
+        "step/config": marker(),
+        "new": Directory(),
+        "new/data": data(),
+        "new/config": marker(),
+        "meta": Directory(),
+        "meta/newest": marker(),
+        "existing/data": data(),
+        "existing/done": marker(),
+    }
+
+    assert judge(tree)["waiting"] == "existing/done meta/newest pointer top/done"
+
+
+def test_no_part_of_a_save_replaces_a_part_of_an_earlier_one():
+    tree = {
+        "0/model": HALF_SAVED,
+        "0/config": marker(replaces=True),
+        "0/log": marker(LOGGED, replaces=True),
+        "0/plot.png": data(replaces=True),
+        "1/model": model(replaces=True),
+        "1/other": model(),
+        "1/notes": marker(replaces=True),
+        "1/status": marker(REWRITTEN, at=9, is_missed=True),
+        "2/a.h5": data(GROWN, at=9, is_missed=True, replaces=True),
+        "2/b.h5": data(replaces=True),
+    }
+
+    verdict = judge(tree)
+    assert (verdict["waiting"], verdict["saves"]) == ("0/config 1/model 2/b.h5", "0/model")
+
+
+@pytest.mark.parametrize(
+    ("newest", "unfinished"),
+    [
+        (model(REWRITTEN), None),
+        (model(REWRITTEN, is_fresh=True), "a b c"),
+        (model(), "b c"),
+        (model(LOGGED), None),
+        (model(may_be_marker=True), None),
+        (data(), None),
+    ],
+)
+def test_files_that_may_be_of_two_saves_are_copied_again(newest, unfinished):
+    older = model(REWRITTEN, at=1)
+
+    verdict = judge({"plot.png": data(), "b": older, "c": older, "a": newest})
+
+    assert verdict.get("unfinished") == verdict.get("saves") == unfinished
+
+
+@pytest.mark.parametrize(
+    ("name", "is_fresh", "expected"),
+    [("tmp", True, "a"), ("tmp", False, None), ("d/tmp", True, None)],
+)
+def test_a_file_whose_replacement_was_being_written_is_copied_again(name, is_fresh, expected):
+    tree = {"a": model(REWRITTEN, at=1), name: model(REMOVED, is_fresh=is_fresh)}
+
+    assert judge(tree).get("unfinished") == expected

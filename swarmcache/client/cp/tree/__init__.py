@@ -1,5 +1,7 @@
 """``swarmcache cp -r``: stages all sources on the file server, and then publishes them.
 
+Beside a running job this may take several *passes*: see ``docs/internals/recursive-copy.md``.
+
 A *unit* is what one rename publishes: a new directory with all below it, or a file or link in an
 existing directory. Any file or link could be a marker that points to what is missing. So after a
 failure, only those complete new directories are published whose files are all older than the
@@ -10,6 +12,6 @@ As with ``cp -r``, links in the tree are copied as links, and existing directori
 link named on the command line is followed, as source or destination. A link below it is not,
 because another user may have planted it.
 
-Invariant: no file or link is published before all data of the command is on the file server,
+Invariant: no file or link is published before all data of its pass is on the file server,
 except for the finished results beside such a file.
 """

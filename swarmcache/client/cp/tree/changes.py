@@ -7,71 +7,128 @@ directory, or a file or link in an existing one.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Set
 from contextlib import suppress
-from functools import partial
 
+from swarmcache.base.clock import now_s
+from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.source_changes import (
     GROWN,
-    History,
-    has_grown,
-    is_log,
-    may_be_marker,
-    outdated,
+    MARKER_MAX_BYTES,
+    change_of,
+    names_one_checkpoint,
+    outwait_pause,
     wait_for_writers,
 )
 from swarmcache.client.cp.temp_files import remove_staging
 from swarmcache.client.cp.tree.ledger import GROWING, Directory, Leaf, Ledger, withheld_outcome
+from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
 from swarmcache.client.files.source import lexists
-from swarmcache.core import finished_results
+from swarmcache.core import finished_results, late_entries
+from swarmcache.core.late_entries import Change, Verdict, outermost
+
+OVERWRITTEN = "it was overwritten during the copy"
 
 
-def check_sources(ledger: Ledger) -> Iterator[CopyOutcome]:
-    """Report the sources that were removed, have grown or were overwritten during the copy."""
-    for (source, target), unit in ledger.deferred.items():
-        if (source, target) not in ledger.done:
-            yield ledger.fail(source, target, "it was removed during the copy", unit)
+def check_sources(
+    ledger: Ledger, tops: list[Entry], listed: Set[bytes]
+) -> Generator[CopyOutcome, None, Verdict]:
+    """List the sources again, yield the failures that this shows, and return what to leave out."""
+    wait_for_writers((file.outcome.source, file.source_status) for file in ledger.written())
+    present = {entry.paths: entry.status for entry in list_entries(tops) if not entry.is_gone}
 
-    files = [(file, unit) for unit in ledger.units for file in unit.files]
-    wait_for_writers((file.outcome.source, file.source_status) for file, _ in files)
+    files = {}
+    overwritten = []
+    for path, leaf in ledger.leaves.items():
+        status = present.get(leaf.entry.paths)
+        read = leaf.written.source_status if leaf.written else leaf.status
+        change = change_of(leaf.source, read, status)
 
-    histories = side_by_side(partial(_history_of, ledger), [file for file, _ in files])
-    for (file, unit), history in zip(files, histories, strict=True):
-        if not has_grown(history.read, history.last):
-            continue
+        capture = leaf.entry.capture
+        if change is Change.LOGGED and capture and not capture.is_start_of(leaf.source):
+            change = Change.REWRITTEN
 
-        outcome = file.outcome
-        if is_log(outcome.source):
-            outcome.note(GROWN)
-        else:
-            ledger.note_growth(outcome.source, outcome.destination, unit)
-            yield CopyOutcome(outcome.source, outcome.destination, error=GROWING)
+        if leaf.written and status:
+            is_in_place = change is Change.REWRITTEN and status.st_ino == read.st_ino
+            if is_in_place and read.st_size > MARKER_MAX_BYTES:
+                overwritten.append(leaf)
+            elif change is Change.LOGGED:
+                leaf.written.outcome.note(GROWN)
+            elif change is Change.GROWN and ledger.note_growth(leaf):
+                yield CopyOutcome(leaf.source, leaf.target, error=GROWING)
 
-    for position in outdated(histories):
-        file, unit = files[position]
-        reason = "it was overwritten during the copy"
-        yield ledger.fail(file.outcome.source, file.outcome.destination, reason, unit)
+        replaces = leaf.written is not None and leaf.written.replaces
+        points_to = _named_by(leaf.entry, listed)
+        files[path] = leaf.facts._replace(change=change, replaces=replaces, points_to=points_to)
+
+    if len(overwritten) > 1:  # a checkpoint is being saved over the one that was read
+        for leaf in overwritten:
+            yield ledger.fail(leaf.source, leaf.target, OVERWRITTEN, leaf.unit)
+
+    directories = _describe_directories(ledger, present.keys())
+    late = {paths.real_target for paths in present} - listed
+    return late_entries.decide(files, directories, late)
 
 
-def _history_of(ledger: Ledger, file: Written) -> History:
-    source = file.outcome.source
-    try:
-        last_status = os.stat(source)
-    except OSError:  # its copy is complete, so a removal does no harm
-        last_status = file.source_status
-    return History(ledger.listed[source], file.source_status, last_status)
+def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
+    """The listed entry whose relative path is the content of a file or link, if there is one."""
+    if entry.capture is None:
+        return b""
+
+    path = os.path.join(os.path.dirname(entry.paths.real_target), entry.capture.content.strip())
+    return path if path in listed else b""
+
+
+def _describe_directories(
+    ledger: Ledger, present: Set[Paths]
+) -> dict[bytes, late_entries.Directory]:
+    def is_checkpoint(path: bytes) -> bool:
+        return names_one_checkpoint(os.path.basename(path))
+
+    targets = {paths.real_target for paths in present}.union(ledger.leaves, ledger.directories)
+    holders = set(map(os.path.dirname, filter(is_checkpoint, targets)))
+    return {
+        path: late_entries.Directory(
+            is_new=directory.unit is not None,
+            is_removed=directory.entry.paths not in present,
+            is_named=directory.entry.parent is None,
+            suggests_checkpoint=directory.entry.suggests_checkpoint,
+            is_checkpoint=is_checkpoint(path) or is_checkpoint(directory.entry.paths.real_source),
+            has_checkpoints=path in holders,
+        )
+        for path, directory in ledger.directories.items()
+    }
+
+
+def wait_for_saves(saves: list[Entry], pauses_max: int, end_s: float) -> set[bytes]:
+    """Wait until only logs change in these entries. Returns the real targets of the busy ones."""
+
+    def versions() -> dict[Paths, os.stat_result]:
+        return {entry.paths: entry.status for entry in list_entries(saves) if entry.status}
+
+    busy = targets = {entry.paths.real_target for entry in saves}
+    after = versions()
+    for _ in range(pauses_max):
+        if not (busy and outwait_pause(end_s - now_s())):
+            break
+
+        before, after = after, versions()
+        changed = after.keys() - before.keys()
+        for paths, status in before.items():
+            change = change_of(paths.source, status, after.get(paths))
+            if change not in (Change.NONE, Change.LOGGED):
+                changed.add(paths)
+        busy = targets & {each for paths in changed for each in with_ancestors(paths.real_target)}
+    return busy
 
 
 def withhold_unfinished(ledger: Ledger) -> Iterator[CopyOutcome]:
     """Take the growing files out of the publication, with all that may belong to them."""
-    if not ledger.growing:
-        return
     growing = {real: leaf for real, leaf in ledger.leaves.items() if leaf.source in ledger.growing}
-    if ledger.failed:
+    if ledger.failed or not growing:
         for leaf in growing.values():
             ledger.fail(leaf.source, leaf.target, GROWING, leaf.unit)
         return
@@ -80,54 +137,36 @@ def withhold_unfinished(ledger: Ledger) -> Iterator[CopyOutcome]:
     new_directories = {real for real, directory in ledger.directories.items() if directory.unit}
     withheld = finished_results.withheld(entries, new_directories, growing.keys())
 
-    for real in sorted(withheld):
-        if withheld.isdisjoint(finished_results.parents(real)):
-            yield from _withhold(ledger, ledger.leaves.get(real) or ledger.directories[real])
-    _forget(ledger, withheld)
+    for real in outermost(withheld):
+        entry = ledger.leaves.get(real) or ledger.directories[real]
+        is_identical = entry.unit is not None and not entry.unit.staged
+        if real not in growing and not is_identical:  # the growing have their outcomes already
+            yield withheld_outcome(entry.source, entry.target, min(ledger.growing))
+    yield from leave_out(ledger, withheld)
 
 
-def _withhold(ledger: Ledger, entry: Leaf | Directory) -> Iterator[CopyOutcome]:
-    """Withhold a unit, or remove a part of a new directory from its staged copy."""
-    unit = entry.unit
-    assert unit is not None
-    is_growing = entry.source in ledger.growing  # it has its outcome already
-    cause = entry.source if is_growing else min(ledger.growing)
-    if entry.target == unit.target:
-        if unit.staged or is_growing:  # otherwise the destination is identical
-            unit.lacks = cause
+def leave_out(ledger: Ledger, paths: Set[bytes]) -> Iterator[CopyOutcome]:
+    """Take entries out of the publication, with all below them. Yields the failures."""
+    if not paths:
         return
 
-    try:
-        if isinstance(entry, Directory):
-            remove_staging(entry.path)
-        else:
+    for real in outermost(paths):
+        entry = ledger.leaves.get(real) or ledger.directories[real]
+        if entry.unit is None or entry.unit.target == entry.target:
+            continue  # it goes with the staging directory
+
+        remove = remove_staging if isinstance(entry, Directory) else os.unlink
+        try:
             with suppress(FileNotFoundError):  # a failed copy removes its file
-                os.unlink(entry.path)
-    except OSError as error:
-        yield ledger.fail(entry.source, entry.target, reason_of(error), unit)
-        return
-    if not is_growing:
-        yield withheld_outcome(entry.source, entry.target, cause)
-
-
-def _forget(ledger: Ledger, withheld: set[bytes]) -> None:
-    """Drop the records of what the new directories no longer contain."""
-
-    def is_kept(real: bytes) -> bool:
-        return withheld.isdisjoint([real, *finished_results.parents(real)])
-
-    ledger.directories = {
-        real: directory for real, directory in ledger.directories.items() if is_kept(real)
-    }
-    kept = {leaf.target for real, leaf in ledger.leaves.items() if is_kept(real)}
-    for unit in ledger.units:
-        if unit.is_directory:
-            unit.files = [file for file in unit.files if file.outcome.destination in kept]
+                remove(entry.path)
+        except OSError as error:
+            yield ledger.fail(entry.source, entry.target, reason_of(error), entry.unit)
+    ledger.forget(paths)
 
 
 def _entry_of(leaf: Leaf) -> finished_results.Entry:
     return finished_results.Entry(
         mtime_ns=leaf.status.st_mtime_ns,
-        may_be_marker=may_be_marker(leaf.source, leaf.status),
+        may_be_marker=leaf.facts.may_be_marker,
         replaces=not leaf.unit.is_directory and lexists(leaf.target),
     )

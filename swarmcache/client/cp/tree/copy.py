@@ -1,25 +1,41 @@
-"""Runs the steps of a recursive copy in order, and reports their outcomes."""
+"""Runs the passes of a recursive copy, and reports their outcomes."""
 
 from __future__ import annotations
 
+import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
+from swarmcache.base.clock import now_s
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.deferred_signals import deferred_signals
 from swarmcache.client.cp.pipeline import Pipeline, Position
 from swarmcache.client.cp.replica import Written, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
+from swarmcache.client.cp.source_changes import change_of, outwait_pause
 from swarmcache.client.cp.staging import Staging
-from swarmcache.client.cp.tree.catch_up import CatchUp
-from swarmcache.client.cp.tree.changes import check_sources, withhold_unfinished
-from swarmcache.client.cp.tree.late_copies import LateCopies
+from swarmcache.client.cp.tree.changes import (
+    check_sources,
+    leave_out,
+    wait_for_saves,
+    withhold_unfinished,
+)
 from swarmcache.client.cp.tree.ledger import Ledger
+from swarmcache.client.cp.tree.listing import Entry, list_consistently, named_entries
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
-from swarmcache.client.cp.tree.unfinished import mark_if_unfinished, unmark
+from swarmcache.client.cp.tree.unfinished import mark_unfinished, unmark
+from swarmcache.core.copy_passes import Fate, Passes
+from swarmcache.core.late_entries import Change
+
+MESSAGES = {
+    Fate.REMOVED: "its source was removed or renamed during the copy",
+    Fate.UNFINISHED: "withheld, because it is still being written",
+    Fate.WAITING: "withheld, because it may belong to data that has not arrived",
+    Fate.AS_LISTED: "what the job has saved there during the copy is left to the next one",
+}
 
 
 class TreeCopy:
@@ -30,7 +46,12 @@ class TreeCopy:
 
     def __init__(self, run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
         self._run = run
-        self._ledger = Ledger(pairs, destination)
+        self._ledger = Ledger(list(dict.fromkeys(pairs)), destination)  # of the current pass
+        self._first_ledger = self._ledger
+        self._passes = Passes()
+        self._entries: dict[bytes, Entry] = {}  # by real target, as are the next two
+        self._delivered: dict[bytes, os.stat_result] = {}  # the versions of the sources
+        self._published: dict[bytes, Written] = {}
         self._staging = Staging()
         self._publishing = False
         self._unregistered: deque[Written] | None = None  # once the publication has ended
@@ -48,32 +69,19 @@ class TreeCopy:
         run.on_progress = on_progress
         run.abandoned = self._abandoned
 
-        publishing = ExitStack()
-        try:
-            stager = Stager(run, ledger, self._staging)
-            yield from stager.stage()
-            run.close()
-            yield from check_sources(ledger)
-            yield from CatchUp(run, ledger, LateCopies(ledger, stager, self._staging)).finish()
-            run.close()
+        tops = named_entries(ledger.pairs, ledger.destination)
+        yield from self._pass(tops)
+        while self._passes.goes_on and self._await_saves():
+            self._ledger = Ledger(ledger.pairs, ledger.destination)
+            yield from self._pass(tops)
+        run.close()
 
-            yield from withhold_unfinished(ledger)
-            failures = mark_if_unfinished(ledger) + seal(ledger)
+        if self._passes.goes_on:  # the pass that was due has not taken place
+            self._unmark_if_complete()
 
-            self._publishing = True
-            on_renamed = publishing.enter_context(deferred_signals())
-            check_cancelled()  # for the last time: half a publication is worse than a whole one
-            failures += publish(ledger, on_renamed)
-            if ledger.is_complete and not failures:
-                unmark(ledger)
-        finally:
-            with publishing:
-                self._staging.close()
-                unclosed = close_directories(ledger)
-
-        published = [file for unit in ledger.units if unit.published for file in unit.files]
+        published = list(self._published.values())
         self._unregistered = deque(published)
-        yield from failures + unclosed
+        yield from self._left_out()
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
 
@@ -81,6 +89,106 @@ class TreeCopy:
             for outcome in outcomes:
                 self._unregistered.popleft()
                 yield outcome
+
+    def _pass(self, tops: list[Entry]) -> Iterator[CopyOutcome]:
+        """Copy and publish what has not arrived yet. Yields the failures."""
+        ledger = self._ledger
+        publishing = ExitStack()
+        try:
+            with closing(self._stage(tops)) as staging_failures:
+                yield from map(self._weigh, staging_failures)
+
+            is_complete = ledger.is_complete and not self._passes.goes_on
+            failures = [] if is_complete else mark_unfinished(ledger)
+            failures += seal(ledger)
+
+            self._publishing = True
+            on_renamed = publishing.enter_context(deferred_signals())
+            check_cancelled()  # for the last time: half a publication is worse than a whole one
+            failures += publish(ledger, on_renamed)
+
+            self._record_publication()
+            if not (self._passes.goes_on or failures):
+                self._unmark_if_complete()
+        finally:
+            with publishing:
+                self._staging.close()
+                unclosed = close_directories(ledger)
+
+        self._publishing = False
+        yield from failures + unclosed
+
+    def _weigh(self, failure: CopyOutcome) -> CopyOutcome:
+        """Make a note of a failure in a further pass. What stays owed gets an error of its own."""
+        if self._ledger is self._first_ledger:
+            return failure
+        return CopyOutcome(
+            failure.source, failure.destination, notes=[f"not copied: {failure.error}"]
+        )
+
+    def _unmark_if_complete(self) -> None:
+        if self._first_ledger.is_complete and not self._passes.errors():
+            unmark(self._ledger)
+
+    def _stage(self, tops: list[Entry]) -> Generator[CopyOutcome, None, None]:
+        """List and stage the sources, and take out what must not be published yet."""
+        ledger, passes = self._ledger, self._passes
+        entries = list_consistently(tops)
+        listed = {entry.paths.real_target: entry for entry in entries if not entry.is_gone}
+        self._entries.update(listed)
+        passes.begin(listed.keys())
+
+        stager = Stager(self._run, ledger, self._staging, passes.from_start, passes.owed)
+        yield from stager.stage([entry for entry in entries if not self._has_arrived(entry)])
+
+        late = (listed[path] for path in listed.keys() - passes.from_start)
+        if any(entry.is_fresh and entry.suggests_checkpoint for entry in late):
+            outwait_pause(self._run.end_s - now_s())  # a short pass could fit between two writes
+
+        verdict = yield from check_sources(ledger, tops, listed.keys())
+        passes.judge(verdict)
+        if not passes.goes_on:
+            self._run.close()
+
+        yield from leave_out(ledger, verdict.left_out)
+        yield from withhold_unfinished(ledger)
+        if ledger.failed and ledger is not self._first_ledger:
+            ledger.forget(listed.keys())  # a checkpoint would arrive without the end of its log
+
+    def _has_arrived(self, entry: Entry) -> bool:
+        version = self._delivered.get(entry.paths.real_target)
+        if version is None:
+            return False
+        return change_of(entry.paths.source, version, entry.status) is Change.NONE
+
+    def _record_publication(self) -> None:
+        ledger = self._ledger
+        for path, leaf in ledger.leaves.items():
+            if leaf.unit.published:
+                self._delivered[path] = leaf.written.source_status if leaf.written else leaf.status
+                if leaf.written:
+                    self._published[path] = leaf.written
+
+        entries = (ledger.leaves | ledger.directories).items()
+        arrived = {path for path, each in entries if each.unit and each.unit.published}
+        self._passes.end(arrived, has_failed=bool(ledger.failed or ledger.growing))
+
+    def _await_saves(self) -> bool:
+        """Give the saves in progress time to end, and return whether to make the next pass."""
+        saves = [self._entries[path] for path in self._passes.saves]
+        busy = wait_for_saves(saves, self._passes.pauses_max, self._run.end_s)
+        return self._passes.is_worth_a_pass(busy)
+
+    def _left_out(self) -> Iterator[CopyOutcome]:
+        """An outcome for each entry of the start that has not arrived because of the job."""
+        errors = self._passes.errors()
+        for path, fate in self._passes.fates().items():
+            source, target, _, _ = self._entries[path].paths
+            is_all_lost = fate is Fate.REMOVED and self._ledger.pairs == [(source, target)]
+            if is_all_lost or path in errors:
+                yield CopyOutcome(source, target, error=MESSAGES[fate])
+            else:
+                yield CopyOutcome(source, target, notes=[MESSAGES[fate]])
 
     def _register(self, file: Written, position: Position) -> CopyOutcome:
         if self._run.register:

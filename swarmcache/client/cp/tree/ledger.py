@@ -1,4 +1,4 @@
-"""The records of a recursive copy: what is staged, what has failed, and what that withholds.
+"""The records of a pass of ``cp -r``: what is staged, what has failed, and what that withholds.
 
 An entry is *staged* when it is written under a temporary name, and *published* by a rename. It is
 *withheld*, and so never published, if it may refer to data that could not be copied.
@@ -9,15 +9,15 @@ from __future__ import annotations
 import math
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Set
 from dataclasses import dataclass, field
 
 from swarmcache.client.cp.publication import publication_key
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, names_checkpoint
-from swarmcache.client.files.source import real_path_of
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
+from swarmcache.client.cp.tree.listing import Entry
+from swarmcache.core.late_entries import File, is_awaited, is_within
 
 GROWING = "it is still being written, and is not a log"
 
@@ -63,6 +63,7 @@ class Directory:
     path: bytes
     unit: Unit | None
     closed: int
+    entry: Entry
 
 
 @dataclass(slots=True)
@@ -74,32 +75,34 @@ class Leaf:
     status: os.stat_result
     path: bytes
     unit: Unit
-    real_source: bytes
+    entry: Entry
+    facts: File  # for the decisions about it
     staged: bytes = b""  # where its copy is, if it has one
     written: Written | None = None
 
+    def miss(self) -> None:
+        """Record that the job has changed the source before it had a usable copy."""
+        self.facts = self.facts._replace(is_missed=True)
+
 
 class Ledger:
-    """The state that all steps of one recursive copy share.
+    """The state that all steps of one pass share.
 
     ``pairs``: each source with its target. ``destination``: the path that the user named.
     """
 
     def __init__(self, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
-        self.pairs = list(dict.fromkeys(pairs))
+        self.pairs = pairs
         self.destination = destination
 
         self.units: list[Unit] = []
         self.directories: dict[bytes, Directory] = {}  # by real path, parents first
         self.leaves: dict[bytes, Leaf] = {}  # by real path
 
-        self.listed: dict[bytes, os.stat_result] = {}  # the first status of each file and link
-        self.done: set[tuple[bytes, bytes]] = set()  # sources with their targets
-        self.deferred: dict[tuple[bytes, bytes], Unit | None] = {}  # to the second listing
-
+        self.listed: dict[bytes, os.stat_result] = {}  # the status of each file and link
         self.growing: set[bytes] = set()  # the sources that grow and are not logs
+        self.is_marked = False  # the new destination has the mark of an unfinished copy
         self._has_skipped = False
-        self._ignores_failures = False
         self.missing = b""  # a named source that does not exist
         self.failed = b""  # the first source whose data is missing
         self._failed_ns = math.inf  # the earliest mtime of such a source
@@ -112,52 +115,30 @@ class Ledger:
     def written(self) -> list[Written]:
         return [file for unit in self.units for file in unit.files]
 
-    def remove_leaf(self, real_target: bytes) -> Leaf:
-        """Drop the records of a file or link, so that the next listing has it again."""
-        leaf = self.leaves.pop(real_target)
-        self.done.discard((leaf.source, leaf.target))
+    def forget(self, paths: Set[bytes]) -> None:
+        """Drop the records of the leaves and new directories at and below these real paths."""
+        self.leaves = {
+            real: leaf for real, leaf in self.leaves.items() if not is_within(real, paths)
+        }
+        self.directories = {
+            real: directory
+            for real, directory in self.directories.items()
+            if directory.unit is None or not is_within(real, paths)
+        }
 
-        if not leaf.unit.is_directory:
-            self.units.remove(leaf.unit)
-        elif leaf.written is not None:
-            leaf.unit.files.remove(leaf.written)
-        return leaf
-
-    def restore_leaf(self, real_target: bytes, leaf: Leaf) -> None:
-        """Undo ``remove_leaf``, for a leaf in a new directory."""
-        self.leaves[real_target] = leaf
-        self.done.add((leaf.source, leaf.target))
-        if leaf.written is not None:
-            leaf.unit.files.append(leaf.written)
-
-    def remove_directory(self, real_target: bytes) -> Directory:
-        """Drop the records of a new directory that has no entries left."""
-        directory = self.directories.pop(real_target)
-        if directory.unit is not None and directory.unit.staged == directory.path:
-            self.units.remove(directory.unit)
-        return directory
-
-    @contextmanager
-    def ignoring_failures(self) -> Iterator[None]:
-        """Record no failure during the block, because the caller will try those sources again."""
-        self._ignores_failures = True
-        try:
-            yield
-        finally:
-            self._ignores_failures = False
+        units = {each.unit for each in (self.leaves | self.directories).values()}
+        files = {leaf.written for leaf in self.leaves.values()}
+        self.units = [unit for unit in self.units if unit in units]
+        for unit in self.units:
+            unit.files = [file for file in unit.files if file in files]
 
     def skip(self, source: bytes, target: bytes, error: str) -> CopyOutcome:
-        """Report a source, and do not try it again."""
-        if not self._ignores_failures:
-            self.done.add((source, target))
-            self._has_skipped = True
+        """Report a source that is left out."""
+        self._has_skipped = True
         return CopyOutcome(source, target, error=error)
 
     def fail(self, source: bytes, target: bytes, error: str, unit: Unit | None) -> CopyOutcome:
         """Report a source whose data is missing, which withholds what may refer to it."""
-        if self._ignores_failures:
-            return self.skip(source, target, error)
-
         self.failed = self.failed or source
 
         listed = self.listed.get(source)
@@ -168,24 +149,14 @@ class Ledger:
             unit.lacks = unit.lacks or source
         return self.skip(source, target, error)
 
-    def note_growth(self, source: bytes, target: bytes, unit: Unit) -> None:
-        """Record a growing file that is not a log. If it is part of a checkpoint, it has failed."""
-        if self.is_in_checkpoint(source):
-            self.fail(source, target, GROWING, unit)
-        elif not self._ignores_failures:
-            self.growing.add(source)
+    def note_growth(self, leaf: Leaf) -> bool:
+        """Record a growing file that is not a log, and return whether that is an error."""
+        if is_awaited(leaf.facts):
+            leaf.miss()
+            return False
 
-    def is_in_checkpoint(self, source: bytes) -> bool:
-        """Whether a file seems to belong to a checkpoint, judged by names.
-
-        These count: the source and target that the user gave, and the file's path below that
-        source.
-        """
-        named_source, named_target = next(
-            pair for pair in self.pairs if (source + b"/").startswith(os.path.join(pair[0], b""))
-        )
-        names = [os.path.basename(real_path_of(path)) for path in (named_source, named_target)]
-        return any(map(names_checkpoint, [*names, source.removeprefix(named_source)]))
+        self.growing.add(leaf.source)
+        return True
 
     def withheld_by(self, unit: Unit) -> bytes:
         """The failed source because of which a unit is not published, if any."""

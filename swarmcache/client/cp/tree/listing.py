@@ -1,22 +1,25 @@
-"""Lists what a recursive copy has not staged yet. It changes nothing."""
+"""Lists the sources of a recursive copy, with the version of each entry. It changes nothing."""
 
 from __future__ import annotations
 
+import heapq
 import os
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from swarmcache.client.calls.threads import check_cancelled
+from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.pipeline import for_each
+from swarmcache.client.cp.source_changes import is_fresh, names_checkpoint
 from swarmcache.client.cp.target import real_place
-from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
 
 INTO_ITSELF = "a directory cannot be copied into itself"
+CAPTURES_MAX = 1024  # the newest, in 4 MiB at most; another that changes costs a further pass
 
 
 class Paths(NamedTuple):
@@ -40,37 +43,88 @@ class Paths(NamedTuple):
 class Entry(NamedTuple):
     """A listed source. Without a ``parent``, the user has named it.
 
-    ``error``: why the content of this directory is not listed.
+    ``error``: why it has no ``status``, or why the content of this directory is not listed.
     """
 
     paths: Paths
     parent: Paths | None
     is_directory: bool
+    suggests_checkpoint: bool  # by the names from those that the user gave down to its own
+    status: os.stat_result | None = None
     error: str = ""
+    is_gone: bool = False
+    is_fresh: bool = False
+    capture: Capture | None = None
 
 
-def list_sources(ledger: Ledger) -> list[Entry]:
-    """The entries of all sources, with each directory before its content."""
-    pairs = [pair for pair in ledger.pairs if pair not in ledger.done]
-    return list(chain.from_iterable(for_each(partial(_list_source, ledger), pairs)))
+def named_entries(pairs: list[tuple[bytes, bytes]], destination: bytes) -> list[Entry]:
+    """The sources that the user has named, from which a listing starts."""
+    return for_each(partial(_named_entry, destination), pairs)
 
 
-def _list_source(ledger: Ledger, pair: tuple[bytes, bytes]) -> list[Entry]:
+def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     source, target = pair
     paths = Paths(source, target, real_path_of(source), real_path_of(target))
-    if not is_directory(source):
-        return [Entry(paths, None, is_directory=False)]
+    names = map(os.path.basename, (paths.real_source, paths.real_target))
+    entry = Entry(paths, None, is_directory(source), any(map(names_checkpoint, names)))
+    if not entry.is_directory:
+        return entry
 
     if os.path.commonpath([paths.real_target, paths.real_source]) == paths.real_source:
-        return [Entry(paths, None, is_directory=True, error=INTO_ITSELF)]
+        return entry._replace(error=INTO_ITSELF)
 
-    real_target = real_place(target.rstrip(b"/") or target, follow=target == ledger.destination)
-    return list(_list_tree(ledger, paths._replace(real_target=real_target)))
+    real_target = real_place(target.rstrip(b"/") or target, follow=target == destination)
+    return entry._replace(paths=paths._replace(real_target=real_target))
 
 
-def _list_tree(ledger: Ledger, top: Paths) -> Iterator[Entry]:
-    """Yield a directory and all below it, depth first and in the order of the names."""
-    waiting = [Entry(top, None, is_directory=True)]
+def list_consistently(tops: list[Entry]) -> list[Entry]:
+    """A listing that has all that was written before any of its files, and captures small ones.
+
+    A walk takes time, so it can see a marker and overlook its data. A second walk adds that data.
+    """
+    first = {entry.paths: entry for entry in list_entries(tops)}
+    statuses = {paths: entry.status for paths, entry in first.items() if entry.status}
+
+    small = (paths for paths, status in statuses.items() if can_capture(status))
+    newest = heapq.nlargest(CAPTURES_MAX, small, key=lambda paths: statuses[paths].st_ctime_ns)
+    captures = for_each(lambda paths: capture(paths.source, statuses[paths]), newest)
+    for paths, captured in zip(newest, captures, strict=True):
+        if captured:
+            statuses[paths] = captured.status
+            first[paths] = first[paths]._replace(status=captured.status, capture=captured)
+
+    last_change_ns = max((status.st_ctime_ns for status in statuses.values()), default=0)
+    for entry in list_entries(tops, known=first):
+        is_earlier = entry.status is None or entry.status.st_ctime_ns <= last_change_ns
+        if is_earlier or entry.is_directory:
+            first[entry.paths] = entry
+    return list(first.values())
+
+
+def list_entries(tops: list[Entry], known: Container[Paths] = ()) -> list[Entry]:
+    """Some entries and all below them but the ``known``, with each directory before its content."""
+    walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))
+    entries = side_by_side(_examine, (entry for entry in walked if entry.paths not in known))
+    return [entry for entry in entries if entry.parent is None or not entry.is_gone]
+
+
+def _examine(entry: Entry) -> Entry:
+    check_cancelled()
+    try:
+        status = os.stat(entry.paths.source, follow_symlinks=entry.parent is None)
+    except (OSError, ValueError) as error:
+        is_gone = isinstance(error, FileNotFoundError | ValueError)
+        return entry._replace(status=None, error=reason_of(error), is_gone=is_gone)
+    return entry._replace(status=status, is_fresh=is_fresh(status))
+
+
+def _walk(top: Entry) -> Iterator[Entry]:
+    """Yield an entry and all below it, depth first and in the order of the names."""
+    if top.error or not top.is_directory:
+        yield top
+        return
+
+    waiting = [top]
     while waiting:
         directory = waiting.pop()
         try:
@@ -83,11 +137,11 @@ def _list_tree(ledger: Ledger, top: Paths) -> Iterator[Entry]:
         subdirectories = []
         for name, is_subdirectory in names:
             check_cancelled()
-            paths = directory.paths.below(name)
-            if is_transient(name) or (paths.source, paths.target) in ledger.done:
+            if is_transient(name):
                 continue
 
-            entry = Entry(paths, directory.paths, is_subdirectory)
+            suggests = directory.suggests_checkpoint or names_checkpoint(name)
+            entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory, suggests)
             if is_subdirectory:
                 subdirectories.append(entry)
             else:

@@ -13,82 +13,72 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import closing, suppress
+from functools import partial
 
 from swarmcache.client.calls.threads import Cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.captures import capture
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome, Run
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, is_log, is_rewritten
+from swarmcache.client.cp.source_changes import (
+    MARKER_MAX_BYTES,
+    change_of,
+    is_log,
+    may_be_marker,
+)
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
-from swarmcache.client.cp.tree.listing import Entry, Paths, list_sources
+from swarmcache.client.cp.tree.listing import Entry, Paths
 from swarmcache.client.files.source import is_directory, lexists
+from swarmcache.core.finished_results import parents
+from swarmcache.core.late_entries import File, is_within, may_copy
 from swarmcache.errors import CopyFailed
 
 
 class Stager:
-    """Stages the sources of one copy, and enters them in its ledger. Methods yield failures."""
+    """Stages the entries of one pass, and enters them in its ledger. Methods yield failures.
 
-    def __init__(self, run: Run, ledger: Ledger, staging: Staging) -> None:
+    ``from_start``: the real targets of the first pass. ``owed``: those that have yet to arrive.
+    """
+
+    def __init__(
+        self, run: Run, ledger: Ledger, staging: Staging, from_start: Set[bytes], owed: Set[bytes]
+    ) -> None:
         self._run = run
         self._ledger = ledger
         self._staging = staging
-        self._listed_first: set[bytes] = set()
-        self._entered: dict[Paths, Directory] = {}  # by the current listing
+        self._from_start = from_start
+        self._owed = owed
+        self._entered: dict[Paths, Directory] = {}
         self._cancelled: list[bytes] = []  # the real targets of leaves
-        self._files = 0
 
-    def stage(self) -> Iterator[CopyOutcome]:
-        """Stage all sources, in two or three listings.
+    def stage(self, entries: list[Entry]) -> Iterator[CopyOutcome]:
+        """Stage a listing: first what is owed, before it changes again, and then small files."""
+        above_owed = {directory for path in self._owed for directory in parents(path)}
 
-        A program may save a checkpoint meanwhile. A listing that follows the read of a marker
-        finds what that points to. So small files go first, and a large one that was written since
-        the first listing causes a third.
-        """
-        yield from self._list_and_stage(markers_only=True)
-        self._listed_first = set(self._ledger.listed)
-
-        yield from self._list_and_stage(markers_only=False)
-
-        if any(map(self._is_late, self._ledger.written())):
-            yield from self._list_and_stage(markers_only=False)
-
-    def _list_and_stage(self, *, markers_only: bool) -> Iterator[CopyOutcome]:
-        return self.stage_listed(list_sources(self._ledger), markers_only=markers_only)
-
-    def stage_listed(
-        self, entries: list[Entry], *, markers_only: bool = False
-    ) -> Iterator[CopyOutcome]:
-        """Stage the entries of one listing."""
+        def rank(entry: Entry) -> tuple[bool, bool]:
+            path = entry.paths.real_target
+            is_urgent = path in above_owed or is_within(path, self._owed)
+            size_bytes = entry.status.st_size if entry.status and not entry.is_directory else 0
+            return not is_urgent, size_bytes > MARKER_MAX_BYTES
 
         def stage(entry: Entry, position: Position) -> list[CopyOutcome]:
-            return list(self._stage_entry(entry, position, markers_only=markers_only))
+            return list(self._stage_entry(entry, position))
 
-        self._entered.clear()
-        with closing(Pipeline(stage, entries).results()) as results:
+        with closing(Pipeline(stage, sorted(entries, key=rank)).results()) as results:
             for failures in results:
                 yield from failures
 
-    def _is_late(self, file: Written) -> bool:
-        """Whether a source has appeared or was rewritten since the first listing."""
-        source = file.outcome.source
-        is_new = source not in self._listed_first
-        return is_new or is_rewritten(self._ledger.listed[source], file.source_status)
-
-    def _stage_entry(
-        self, entry: Entry, position: Position, *, markers_only: bool
-    ) -> Iterator[CopyOutcome]:
+    def _stage_entry(self, entry: Entry, position: Position) -> Iterator[CopyOutcome]:
         position.wait_for(Step.ADMITTED)
         if not position.overlaps:
             self._unstage_cancelled()
-        if (entry.paths.source, entry.paths.target) in self._ledger.done:
-            return
         if entry.parent and entry.parent not in self._entered:  # that directory has failed
             return
 
@@ -96,19 +86,17 @@ class Stager:
         if entry.is_directory:
             yield from self._stage_directory(entry, parent, position)
         else:
-            yield from self._stage_leaf(entry.paths, parent, position, markers_only=markers_only)
+            yield from self._stage_leaf(entry, parent, position)
 
     def _unstage_cancelled(self) -> None:
         """Undo the leaves that were cancelled when an earlier one gave way."""
         while self._cancelled:
-            self.unstage(self._cancelled.pop())
-
-    def unstage(self, real_target: bytes) -> None:
-        """Remove a leaf from the ledger, and its copy from the file server."""
-        leaf = self._ledger.remove_leaf(real_target)
-        if leaf.staged:
-            with suppress(OSError, CopyFailed):  # a further copy of it reports the cause
-                self._run.new_files(os.path.dirname(leaf.staged)).remove_staged(leaf.staged)
+            leaf = self._ledger.leaves.pop(self._cancelled.pop())
+            if not leaf.unit.is_directory:
+                self._ledger.units.remove(leaf.unit)
+            if leaf.staged:
+                with suppress(OSError, CopyFailed):  # a further copy of it reports the cause
+                    self._run.new_files(os.path.dirname(leaf.staged)).remove_staged(leaf.staged)
 
     def _stage_directory(
         self, entry: Entry, parent: Directory | None, position: Position
@@ -117,26 +105,27 @@ class Stager:
         reason = entry.error
         if not reason:
             try:
-                self._entered[paths] = self._directory(paths, parent)
+                self._entered[paths] = self._directory(entry, parent)
                 return
             except OSError as error:
                 reason = reason_of(error)
 
-        # An earlier listing may have staged the directory.
+        # Another source may have staged the directory.
         holder = self._ledger.directories.get(paths.real_target, parent)
         unit = holder.unit if holder else None
         position.wait_for(Step.ENDED)
         yield self._ledger.fail(paths.source, paths.target, reason, unit)
 
-    def _directory(self, paths: Paths, parent: Directory | None) -> Directory:
+    def _directory(self, entry: Entry, parent: Directory | None) -> Directory:
         """Find a directory of the destination, or stage a new one. Raises OSError."""
-        source, target, real_source, real_target = paths
+        source, target, real_source, real_target = entry.paths
         if real_target in self._ledger.directories:
             return self._ledger.directories[real_target]
         if real_target in self._ledger.leaves:
             raise OSError(errno.EEXIST, TAKEN)
 
-        status = os.stat(source)
+        status = entry.status
+        assert status is not None
         mode, _ = self._run.modes.of(real_source, status)  # its files have the note
         closed = ~mode & stat.S_IRWXU
 
@@ -155,7 +144,7 @@ class Stager:
         elif closed:  # an earlier copy may have removed these bits
             closed = _add_permissions(path, closed)
 
-        directory = Directory(source, target, status, path, unit, closed)
+        directory = Directory(source, target, status, path, unit, closed, entry)
         self._ledger.directories[real_target] = directory
         return directory
 
@@ -164,52 +153,44 @@ class Stager:
         return is_directory(path) if follow else is_real_directory(path, current_names())
 
     def _stage_leaf(
-        self, paths: Paths, parent: Directory | None, position: Position, *, markers_only: bool
+        self, entry: Entry, parent: Directory | None, position: Position
     ) -> Iterator[CopyOutcome]:
         """Stage a file or link. Without a ``parent``, the user has named it."""
-        source, target, real_source, real_target = paths
-        is_named = parent is None
-        unit = parent.unit if parent else None
-
-        try:
-            status = os.stat(source, follow_symlinks=is_named)
-        except (OSError, ValueError) as error:
+        source, target, real_source, real_target = entry.paths
+        status = entry.status
+        if status is None:
             position.wait_for(Step.ENDED)
-            if is_named and isinstance(error, FileNotFoundError | ValueError):
+            if entry.is_gone:
                 self._ledger.missing = self._ledger.missing or source
-                yield self._ledger.skip(source, target, reason_of(error))
-            elif not markers_only:
-                yield self._ledger.fail(source, target, reason_of(error), unit)
+                yield self._ledger.skip(source, target, entry.error)
+            else:
+                yield self._ledger.fail(
+                    source, target, entry.error, parent.unit if parent else None
+                )
             return
 
-        self._ledger.listed.setdefault(source, status)
+        self._ledger.listed[source] = status
         is_file = stat.S_ISREG(status.st_mode)
-        if markers_only and is_file and status.st_size > MARKER_MAX_BYTES:
-            self._ledger.deferred[source, target] = unit
-            return
-
         earlier = self._ledger.leaves.get(real_target)
-        has_other_source = earlier is not None and earlier.real_source != real_source
+        has_other_source = earlier is not None and earlier.entry.paths.real_source != real_source
         if not is_file and not stat.S_ISLNK(status.st_mode):
             yield self._ledger.skip(source, target, "is neither a file nor a directory")
         elif real_target in self._ledger.directories or has_other_source:
             yield self._ledger.skip(source, target, TAKEN)
         elif earlier is None:
-            leaf = self._add_leaf(paths, status, parent)
+            leaf = self._add_leaf(entry, status, parent)
             try:
                 if is_file:
-                    yield from self._stage_file(leaf, position, follow=is_named)
+                    yield from self._stage_file(leaf, position)
                 else:
                     yield from self._stage_link(leaf, position)
             except Cancelled:
                 self._cancelled.append(real_target)
                 raise
 
-    def _add_leaf(self, paths: Paths, status: os.stat_result, parent: Directory | None) -> Leaf:
+    def _add_leaf(self, entry: Entry, status: os.stat_result, parent: Directory | None) -> Leaf:
         """Record a file or link. Outside a new directory, it is a unit of its own."""
-        source, target, real_source, real_target = paths
-        self._ledger.done.add((source, target))
-
+        source, target, _, real_target = entry.paths
         if parent is not None and parent.unit is not None:
             path = os.path.join(parent.path, os.path.basename(target))
             unit = parent.unit
@@ -219,22 +200,43 @@ class Stager:
             self._ledger.units.append(unit)
         unit.newest_ns = max(unit.newest_ns, status.st_mtime_ns)
 
-        leaf = Leaf(source, target, status, path, unit, real_source)
+        facts = File(
+            status.st_mtime_ns,
+            may_be_marker=may_be_marker(source, status),
+            suggests_checkpoint=entry.suggests_checkpoint,
+            is_fresh=entry.is_fresh,
+            is_from_start=real_target in self._from_start,
+        )
+        leaf = Leaf(source, target, status, path, unit, entry, facts)
         self._ledger.leaves[real_target] = leaf
         return leaf
 
-    def _stage_file(self, leaf: Leaf, position: Position, *, follow: bool) -> Iterator[CopyOutcome]:
+    def _accepts(self, leaf: Leaf, status: os.stat_result) -> bool:
+        if status.st_size == leaf.status.st_size == 0:  # at most touched
+            return True
+
+        facts = leaf.facts._replace(change=change_of(leaf.source, leaf.status, status))
+        is_retry = not leaf.entry.capture and is_within(leaf.entry.paths.real_target, self._owed)
+        return may_copy(facts, is_retry=is_retry)
+
+    def _write(self, leaf: Leaf, copy: FileCopy) -> Written | None:
+        if self._ledger.withheld_by(leaf.unit):
+            return None
+        if leaf.unit.is_directory:  # the directory has a temporary name, so the file needs none
+            return copy.stage_at(leaf.path)
+        return copy.stage(leaf.path, self._staging.path_for)
+
+    def _stage_file(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
-        copy = FileCopy(self._run, position, self._files, leaf.source, leaf.target, follow=follow)
-        self._files += 1
+        number = next(self._run.file_numbers)
+        new_copy = partial(FileCopy, self._run, position, number, leaf.source, leaf.target)
 
         position.admit(leaf.status.st_size)
-        if self._ledger.withheld_by(unit):
-            written = None
-        elif unit.is_directory:  # the directory has a temporary name, so the file needs none
-            written = copy.stage_at(leaf.path)
-        else:
-            written = copy.stage(leaf.path, self._staging.path_for)
+        copy = new_copy(follow=unit.is_named, accepts=partial(self._accepts, leaf))
+        written = self._write(leaf, copy)
+        if copy.source_moved_on and leaf.entry.capture:
+            copy = new_copy(follow=unit.is_named, capture=leaf.entry.capture)
+            written = self._write(leaf, copy)
         leaf.staged = written.staged if written else b""
 
         position.wait_for(Step.ENDED)
@@ -244,11 +246,13 @@ class Stager:
             return
 
         if written is None:
-            if copy.source_grew and not is_log(leaf.source):
-                self._ledger.note_growth(leaf.source, leaf.target, unit)
-            else:
+            if copy.source_moved_on:
+                leaf.miss()
+            elif not copy.source_grew or is_log(leaf.source):
                 self._ledger.fail(leaf.source, leaf.target, copy.outcome.error, unit)
-            yield copy.outcome
+                yield copy.outcome
+            elif self._ledger.note_growth(leaf):
+                yield copy.outcome
             return
 
         leaf.written = written
@@ -261,8 +265,13 @@ class Stager:
         unit = leaf.unit
         target = leaf.target
         position.admit(leaf.status.st_size)
+        link = leaf.entry.capture or capture(leaf.source, leaf.status)
+        if link is None or not self._accepts(leaf, link.status):
+            leaf.miss()
+            return
+
+        text = link.content
         try:
-            text = os.readlink(leaf.source)
             if unit.is_directory:
                 os.symlink(text, leaf.path)
                 leaf.staged = leaf.path

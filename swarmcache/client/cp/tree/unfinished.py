@@ -30,9 +30,9 @@ def is_unfinished_copy(directory: bytes, source: bytes) -> bool:
         return False
 
 
-def mark_if_unfinished(ledger: Ledger) -> list[CopyOutcome]:
+def mark_unfinished(ledger: Ledger) -> list[CopyOutcome]:
     """Mark a staged destination that lacks a part of its source. Returns the failure, if any."""
-    if ledger.is_complete or not ledger.units:
+    if not ledger.units:
         return []
 
     unit = ledger.units[0]
@@ -40,16 +40,18 @@ def mark_if_unfinished(ledger: Ledger) -> list[CopyOutcome]:
     if is_new_destination and not unit.lacks and not names_content(unit.source):
         try:
             os.close(os.open(_mark_in(unit.staged, unit.source), CREATE, 0o644))
+            ledger.is_marked = True
         except OSError as error:
             return [ledger.fail(unit.source, unit.target, reason_of(error), unit)]
     return []
 
 
 def unmark(ledger: Ledger) -> None:
-    """Remove the marks from the existing directories that this copy has completed."""
+    """Remove the marks from the directories that this copy has completed."""
     pairs = set(ledger.pairs)
     for directory in ledger.directories.values():
-        if directory.unit is None and (directory.source, directory.target) in pairs:
+        may_have_mark = directory.unit is None or ledger.is_marked
+        if may_have_mark and (directory.source, directory.target) in pairs:
             with suppress(OSError):  # most have no mark
                 os.unlink(_mark_in(directory.target, directory.source))
 

@@ -1,0 +1,60 @@
+"""When ``cp -r`` makes a further pass, and what it reports."""
+
+import pytest
+
+from swarmcache.core.copy_passes import PASSES_MAX, Fate, Passes
+from swarmcache.core.late_entries import Verdict
+
+A, B, LATE = b"/a", b"/b", b"/late"
+
+
+def run(passes, *, listed=(A, B), published=(), has_failed=False, **verdict):
+    passes.begin(set(listed))
+    passes.judge(Verdict(**verdict))
+    passes.end(set(published), has_failed=has_failed)
+    return passes
+
+
+def test_an_undisturbed_or_failed_pass_is_the_last():
+    assert not run(Passes()).goes_on
+    assert not run(Passes(), unfinished={A}, has_failed=True).goes_on
+
+
+@pytest.mark.parametrize("kind", Verdict._fields)
+def test_what_the_job_saves_later_prolongs_nothing(kind):
+    passes = run(Passes(), **{kind: {A}})
+    assert passes.goes_on
+
+    run(passes, listed=(A, B, LATE), unfinished={LATE}, saves={LATE})
+
+    assert not passes.goes_on
+    assert passes.fates() == ({A: Fate.REMOVED} if kind == "removed" else {})
+    assert (passes.from_start, passes.saves) == ({A, B}, {LATE})
+
+
+def test_what_stays_unfinished_is_an_error_after_the_last_pass():
+    passes = Passes()
+
+    goes_on = [run(passes, unfinished={A}, waiting={B}).goes_on for _ in range(PASSES_MAX)]
+
+    assert goes_on == [True] * (PASSES_MAX - 1) + [False]
+    assert passes.errors() == {A, B}
+
+
+@pytest.mark.parametrize("second", [{"listed": [B]}, {"removed": {A}}])
+def test_an_owed_entry_that_is_removed_is_no_error(second):
+    passes = run(run(Passes(), unfinished={A}, waiting={B}), waiting={B}, **second)
+
+    assert (passes.fates(), passes.errors()) == ({A: Fate.REMOVED, B: Fate.WAITING}, set())
+
+
+def test_a_failed_pass_settles_only_what_it_has_published():
+    passes = run(run(Passes(), unfinished={A, B}), published={B}, has_failed=True)
+
+    assert passes.errors() == {A}
+
+
+def test_only_a_save_of_the_start_that_goes_on_keeps_owed_entries_from_their_pass():
+    passes = run(Passes(), unfinished={A}, saves={A, B})
+
+    assert passes.is_worth_a_pass({B}) and not passes.is_worth_a_pass({A})
