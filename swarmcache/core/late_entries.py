@@ -170,10 +170,12 @@ def _overwritten_saves(files: Mapping[bytes, File]) -> set[bytes]:
         rewritten = {path for path in paths if files[path].change is Change.REWRITTEN}
         newest = max(paths, key=lambda path: files[path].mtime_ns)
         last = files[newest]
-        if len(rewritten) > 1 and (last.is_fresh or newest not in rewritten):
+
+        is_temporary = last.is_fresh and last.change is Change.REMOVED
+        has_been_renamed = is_temporary and parent_of(newest) in map(parent_of, rewritten)
+        may_have_begun = last.is_fresh or newest not in rewritten
+        if has_been_renamed or (may_have_begun and len(rewritten) > 1):
             result |= rewritten
-        elif last.is_fresh and last.change is Change.REMOVED:  # as a temporary file is
-            result |= {path for path in rewritten if parent_of(path) == parent_of(newest)}
     return result
 
 

@@ -58,3 +58,17 @@ def test_only_a_save_of_the_start_that_goes_on_keeps_owed_entries_from_their_pas
     passes = run(Passes(), unfinished={A}, saves={A, B})
 
     assert passes.is_worth_a_pass({B}) and not passes.is_worth_a_pass({A})
+
+
+@pytest.mark.parametrize("owed", [A, B])
+def test_any_owed_entry_causes_a_third_pass(owed):
+    passes = run(run(Passes(), unfinished={A, B}), unfinished={owed})
+
+    assert passes.goes_on and passes.errors() == {owed}
+
+
+def test_a_second_pass_settles_all_that_it_has_copied():
+    passes = run(Passes(), saves={A, B}, removed={LATE})
+    assert passes.fates() == {A: Fate.AS_LISTED, B: Fate.AS_LISTED, LATE: Fate.REMOVED}
+
+    assert run(passes, published={LATE}).fates() == {}

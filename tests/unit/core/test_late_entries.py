@@ -212,3 +212,35 @@ def test_a_file_whose_replacement_was_being_written_is_copied_again(name, is_fre
     tree = {"a": model(REWRITTEN, at=1), name: model(REMOVED, is_fresh=is_fresh)}
 
     assert judge(tree).get("unfinished") == expected
+
+
+def test_each_of_several_saves_is_judged():
+    tree = {}
+    for name in "ab":
+        tree |= {f"{name}1": SUGGESTIVE, f"{name}1/x": data(REWRITTEN)}
+        tree |= {f"{name}2": CHECKPOINT, f"{name}2/x": LOST}
+        tree |= {
+            f"{name}{number}/{each}": data(REWRITTEN, at=1) for number in "34" for each in "xy"
+        }
+        tree |= {f"{name}3/z": data(), f"{name}4/z": data(REMOVED, is_fresh=True)}
+        tree |= {f"{name}5/x": data(REWRITTEN, at=1), f"{name}5/z": data(REMOVED, is_fresh=True)}
+
+    verdict = judge(tree)
+
+    saves = ["1", "2", "3/x", "3/y", "4/x", "4/y", "5/x"]
+    assert verdict["saves"].split() == [name + save for name in "ab" for save in saves]
+    assert verdict["removed"] == "a2/x b2/x"
+
+
+@pytest.mark.parametrize("decisive", "ab")
+def test_any_one_missing_file_makes_its_markers_wait(decisive):
+    tree = {"done": marker(), "moved": marker(REWRITTEN, at=1)}
+    for name in "ab":
+        tree[f"{name}/lost"] = LOST._replace(may_be_marker=name != decisive)
+        tree[f"{name}/data"] = data(REWRITTEN, at=5 if name == decisive else 9, is_missed=True)
+
+    assert judge(tree)["waiting"] == "done moved"
+
+
+def test_an_unfinished_checkpoint_stands_for_its_markers():
+    assert "waiting" not in judge({"d": CHECKPOINT, "d/a": REPLACED, "d/done": marker()})
