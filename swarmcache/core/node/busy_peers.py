@@ -55,7 +55,8 @@ class BusyPeers:
 
     def to_bypass(self, fetching: Fetching) -> list[str]:
         """The busy peers whose chunks this download should now read from the file server."""
-        peers = fetching.download.peers if fetching.download is not None else {}
+        assert fetching.download is not None, "peers before space is reserved"
+        peers = fetching.download.peers
         received_s = [self._received_at_s.get(node, -math.inf) for node in peers]
         unserved_s = fetching.queued_at_s - max([fetching.busy_since_s, *received_s])
         is_left_out = unserved_s >= UNRELATED_FACTOR * fetching.unreachable_after_s
@@ -68,7 +69,8 @@ class BusyPeers:
         """Whether the node has had only busy answers for as long as this download waits."""
         waited_s = self._last_answer_s - self._first_answer_s
         download = fetching.download
-        if download is None or waited_s < fetching.unreachable_after_s:
+        assert download is not None, "peers before space is reserved"
+        if waited_s < fetching.unreachable_after_s:
             return False
 
         has_only_holders = all(map(download.availability.is_complete, download.peers))

@@ -118,6 +118,20 @@ def test_a_node_that_the_holder_serves_another_file_just_waits():
     assert not of(ev.AnswerOriginal, node.seen)
 
 
+@pytest.mark.parametrize("serving", [LOWER, HIGHER, None])
+def test_all_busy_holders_are_bypassed_unless_one_of_them_serves_the_node(serving):
+    node = Node()
+    node.offer(FILE, HIGHER)
+    actions = [Node.refuse]
+    if serving:
+        node.add(OTHER, serving)
+        actions.append(receive(OTHER, serving))
+
+    node.spend(12, *actions)
+
+    assert set(node.bypassed()) == (set() if serving else {LOWER.node, HIGHER.node})
+
+
 def test_a_download_from_other_peers_defers_the_lease_by_ten_seconds():
     node = Node()
     node.add(OTHER, HIGHER)
