@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from simulations.model.settings import ClusterSettings
+from simulations.model.settings import USER, ClusterSettings
 from simulations.scenarios.busy_cluster import BusyCluster, busy_cluster
 
 pytestmark = pytest.mark.slow
@@ -81,3 +81,33 @@ def test_a_file_from_a_peer_does_not_wait_for_a_model(holders, latency_s):
 
     assert small.waited_s < 3
     assert result.observed.server_bytes == 0
+
+
+def waits_beside_a_model(model_bytes, user):
+    """The waits of a user's small read and small write, while ``USER`` fetches a cold model."""
+    busy = cluster_of(2, node_rate=10 * GBIT, file_server_rate=2 * GBIT)
+    busy.add_task(busy.nodes[0], busy.add_files(16, model_bytes // 16))
+    read = busy.add_task(busy.nodes[1], busy.add_files(1, 5 * MB), at_s=5, user=user)
+    busy.crowd.copy(busy.nodes[0], 2, user, at_s=5)
+
+    busy.run()
+
+    (write,) = busy.cluster.writers.copied
+    return read.waited_s, write.done_s - write.since_s
+
+
+@pytest.mark.parametrize("model_bytes", [10 * GB, 100 * GB])
+def test_small_work_waits_hardly_longer_for_its_own_users_model_than_for_anothers(model_bytes):
+    own_s = waits_beside_a_model(model_bytes, USER)
+
+    assert own_s == pytest.approx(waits_beside_a_model(model_bytes, "other"), abs=2)
+
+
+def test_equal_tasks_get_their_files_one_after_another():
+    busy = cluster_of(10)
+    tasks = [busy.add_task(node, busy.add_files(1, 20 * MB)) for node in busy.nodes * 10]
+
+    result = busy.run()
+
+    assert min(task.waited_s for task in tasks) < 0.1 * result.last_node_s
+    assert result.median_node_s < 0.6 * result.last_node_s

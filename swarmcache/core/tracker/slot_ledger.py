@@ -1,8 +1,9 @@
 """The slots of one file server: outstanding leases and a fair queue.
 
 A *ticket* is a standing request for slots, by a torrent with unread chunks or by a write. It stays
-queued until it is withdrawn. The queue is round robin over users and FIFO within a user. A *lease*
-is a slot granted to one node until a deadline. ``grants.py`` decides which ticket can be served.
+queued until it is withdrawn. Users take turns, and ``user_queue.py`` orders each user's tickets. A
+*lease* is a slot granted to one node until a deadline. ``grants.py`` decides which ticket can be
+served.
 
 A node returns the lease of a hung transfer, but cannot cancel the requests that it has sent. Up to
 ``slots_max`` such *hung nodes* take no slot, so that they stop no other node. Each further one
@@ -16,10 +17,12 @@ is then granted until enough have ended.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 
 from msgspec import Struct
 
+from swarmcache.core.tracker.user_queue import UserQueue, Work
 from swarmcache.protocol.control import HungMount
 
 # Half of the time that a request waits for its file server, so that it still gets a slot.
@@ -34,6 +37,7 @@ class SlotLease(Struct):
     node: str
     user: str
     until_s: float
+    work: Work
 
 
 class LedgerWatch:
@@ -62,8 +66,7 @@ class SlotLedger:
         self.leases: dict[int, SlotLease] = {}
         self.hung: dict[str, HungMount] = {}  # by node
         self._hung_counted = 0
-        self._tickets: dict[str, dict[bytes, None]] = {}  # by user, oldest first
-        self._users: dict[str, None] = {}  # the round robin, next first
+        self._queues: dict[str, UserQueue] = {}  # by user, in the order of their turns
 
     @property
     def free(self) -> int:
@@ -74,7 +77,7 @@ class SlotLedger:
     @property
     def idle(self) -> bool:
         """Whether there are no leases, tickets or hung nodes."""
-        return not self.leases and not self._tickets and not self.hung
+        return not self.leases and not self._queues and not self.hung
 
     def set_hung(self, node: str, mount: HungMount | None) -> None:
         """Record a node's report of its hung transfers; None if it has none."""
@@ -91,52 +94,101 @@ class SlotLedger:
         leased = sum(lease.node == node for lease in self.leases.values())
         return mount.transfers + leased <= self.slots_max
 
-    def enqueue(self, ticket: bytes, user: str) -> None:
-        """Queue a ticket for ``user``. A ticket that is already queued keeps its place."""
-        tickets = self._tickets.setdefault(user, {})
-        if ticket not in tickets:
-            tickets[ticket] = None
+    def enqueue(
+        self, ticket: bytes, user: str, work: Work = Work.READ, left_bytes: int = 0
+    ) -> None:
+        """Queue a ticket for ``user``, or update how much it has left to read."""
+        if user not in self._queues:
+            self._queues[user] = UserQueue()
+        queue = self._queues[user]
+
+        if ticket not in queue:
             self._watch.queued(ticket)
-        self._users.setdefault(user)
+        queue.put(ticket, work, left_bytes)
 
     def withdraw(self, ticket: bytes, user: str) -> None:
         """Remove a ticket from the queue. Its leases stay."""
-        tickets = self._tickets.get(user, {})
-        if ticket in tickets:
-            del tickets[ticket]
-            self._watch.withdrawn(ticket)
-        if not tickets:
-            self._tickets.pop(user, None)
-            self._users.pop(user, None)
+        queue = self._queues.get(user)
+        if queue is None or ticket not in queue:
+            return
+
+        queue.remove(ticket)
+        self._watch.withdrawn(ticket)
+        if not queue:
+            del self._queues[user]
 
     def waiting(self) -> Iterator[tuple[bytes, str]]:
-        """Yield (ticket, user) in service order: each user's oldest ticket, then each user's second
-        oldest, and so on. A grant changes the order, so start again after one."""
-        queues = [(user, iter(self._tickets[user])) for user in self._users]
-        while queues:
-            for turn in list(queues):
-                user, queue = turn
-                ticket = next(queue, None)
-                if ticket is None:
-                    queues.remove(turn)
-                else:
-                    yield ticket, user
+        """Yield (ticket, user) in service order: each user's first ticket, then each user's second,
+        and so on. A grant changes the order, so start again after one."""
+        rest: deque[tuple[Iterator[bytes], str]] = deque()
+        for user, queue in self._queues.items():
+            tickets = queue.in_order(self._kinds_at_share(user))
+            yield next(tickets), user
+            rest.append((tickets, user))
+
+        while rest:
+            tickets, user = rest.popleft()
+            if (ticket := next(tickets, None)) is not None:
+                yield ticket, user
+                rest.append((tickets, user))
+
+    def _kinds_at_share(self, user: str) -> list[Work]:
+        """Those of a user's waiting scans and writes that have half of the slots already."""
+        waiting = [work for work in (Work.SCAN, Work.WRITE) if self._queues[user].count(work)]
+        return [work for work in waiting if 2 * len(self._leases_of(user, work)) >= self.slots_max]
+
+    def _leases_of(self, user: str, work: Work) -> list[SlotLease]:
+        """A user's leases for one kind of work, oldest first."""
+        return [each for each in self.leases.values() if each.user == user and each.work is work]
+
+    def must_yield(self, lease_id: int) -> bool:
+        """Whether a waiting ticket should get the slot of a scan or write after its time slice.
+
+        Rotating all of a user's writes would make each end with the last. So only the newest of
+        several yields to the user's other writes, which is enough for a small one to pass.
+        """
+        lease = self.leases[lease_id]
+        if any(user != lease.user for user in self._queues):
+            return True
+
+        own = self._queues.get(lease.user)
+        if own is None:
+            return False
+        if len(own) > own.count(lease.work):
+            return True
+
+        *older, newest = self._leases_of(lease.user, lease.work)
+        return bool(older) and lease is newest
 
     def grant(
-        self, lease_id: int, ticket: bytes, node: str, user: str, until_s: float
+        self,
+        lease_id: int,
+        ticket: bytes,
+        node: str,
+        user: str,
+        until_s: float,
+        work: Work = Work.READ,
     ) -> SlotLease:
         """Grant a free slot to ``node`` and move ``user`` to the back of the round robin."""
         assert self.free, "no slot is free"
-        self.adopt(lease_id, ticket, node, user, until_s)
-        if user in self._users:
-            del self._users[user]
-            self._users[user] = None
+        self.adopt(lease_id, ticket, node, user, until_s, work)
+        if user in self._queues:
+            queue = self._queues[user] = self._queues.pop(user)
+            queue.served(work)
         return self.leases[lease_id]
 
-    def adopt(self, lease_id: int, ticket: bytes, node: str, user: str, until_s: float) -> None:
+    def adopt(
+        self,
+        lease_id: int,
+        ticket: bytes,
+        node: str,
+        user: str,
+        until_s: float,
+        work: Work = Work.READ,
+    ) -> None:
         """Add a lease without checking the limit, such as one granted before a restart."""
         assert lease_id not in self.leases, "a lease id was used twice"
-        self.leases[lease_id] = SlotLease(lease_id, ticket, node, user, until_s)
+        self.leases[lease_id] = SlotLease(lease_id, ticket, node, user, until_s, work)
         self._watch.held(ticket)
 
     def release(self, lease_id: int) -> SlotLease | None:
@@ -161,8 +213,9 @@ class SlotLedger:
 
     def check(self) -> None:
         """Assert the invariant."""
-        assert list(self._users.keys() - self._tickets.keys()) == [], "a user without tickets waits"
-        assert self._tickets.keys() == self._users.keys(), "a user with tickets is not queued"
+        for queue in self._queues.values():
+            assert queue, "a user without tickets waits"
+            queue.check()
         for lease_id, lease in self.leases.items():
             assert lease_id == lease.lease_id, "a lease is indexed under the wrong id"
         assert self._hung_counted == sum(map(_counts, self.hung.values())), "hung nodes miscounted"

@@ -147,6 +147,12 @@ class Torrent(Struct):
         return bool((self.unread and not self.deferred) or self.stranded)
 
     @property
+    def left_bytes(self) -> int:
+        """The size of the unread chunks, and of those that the first stranded member lacks."""
+        stranded = next((each.chunks for each in self.stranded.values()), 0)
+        return self.layout.mask_bytes(self.unread | stranded)
+
+    @property
     def wanted(self) -> bool:
         """Whether any member is still downloading."""
         return self.downloading > 0
@@ -428,9 +434,11 @@ class TrackerTorrents:
     def update_ticket(self, torrent: Torrent) -> None:
         """Queue or withdraw the torrent's ticket, depending on whether it has chunks to read."""
         ledger = self._ledger(torrent.file_server)
-        put = ledger.enqueue if torrent.needs_slot else ledger.withdraw
         for user in torrent.users:
-            put(torrent.version_id, user)
+            if torrent.needs_slot:
+                ledger.enqueue(torrent.version_id, user, left_bytes=torrent.left_bytes)
+            else:
+                ledger.withdraw(torrent.version_id, user)
 
     def pause_reading(self, name: str, message: PauseReading) -> Torrent | None:
         """Record whether a member takes leases. Returns None if it is not a member."""

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.core.tracker.user_queue import Work
 from swarmcache.protocol.control import WAITING_MAX, HeldWrite, WantWrite
 
 # Twenty times the duration of a read lease. A switch costs a round trip, and short turns would
@@ -34,6 +35,10 @@ class Write(Struct):
     lease_id: int | None = None
     since_s: float = 0.0
     scan: bool = False  # the slot is for a directory scan, which queues like a write
+
+    @property
+    def work(self) -> Work:
+        return Work.SCAN if self.scan else Work.WRITE
 
 
 class TrackerWrites:
@@ -53,7 +58,7 @@ class TrackerWrites:
             return None
         write = Write(message.write_id, node, message.file_server, message.user, scan=message.scan)
         self._add(write)
-        self._ledger(write.file_server).enqueue(write.write_id, write.user)
+        self._ledger(write.file_server).enqueue(write.write_id, write.user, write.work)
         return write.file_server
 
     def end(self, node: str, write_id: bytes) -> Write | None:
@@ -76,7 +81,7 @@ class TrackerWrites:
     def grant(self, write: Write, lease_id: int, now_s: float, until_s: float) -> None:
         """Grant a free slot to a queued write."""
         ledger = self._ledger(write.file_server)
-        ledger.grant(lease_id, write.write_id, write.node, write.user, until_s)
+        ledger.grant(lease_id, write.write_id, write.node, write.user, until_s, write.work)
         ledger.withdraw(write.write_id, write.user)
         self._enter(write, lease_id, now_s)
 
@@ -91,7 +96,7 @@ class TrackerWrites:
         if write is None and earlier and held.write_id not in self._writes:
             write = Write(held.write_id, node, held.file_server, held.user)
             ledger = self._ledger(write.file_server)
-            ledger.adopt(held.lease_id, write.write_id, node, write.user, until_s)
+            ledger.adopt(held.lease_id, write.write_id, node, write.user, until_s, write.work)
             self._enter(write, held.lease_id, now_s)
         elif write is None or (write.node, write.write_id) != (node, held.write_id):
             return False
@@ -113,7 +118,7 @@ class TrackerWrites:
             for write in self._of(node)
             if write.lease_id is not None
             and now_s >= write.since_s + TURN_S
-            and self._others_wait(write)
+            and self._ledger(write.file_server).must_yield(write.lease_id)
         ]
         return over[:WAITING_MAX]
 
@@ -153,14 +158,6 @@ class TrackerWrites:
 
     def _of(self, node: str) -> list[Write]:
         return list(self._by_node[node].values()) if node in self._by_node else []
-
-    def _others_wait(self, write: Write) -> bool:
-        """Whether any ticket waits, apart from this user's other writes, which gain nothing from
-        starting before this one ends."""
-        return any(
-            user != write.user or ticket not in self._writes
-            for ticket, user in self._ledger(write.file_server).waiting()
-        )
 
     def _enter(self, write: Write, lease_id: int, now_s: float) -> None:
         write.lease_id = lease_id

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.core.tracker.user_queue import Work
 from swarmcache.protocol.control import HungMount
 
 SLOTS = 3
@@ -28,9 +29,9 @@ class Ledger(RuleBasedStateMachine):
         self.out: dict[int, float] = {}
         self.standing: dict[tuple[bytes, str], None] = {}
 
-    @rule(ticket=tickets, user=users)
-    def enqueue(self, ticket: bytes, user: str) -> None:
-        self.ledger.enqueue(ticket, user)
+    @rule(ticket=tickets, user=users, work=st.sampled_from(Work), left_bytes=st.integers(0, 3))
+    def enqueue(self, ticket: bytes, user: str, work: Work, left_bytes: int) -> None:
+        self.ledger.enqueue(ticket, user, work, left_bytes)
         self.standing.setdefault((ticket, user))
 
     @rule(ticket=tickets, user=users)
@@ -124,6 +125,69 @@ def test_tickets_of_one_user_are_fifo() -> None:
     assert [ticket for ticket, _ in ledger.waiting()] == [b"second", b"first", b"third"]
     ledger.withdraw(b"second", "ada")
     assert next(ledger.waiting()) == (b"first", "ada")
+
+
+def test_a_users_turns_alternate_between_the_oldest_ticket_and_the_smallest() -> None:
+    ledger = SlotLedger(1)
+    for ticket, left_bytes in [(b"old", 9), (b"large", 8), (b"small", 2), (b"as small", 2)]:
+        ledger.enqueue(ticket, "ada", left_bytes=left_bytes)
+    assert [ticket for ticket, _ in served(ledger, 4)] == [b"old", b"small"] * 2
+
+    ledger.enqueue(b"old", "ada", left_bytes=7)
+    ledger.enqueue(b"large", "ada", left_bytes=1)
+    assert [ticket for ticket, _ in served(ledger, 2)] == [b"old", b"large"]
+
+
+def kinds_served(slots: int, queued: list[Work], turns: int, *, lasting: bool) -> list[Work]:
+    """The work that one user's turns go to. ``lasting``: scans and writes keep their slots."""
+    ledger, kinds = SlotLedger(slots), []
+    for number, work in enumerate(queued):
+        ledger.enqueue(b"%d" % number, "ada", work, 100 * (work is Work.READ))
+
+    for lease_id in range(turns):
+        ticket, user = next(ledger.waiting())
+        work = queued[int(ticket)]
+        ledger.grant(lease_id, ticket, "node", user, 1.0, work)
+        kinds.append(work)
+        if work is not Work.READ:
+            ledger.withdraw(ticket, user)
+        if work is Work.READ or not lasting:
+            ledger.release(lease_id)
+    return kinds
+
+
+@pytest.mark.parametrize("work", [Work.SCAN, Work.WRITE])
+def test_a_storm_behind_a_read_takes_half_of_the_slots(work: Work) -> None:
+    kinds = kinds_served(8, [Work.READ] + [work] * 50, turns=40, lasting=True)
+
+    assert kinds[1] is work
+    assert kinds.count(work) == 4
+
+
+def test_a_scan_and_a_read_overtake_a_storm_of_writes() -> None:
+    kinds = kinds_served(1, [Work.WRITE] * 50 + [Work.READ, Work.SCAN], turns=6, lasting=False)
+
+    assert set(kinds) == set(Work)
+
+
+@pytest.mark.parametrize(
+    ("user", "work", "yielding"),
+    [
+        ("bob", Work.WRITE, [0, 1, 2]),
+        ("ada", Work.READ, [0, 1, 2]),
+        ("ada", Work.SCAN, [0, 1, 2]),
+        ("ada", Work.WRITE, [2]),
+    ],
+)
+def test_only_the_newest_write_yields_to_its_users_other_writes(user, work, yielding) -> None:
+    ledger = SlotLedger(SLOTS)
+    for lease_id in range(SLOTS):
+        ledger.grant(lease_id, b"%d" % lease_id, "node", "ada", 1.0, Work.WRITE)
+    assert not any(map(ledger.must_yield, ledger.leases))
+
+    ledger.enqueue(b"waits", user, work)
+
+    assert list(filter(ledger.must_yield, ledger.leases)) == yielding
 
 
 def test_no_ticket_starves_under_churn() -> None:
