@@ -49,6 +49,12 @@ def with_other_choices(seed: int, machines_seed: int) -> Plan:
     return replace(plan, settings=replace(plan.settings, seed=machines_seed))
 
 
+@pytest.fixture
+def oldest_ticket_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Grant slots in order of arrival, for a seed that reaches its race between nodes only so."""
+    monkeypatch.setattr("swarmcache.core.tracker.user_queue.UserQueue.served", lambda *_: None)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("what", FOUND)
 def test_a_regression_plan_passes(what: str) -> None:
@@ -56,6 +62,7 @@ def test_a_regression_plan_passes(what: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("oldest_ticket_first")
 def test_an_announcement_from_before_both_downloads_restarted_is_ignored() -> None:
     """Identified by its seed, because it needs 64 faults."""
     bug = PlantedBug(
@@ -83,6 +90,7 @@ def test_a_resumed_node_does_not_take_the_end_of_its_old_session_for_that_of_the
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("oldest_ticket_first")
 def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
     """Identified by its seed, because it depends on the timing of many jobs."""
     bug = PlantedBug(
