@@ -1,7 +1,7 @@
-"""Interrupts the daemon's own reads of a replica while eviction tests whether it is in use.
+"""Interrupts the daemon's own reads of a replica when it is removed, or tested for being in use.
 
 The kernel counts the descriptor of a scrub or recovery like that of a job. Eviction would then
-spare the replica, and treat it as just used.
+spare the replica, and treat it as just used. A removed replica would keep its space.
 """
 
 from __future__ import annotations
@@ -30,20 +30,21 @@ class OwnReads:
         self._changed = threading.Condition()
         self._reading: Counter[VersionId] = Counter()
         self._suspended: Counter[VersionId] = Counter()
+        self._interrupted: set[VersionId] = set()  # until all their reads have stopped
 
     def run(self, version_id: VersionId, read: Callable[[Callable[[], None]], Result]) -> Result:
-        """Call ``read(give_way)``, and call it again if ``suspended`` has interrupted it.
+        """Call ``read(give_way)``, and call it again if it was interrupted.
 
         ``read`` must call ``give_way`` after each piece, and close the replica when that raises.
         """
 
         def give_way() -> None:
-            if version_id in self._suspended:
+            if self._must_stop(version_id):
                 raise _Interrupted
 
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: version_id not in self._suspended)
+                self._changed.wait_for(lambda: not self._must_stop(version_id))
                 self._reading[version_id] += 1
             try:
                 return read(give_way)
@@ -52,7 +53,17 @@ class OwnReads:
             finally:
                 with self._changed:
                     self._reading -= Counter([version_id])
+                    self._interrupted.intersection_update(self._reading)
                     self._changed.notify_all()
+
+    def interrupt(self, version_id: VersionId) -> None:
+        """Make the reads of a removed replica close it. Does not wait for them."""
+        with self._changed:
+            if version_id in self._reading:
+                self._interrupted.add(version_id)
+
+    def _must_stop(self, version_id: VersionId) -> bool:
+        return version_id in self._suspended or version_id in self._interrupted
 
     @contextmanager
     def suspended(self, version_ids: Sequence[VersionId]) -> Iterator[None]:

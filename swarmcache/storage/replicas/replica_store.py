@@ -136,6 +136,7 @@ class ReplicaStore:
         self.sources.uncache(replica.version_id)
         self.index.delete(replica.version_id)
         del self._half_dropped[replica.version_id]
+        self.own_reads.interrupt(replica.version_id)
 
     def drop_if_there(self, version_id: VersionId) -> None:
         """Remove a replica and all links to it. Raises LocalError."""

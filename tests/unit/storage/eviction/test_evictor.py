@@ -522,6 +522,13 @@ def test_a_copy_that_is_being_scrubbed_is_evicted_like_any_other(three):
     assert scrub.result() is None
 
 
+def test_removing_a_copy_interrupts_its_scrub(three):
+    cache, versions = three
+    version_id = versions[0].version_id
+
+    assert cache.checks.verify(version_id, lambda _: cache.remove(version_id)) is None
+
+
 def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeypatch):
     versions = [numbered(number, 10)[0] for number in range(6)]
     with closing(open_cache(root)) as cache:
