@@ -57,9 +57,17 @@ class _Request:
         self, client: Client, source: Source, wait_s: float | None, *, progress: bool
     ) -> None:
         self._pid = os.getpid()
+        self.cancellable = client.connections.cancellable
         self.connection: Connection = client.connections.connect()
         try:
-            line = get_line(source.real_path, wait_s, hold=_HOLD, progress=progress, stream=True)
+            line = get_line(
+                source.real_path,
+                wait_s,
+                hold=_HOLD,
+                progress=progress,
+                stream=True,
+                cancellable=self.cancellable,
+            )
             self.connection.send(line, source.fd)
         except BaseException:
             self.connection.close()
@@ -212,9 +220,7 @@ class FileStream:
         with suppress(*_FAILURES):
             source = open_source(name)
             try:
-                wait_s = time_left_s(end_s)
-                self._current = request = _Request(self._client, source, wait_s, progress=True)
-                reply = self._await_reply(request.connection, wait_s)
+                reply = self._ask(source, end_s)
                 self._refused = reply.get("answer") == "original"
                 if (answer := held_copy(name, source, reply)) is not None:
                     return answer
@@ -223,6 +229,31 @@ class FileStream:
         check_cancelled()
         self._release_current()
         return None
+
+    def _ask(self, source: Source, end_s: float | None) -> dict[str, Any]:
+        """Send the request for the current file, and return its final reply."""
+        wait_s = time_left_s(end_s)
+        self._current = request = _Request(self._client, source, wait_s, progress=True)
+        try:
+            reply = self._await_reply(request.connection, wait_s)
+        except DaemonUnavailable:
+            request.connection.detach()
+            raise
+
+        is_refused = reply.get("answer") == "failed" and reply.get("busy") is not True
+        if not (is_refused and request.cancellable):
+            return reply
+
+        # A daemon up to 0.9.0, which has refused the early requests too.
+        self._client.connections.cancellable = False
+        self._release_current()
+        self._release_coming()
+        early = _Request(self._client, source, None, progress=False)
+        try:
+            self._request_coming()
+            return self._ask(source, end_s)
+        finally:
+            early.release()
 
     def _await_reply(self, connection: Connection, wait_s: float | None) -> dict[str, Any]:
         """The final reply, which is empty after ``interrupt``."""

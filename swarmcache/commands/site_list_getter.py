@@ -46,7 +46,9 @@ def get(socket_path: bytes, path: bytes, max_stale_s: float, *, was_on_server: b
     if was_on_server and not is_on_server:
         return Update(problem=UNREADABLE, reason=NOT_MOUNTED)
 
-    request = Request(Connections(socket_path), [path], on_progress=_print_progress)
+    connections = Connections(socket_path)
+    connections.cancellable = False
+    request = Request(connections, [path], on_progress=_print_progress)
     (answer,) = get_answers(request.replace(options=DirectoryOptions(max_stale_s)))
     if not answer.usable:
         return Update(problem=UNREADABLE, reason=_printable(answer.reason))

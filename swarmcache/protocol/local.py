@@ -66,6 +66,9 @@ class Get(Request, tag="get"):
     this timeout. ``hold``: protect the copy until the connection closes or a ``Release`` with this
     client-chosen number arrives. ``tree``: the real path of a directory that is cached as a whole,
     and so on one disk. ``stream``: this request does not protect the copy for ``cache.min_age``.
+
+    ``cancellable``: closing the connection cancels the download, unless ``wait_s`` has passed or
+    ``Detach`` came first. Daemons up to 0.9.0 refuse it.
     """
 
     path: Path
@@ -74,6 +77,12 @@ class Get(Request, tag="get"):
     hold: Annotated[int, Meta(ge=0)] | None = None
     tree: Path | None = None
     stream: bool | msgspec.UnsetType = msgspec.UNSET
+    cancellable: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_probe(self) -> bool:
+        """Whether it only tries to hold a copy. After a miss, its client sends a plain ``Get``."""
+        return self.hold is not None and self.wait_s == 0 and self.stream is not True
 
     @property
     def descriptor_count(self) -> int:
@@ -85,7 +94,7 @@ class LookUp(Request, tag="look_up"):
 
     ``fetch``: first fetch the tiny files that peers have, for at most ``wait_s``. ``tree``: as for
     ``Get``. ``group``: also fetch what can be grouped, from peers or the file server, and send
-    ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it.
+    ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it. ``cancellable``: as for ``Get``.
     """
 
     count: Annotated[int, Meta(ge=1, le=LOOK_UP_MAX)]
@@ -93,6 +102,7 @@ class LookUp(Request, tag="look_up"):
     wait_s: Annotated[float, Meta(ge=0)] | None = None
     tree: Path | None = None
     group: bool | msgspec.UnsetType = msgspec.UNSET
+    cancellable: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def descriptor_count(self) -> int:
@@ -114,6 +124,10 @@ class Release(Request, tag="release"):
     """End one hold of this connection. It has no reply, so releasing never blocks."""
 
     hold: int
+
+
+class Detach(Request, tag="detach"):
+    """The client falls back, so the request in progress is no longer ``cancellable``. No reply."""
 
 
 class FellBack(Request, tag="fell_back"):
@@ -719,7 +733,7 @@ class Failed(Struct, tag_field="answer", tag="failed", omit_defaults=True):
 # ``About...`` groups the requests by subject, and ``Of...`` the replies. ``AboutFile`` is a reply.
 AboutViews = ResetView | LinkIntoView
 AboutCache = Ls | Rm | Pin | Unpin | Verify | AboutViews
-AboutFiles = Get | HoldDirectory | LookUp | Release | FellBack | CheckMounts | StatusOf
+AboutFiles = Get | HoldDirectory | LookUp | Release | Detach | FellBack | CheckMounts | StatusOf
 AboutPlaces = LocationsOf | PackLocationsOf | CopyPathOf | DirectoryPathOf | RoomFor
 AboutWriting = WriteSlot | SlotHeard | OfferReplica | OfferReplicas
 AboutNodes = ReplicasOn | ForgetOn
@@ -801,7 +815,8 @@ def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> D
 
 
 def encode_request(
-    request: AboutCache
+    request: Detach
+    | AboutCache
     | AboutExtraction
     | AboutPlaces
     | AboutNodes

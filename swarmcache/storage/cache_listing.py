@@ -90,12 +90,7 @@ class CacheListing:
         user is charged for; None lists everything.
         """
         name = self.owner_of(path)
-        below = path
-        if name is not None:
-            # Strip <cache.dir>/<user> to get the path of the source.
-            below = b"/" + path[len(self._root) + 1 :].partition(b"/")[2]
-        elif path == self._root:
-            below = b"/"
+        below = self.source_path(path)
 
         if user is not None:
             if name not in (None, user.name):
@@ -103,6 +98,12 @@ class CacheListing:
             name = user.name
         for page in self._index.entries(below, name=name, uid=user.uid if user else None):
             yield [self._current(entry) for entry in page]
+
+    def source_path(self, path: bytes) -> bytes:
+        """The path without ``<cache.dir>/<user>``. One outside the cache stays as it is."""
+        if self.owner_of(path) is not None:
+            return b"/" + path[len(self._root) + 1 :].partition(b"/")[2]
+        return b"/" if path == self._root else path
 
     def owner_of(self, path: bytes) -> str | None:
         """The name of the user whose directory contains the path; None outside the cache."""

@@ -18,6 +18,7 @@ from swarmcache.protocol.local import (
     AnyRequest,
     Cached,
     CheckMounts,
+    Detach,
     Failed,
     FellBack,
     Found,
@@ -134,7 +135,7 @@ class ScriptedDaemon:
         self, connection: socket.socket, number: int, line: bytes, descriptors: list[int]
     ) -> bool:
         request = decode_request(line)
-        if isinstance(request, CheckMounts):
+        if isinstance(request, CheckMounts | Detach):
             return True
         if isinstance(request, FellBack):
             self.fallbacks.update(request.counts)

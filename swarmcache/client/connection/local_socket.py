@@ -150,6 +150,13 @@ class Connection:
         with suppress(OSError):  # the daemon closed it first
             self._socket.shutdown(SHUT_RDWR)
 
+    def detach(self) -> None:
+        """Let the download of the request continue after the close. Never waits or fails."""
+        try:
+            self.send_what_fits(b'{"op":"detach"}\n')
+        except OSError:  # it is closed already
+            return
+
     def alive(self) -> bool:
         """Whether the connection is open and has no unexpected data."""
         try:
@@ -233,13 +240,15 @@ class Connections:
 
     ``socket_path``, ``config_file``: see ``connect``. A forked child starts with an empty pool,
     because the inherited connections are its parent's. ``knows_groups``: the daemon has not refused
-    a lookup with ``group``.
+    a lookup with ``group``. ``cancellable``: requests say so; see ``Get``. It is cleared for
+    downloads that are to outlive this process, and once the daemon has refused it.
     """
 
     def __init__(self, socket_path: bytes | None = None, config_file: bytes | None = None) -> None:
         self._socket_path = socket_path
         self._config_file = config_file
         self.knows_groups = True
+        self.cancellable = True
         self._idle: list[Connection] = []
         self._pid = os.getpid()
 

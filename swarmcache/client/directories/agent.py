@@ -86,6 +86,7 @@ class Agent:
         self._unfinished: dict[bytes, Pack] = {}
         self._large: dict[bytes, Progress] = {}
         self._large_done: set[bytes] = set()
+        self._exchanges: set[Exchanges] = set()  # of the running ``GetFiles``
         self._inbox: memoryview | None = None
         self._closed = False
 
@@ -119,6 +120,11 @@ class Agent:
                 elif task in self._leases:
                     self._leases[task] = until_s
             self._changed.notify_all()
+
+    def detach(self) -> None:
+        """Let the downloads of large files continue after ``close``."""
+        for exchanges in list(self._exchanges):
+            exchanges.detach()
 
     def close(self) -> None:
         """Make all tasks end before their next operation."""
@@ -265,9 +271,11 @@ class Agent:
         trees = dict.fromkeys(paths, self._root.path)
         exchanges = Exchanges(self._connections, paths, None, on_progress, trees)
         exchanges.use_full_batches()
-        with closing(exchanges):
+        self._exchanges.add(exchanges)
+        try:
             for entry, answer in zip(entries, exchanges.run(), strict=True):
                 if not answer.cached:
+                    exchanges.detach()
                     kind = self._cause_of_failure(entry)
                     reason = f"{os.fsdecode(entry.name)!r} in it: {answer.reason}"
                     raise kind(reason, reason_code=answer.reason_code)
@@ -277,6 +285,9 @@ class Agent:
                 self._large_done.add(entry.name)
                 if isinstance(answer, NewCopy) and entry.source:
                     self.new_elsewhere.append(answer)
+        finally:
+            self._exchanges.remove(exchanges)
+            exchanges.close()
 
     def _cause_of_failure(self, entry: Entry) -> type[SourceChanged | SourceFailed]:
         """Examine a file that was not cached, to tell whether it has changed since the scan."""

@@ -173,8 +173,13 @@ class Session:
                 wait = False
         except Exception as error:
             self._end = error
-        if self._end is not None and self._agent is not None:
-            self._agent.close()
+        if self._end is None or self._agent is None:
+            return
+
+        # Any other exception is the caller's, from its progress callback.
+        if isinstance(self._end, tuple | DaemonUnavailable | BadMessage):
+            self._agent.detach()
+        self._agent.close()
 
     def _handle(self, message: FromDaemon, payload: bytes) -> None:
         if isinstance(message, Done | Fallback):

@@ -178,8 +178,16 @@ class Exchanges:
         """Skip the small first batch, for a caller that needs no answer early."""
         self._backlog.adapt(scarce=False)
 
+    def detach(self) -> None:
+        """Let the downloads in flight continue after ``close``. Thread-safe."""
+        for request in self._unanswered():
+            if (connection := request.connection) is not None and request.cancellable:
+                connection.detach()
+
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
+        if self._wait_s() == 0:
+            self.detach()
         for request in self._unanswered():  # not ``_forget``: a signal may have interrupted it
             if request.connection is not None:
                 request.connection.close()
@@ -260,7 +268,10 @@ class Exchanges:
             # arrived since then were on time, so poll again.
             self._poll(0.0)
             for request, fault in self._timed_out():
-                self._forget(request).close()
+                connection = self._forget(request)
+                if request.cancellable:
+                    connection.detach()
+                connection.close()
                 self._give_up(request.files if isinstance(request, LookUp) else [request], fault)
 
     def _poll(self, wait_s: float) -> None:
@@ -375,8 +386,15 @@ class Exchanges:
     def _look_up(self, look_up: LookUp) -> None:
         """Send a batch of open files to the daemon."""
         look_up.group = self._connections.knows_groups and not self._stream
+        look_up.cancellable = self._connections.cancellable
         tree = self._trees.get(look_up.files[0].asked)
-        line = look_up_line(len(look_up.files), self._wait_s(), tree, group=look_up.group)
+        line = look_up_line(
+            len(look_up.files),
+            self._wait_s(),
+            tree,
+            group=look_up.group,
+            cancellable=look_up.cancellable,
+        )
         fds = [exchange.source.fd for exchange in look_up.files]
         try:
             look_up.connection, _ = self._connections.send(line, *fds)
@@ -403,7 +421,10 @@ class Exchanges:
             return
         except DaemonRefused:
             self._forget(look_up).close()
-            if look_up.group:  # a daemon up to 0.3.0
+            if look_up.cancellable:  # a daemon up to 0.9.0
+                self._connections.cancellable = False
+                self._look_up(look_up)
+            elif look_up.group:  # a daemon up to 0.3.0
                 self._connections.knows_groups = False
                 self._look_up(look_up)
             else:
@@ -484,8 +505,15 @@ class Exchanges:
         if self._fault:
             self._give_up([exchange], self._fault)
             return
+        exchange.cancellable = self._connections.cancellable
         tree = self._trees.get(exchange.asked)
-        line = get_line(exchange.source.real_path, self._wait_s(), tree, stream=self._stream)
+        line = get_line(
+            exchange.source.real_path,
+            self._wait_s(),
+            tree,
+            stream=self._stream,
+            cancellable=exchange.cancellable,
+        )
         try:
             exchange.connection, exchange.reused = self._connections.send(line, exchange.source.fd)
         except NoDescriptor as error:
@@ -552,7 +580,12 @@ class Exchanges:
                 self._give_up([exchange], error)
         except DaemonRefused as error:
             self._forget(exchange).close()
-            self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
+            if exchange.cancellable:  # a daemon up to 0.9.0
+                self._connections.cancellable = False
+                exchange.attempts -= 1
+                self._ask(exchange)
+            else:
+                self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
         except (BadMessage, KeyError, TypeError, ValueError) as error:
             self._forget(exchange).close()
             reason = f"the daemon sent an invalid reply: {error}"

@@ -31,6 +31,7 @@ class Exchange:
     __slots__ = (
         "asked",
         "attempts",
+        "cancellable",
         "connection",
         "index",
         "progress",
@@ -44,6 +45,7 @@ class Exchange:
         self.asked = asked
         self.source = source
         self.attempts = 0
+        self.cancellable = False
         self.connection: Connection | None = None
         self.progress: Progress | None = None
         self.reused = False
@@ -106,12 +108,13 @@ class LookUp:
     ``group``: the daemon may fetch the missing files as one group.
     """
 
-    __slots__ = ("connection", "files", "group", "silent_at_s")
+    __slots__ = ("cancellable", "connection", "files", "group", "silent_at_s")
 
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
         self.connection: Connection | None = None
         self.group = False
+        self.cancellable = False
         self.silent_at_s = 0.0
 
     def read(self, reports: list[Progress] | None) -> Found | None:
@@ -162,6 +165,7 @@ def get_line(
     hold: int | None = None,
     progress: bool = True,
     stream: bool = False,
+    cancellable: bool = False,
 ) -> bytes:
     """Encode a ``Get`` request."""
     more = _wait(wait_s)
@@ -171,6 +175,8 @@ def get_line(
         more += b',"hold":%d' % hold
     if stream:
         more += b',"stream":true'
+    if cancellable:
+        more += b',"cancellable":true'
     if progress:
         more += b',"progress":true'
     path = b2a_base64(real_path, newline=False)
@@ -178,12 +184,19 @@ def get_line(
 
 
 def look_up_line(
-    count: int, wait_s: float | None, tree: bytes | None, *, group: bool = False
+    count: int,
+    wait_s: float | None,
+    tree: bytes | None,
+    *,
+    group: bool = False,
+    cancellable: bool = False,
 ) -> bytes:
     """Encode a ``LookUp`` request that also fetches missing files."""
     more = _wait(wait_s) + (b',"group":true' if group else b"")
     if tree is not None:
         more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
+    if cancellable:
+        more += b',"cancellable":true'
     return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
 
 

@@ -123,8 +123,10 @@ def forget(
     """Remove files from the caches of all nodes.
 
     Removes the copies of the files at or below PATH that have been unused for the time in
-    --unused-for. If you give that option, you may omit PATH to cover all files. The originals and
-    downloads in progress are not affected. Only root and the user who runs the daemon may call it.
+    --unused-for. If you give that option, you may omit PATH to cover all files. The originals are
+    not affected. Only root and the user who runs the daemon may call it.
+
+    Downloads that no client waits for are ended too, unless you give --unused-for above 0.
 
     A copy that is in use is kept and named on stderr; "swarmcache rm" on its node can remove it. A
     copy also counts as in use while its daemon sends it to a peer, or syncs it to disk after a

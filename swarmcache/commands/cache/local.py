@@ -134,7 +134,9 @@ def rm(
     can keep reading it.
 
     Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
-    only when that job ends. --force overrides both. Files being downloaded are always kept.
+    only when that job ends. --force overrides both.
+
+    A download is ended and its space is freed, unless a client still waits for it.
 
     Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
     named on stderr, and the others were removed.

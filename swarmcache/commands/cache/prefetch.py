@@ -117,6 +117,7 @@ def prefetch(
     if len(names or []) > PREFETCH_NODES_MAX or sum(map(len, names or [])) > NAMES_MAX_BYTES:
         raise typer.BadParameter("too many node names", param_hint="--node")
     with referring_to_nodes(config_file), Client(socket, config_file) as client:
+        client.connections.cancellable = False
         code = run_prefetch(
             client,
             list(map(os.fsencode, files)),

@@ -104,6 +104,13 @@ class BatchedFiles:
             self._downloads.begin_unrequested(wanted, True, now_s, effects)
         self._leave_batches(now_s, effects)
 
+    def cancel(self, request: int, now_s: float, effects: list[NodeEffect]) -> None:
+        """End a batch and its groups. Files that others have requested become single downloads."""
+        for version_id in self.batches.cancel(request, now_s, effects):
+            if self._wanted[version_id].phase is not Phase.PUBLISHING:
+                self._downloads.abandon(version_id, "the request was cancelled", now_s, effects)
+        self._leave_batches(now_s, effects)
+
     def tracker_lost(self, now_s: float, effects: list[NodeEffect]) -> None:
         self.batches.tracker_lost(now_s, effects)
         self._leave_batches(now_s, effects)

@@ -64,7 +64,8 @@ BatchEvent = FilesArrived | FilesCorrupt | HolderBusy | HolderFailed | FilesNotK
 @dataclass(slots=True)
 class Batch:
     """One client request. ``query``: the id of the pending tracker query; if None, the next is sent
-    at ``ask_at_s``. ``avoided``: holders that have failed. ``groups``: those being downloaded."""
+    at ``ask_at_s``. ``avoided``: holders that have failed. ``groups``: those being downloaded.
+    ``has_client``: its client still waits."""
 
     wanted: FilesWanted
     answer: AnswerFiles
@@ -77,6 +78,7 @@ class Batch:
     in_flight: dict[int, dict[VersionId, FileVersion]] = field(default_factory=dict)
     avoided: set[str] = field(default_factory=set)
     groups: set[VersionId] = field(default_factory=set)
+    has_client: bool = True
 
     @property
     def request(self) -> int:
@@ -196,6 +198,24 @@ class Batches:
                 batch.open |= files
                 batch.avoided.add(event.node)
         self._advance(batch, now_s, effects)
+
+    def client_left(self, request: int) -> None:
+        """Note that a batch continues without its client. Any other request is ignored."""
+        if request in self._batches:
+            self._batches[request].has_client = False
+
+    def has_client(self, group_id: VersionId) -> bool:
+        """Whether a client waits for the batch of this group."""
+        return self._groups[group_id].has_client
+
+    def cancel(self, request: int, now_s: float, effects: list[NodeEffect]) -> list[VersionId]:
+        """Make a batch ask for no more files. Returns its groups, which the caller ends."""
+        batch = self._batches.get(request)
+        if batch is None:
+            return []
+        batch.until_s = now_s
+        self._advance(batch, now_s, effects)
+        return sorted(batch.groups)
 
     def tracker_lost(self, now_s: float, effects: list[NodeEffect]) -> None:
         """Drop the open files of all batches. Requests in flight continue."""

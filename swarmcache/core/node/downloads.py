@@ -31,6 +31,7 @@ from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
 
 DOWNLOADS_MAX = 4096  # half of this per user, since downloads outlive their clients
+NODE = ""  # in place of a user: the claim of a repair
 
 
 class Downloads:
@@ -85,10 +86,14 @@ class Downloads:
                 return
             fetching = self._begin_fetching(event, event.can_read, now_s, effects)
             fetching.needs_client = event.needs_client
-        elif event.user not in fetching.users or (event.can_read and not fetching.can_read):
+        elif _changes_join(event, fetching):
+            fetching.ends_at_s = None
             fetching.users[event.user] = None
             fetching.can_read = fetching.can_read or event.can_read
             self.join_again(version_id, effects)  # or else once it has space
+
+        if event.claims:
+            fetching.claims[event.user] += 1
         fetching.requests[event.request] = now_s
         self._requests[event.request] = version_id
         self._session.schedule_heartbeat(now_s)
@@ -105,6 +110,7 @@ class Downloads:
         """Repair a copy from peers. At the download limit, leave that to the next request."""
         if event.version.version_id not in self.wanted and len(self.wanted) < DOWNLOADS_MAX:
             self.begin_unrequested(event, False, now_s, effects)
+            self.wanted[event.version.version_id].claims[NODE] += 1
 
     def begin_unrequested(
         self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]
@@ -338,15 +344,20 @@ class Downloads:
             del self._requests[request]
             effects.append(ev.AnswerCached(request, version_id))
 
-    def request_gone(self, event: ev.RequestGone, now_s: float, effects: list[NodeEffect]) -> None:
-        if (version_id := self._requests.pop(event.request, None)) is None:
-            return
+    def withdraw(self, request: int, now_s: float) -> Fetching | None:
+        """End a request without a reply. Returns the download that it waited for, if any."""
+        if (version_id := self._requests.pop(request, None)) is None:
+            return None
         fetching = self.wanted[version_id]
-        del fetching.requests[event.request]
+        del fetching.requests[request]
+        self._arm(version_id, now_s)
+        return fetching
+
+    def request_gone(self, event: ev.RequestGone, now_s: float, effects: list[NodeEffect]) -> None:
+        if (fetching := self.withdraw(event.request, now_s)) is None:
+            return
         if event.cancel and not fetching.requests and fetching.phase is not Phase.PUBLISHING:
-            self.abandon(version_id, "the request was cancelled", now_s, effects)
-        else:
-            self._arm(version_id, now_s)
+            self.abandon(fetching.version.version_id, "the request was cancelled", now_s, effects)
 
     def abandon(
         self,
@@ -491,3 +502,9 @@ class Downloads:
             for request in fetching.requests:
                 assert self._requests[request] == version_id, "a request would be answered twice"
             fetching.check()
+
+
+def _changes_join(event: ev.FileWanted, fetching: Fetching) -> bool:
+    """Whether a request revives a download, or brings it a new user or its first source."""
+    brings_source = event.can_read and not fetching.can_read
+    return fetching.ends_at_s is not None or event.user not in fetching.users or brings_source

@@ -43,6 +43,7 @@ class FileWanted(Struct):
     descriptor of the source. ``stall_factor`` lengthens the timeout of a new download.
     ``needs_client``: only a waiting client can read the source, as with a pack.
     ``is_counted``: it is a request in the statistics, which those of the site list are not.
+    ``claims``: the download is to continue after this request, unless that is cancelled.
     """
 
     request: int
@@ -54,6 +55,7 @@ class FileWanted(Struct):
     stall_factor: int = 1
     needs_client: bool = False
     is_counted: bool = True
+    claims: bool = True
 
 
 class RequestGone(Struct):
@@ -64,6 +66,20 @@ class RequestGone(Struct):
 
     request: int
     cancel: bool = False
+
+
+class RequestCancelled(Struct):
+    """The client of a ``FileWanted`` or ``FilesWanted`` was interrupted or killed."""
+
+    request: int
+    user: str
+
+
+class DownloadRemoved(Struct):
+    """``rm`` or ``forget`` names a download. ``user``: whose claims it removes; None for all."""
+
+    version_id: VersionId
+    user: str | None
 
 
 class ScanWanted(Struct):
@@ -536,6 +552,8 @@ class KeysChanged(Struct):
 ClientEvent: TypeAlias = (
     FileWanted
     | RequestGone
+    | RequestCancelled
+    | DownloadRemoved
     | WriteWanted
     | WriterAnswered
     | FallbacksCounted

@@ -7,8 +7,8 @@ timeout is much longer while the local disk works on the file, and each step of 
 progress. Waiting for the file server is no stall, because the original is on that server too: only
 ``FILE_SERVER_WAIT_S`` limits it. The same limit applies while the download is *queued*: its peers
 answer that they are busy, or it waits for one of the node's streams. A download without requests
-continues as long as it makes progress or is queued. A group has no requests of its own, and is
-abandoned when one would time out.
+continues as long as it makes progress or is queued, unless it is cancelled (``cancellations.py``).
+A group has no requests of its own, and is abandoned when one would time out.
 
 Invariant: ``due_s`` is never later than the next timeout of a request or of the download; requests
 are in order of arrival.
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -85,6 +86,8 @@ class Fetching:
     ``queued_at_s``: when it was last known to be queued. ``waits_for_stream``: other downloads have
     all streams. ``busy_since_s``: since when it has had busy answers without a gap. ``bypasses``:
     all ``reported`` peers are merely busy. ``slice_began_s``: see ``stream_rotation.py``.
+
+    ``claims``: by user; see ``cancellations.py``. ``ends_at_s``: set while it is cancelled.
     """
 
     version: FileVersion
@@ -115,6 +118,8 @@ class Fetching:
     bypasses: bool = False
     slice_began_s: float = -math.inf
     requests: dict[int, float] = field(default_factory=dict)
+    claims: Counter[str] = field(default_factory=Counter)
+    ends_at_s: float | None = None
 
     @property
     def user(self) -> str:
@@ -232,6 +237,8 @@ class Fetching:
             reading=self.reading,
             needs_client=self.needs_client,
             requests=requests,
+            claims=self.claims,
+            ends_at_s=self.ends_at_s,
         )
 
     # --- time -----------------------------------------------------------------------------------
@@ -297,11 +304,14 @@ class Fetching:
         """Assert the invariant."""
         since_s = list(self.requests.values())
         assert since_s == sorted(since_s), "requests are out of order"
+        assert self.ends_at_s is None or not self.requests, "a cancelled download has a request"
         if self.download is not None:
             self.download.check()
 
     def _abandon_at_s(self) -> float:
         """When the download ends if it has no requests and makes no progress."""
+        if self.ends_at_s is not None and self.phase is not Phase.PUBLISHING:
+            return self.ends_at_s
         if isinstance(self.version, Group):
             return self._deadline_s(self.progress_at_s)
         # Without its client it would fail every lease, and the tracker's backoff would then delay

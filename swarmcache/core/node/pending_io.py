@@ -43,6 +43,10 @@ class PendingIO:
         else:
             effects.append(DropPartial(version_id, keep))
 
+    def is_ending(self, version_id: VersionId) -> bool:
+        """Whether a ``DropPartial`` waits for pending I/O."""
+        return version_id in self._ending
+
     def check(self) -> None:
         """Assert the invariant."""
         for version_id in self._ending:

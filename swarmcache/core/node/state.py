@@ -18,6 +18,7 @@ from swarmcache.chunks import mask_from_bytes, mask_to_bytes
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.batches import BatchEvent
+from swarmcache.core.node.cancellations import Cancellations
 from swarmcache.core.node.disk_events import DiskEvents
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
@@ -102,6 +103,7 @@ class NodeState:
         self.batched_files: BatchedFiles = BatchedFiles(
             self._downloads, self.session, self.torrents, self.leases
         )
+        self.cancellations = Cancellations(self._downloads, self.batched_files)
         parts = (self._downloads, self.batched_files, self.session, self.torrents)
         self._reads = LeasedReads(self.leases, *parts, self._writes)
         self._disk_events = DiskEvents(
@@ -200,6 +202,10 @@ class NodeState:
         """All file versions that are wanted and not complete."""
         return self._fetching.values()
 
+    def is_ending(self, version_id: VersionId) -> bool:
+        """Whether a download has ended, but its I/O has not."""
+        return self._downloads.pending_io.is_ending(version_id)
+
     # --- local clients --------------------------------------------------------------------------
 
     def _handle_client(
@@ -213,9 +219,14 @@ class NodeState:
                 self.batched_files.want(event, now_s, effects)
             case ev.RequestGone():
                 self._downloads.request_gone(event, now_s, effects)
+                self.batched_files.batches.client_left(event.request)
                 self._queries.gone(event.request)
                 self._writes.gone(event.request, effects)
                 self._reads.report_hung(now_s, effects)
+            case ev.RequestCancelled():
+                self.cancellations.cancel(event, now_s, effects)
+            case ev.DownloadRemoved():
+                self.cancellations.remove(event, now_s, effects)
             case ev.StatusWanted():
                 self._queries.want_status(event, effects)
             case ev.HoldersWanted():

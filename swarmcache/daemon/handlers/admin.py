@@ -17,6 +17,8 @@ from swarmcache.base.ids import VersionId
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
+from swarmcache.daemon.stored.unfinished import UnfinishedFiles
+from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Forgotten, Surveyed
 from swarmcache.errors import BadMessage, LocalError
 from swarmcache.net.admin_calls import NodeReply, Query, ask_each, remote_pages
@@ -49,7 +51,8 @@ Page: TypeAlias = list[Surveyed] | Forgotten
 class AdminHandler:
     """Handles the local request and serves the ``admin`` RPC."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, transfers: FileTransfers) -> None:
+        self._transfers = transfers
         self._context = context
         context.rpc.serve("admin", decode_from_admin, self._serve)
 
@@ -92,6 +95,12 @@ class AdminHandler:
     async def _own_pages(self, query: Query) -> AsyncIterator[Page]:
         """List or remove this node's matching replicas, a page at a time. Raises LocalError."""
         cache, matches = self._context.cache, PathMatcher(query.paths).matches
+        if isinstance(query, ForgetReplicas):
+            force = query.force is True
+            unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=force)
+            if files := await unfinished.remove(matches, None, query.unused_s):
+                yield Forgotten(len(files), sum(file.size_bytes for file in files), [])
+
         pages: Iterator[Page] = (
             cache.forget(matches, query.unused_s, force=query.force is True)
             if isinstance(query, ForgetReplicas)

@@ -26,6 +26,7 @@ from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.files import Verifier
 from swarmcache.daemon.stored.interface import FETCHED, GONE, Outcomes, Stored
 from swarmcache.daemon.stored.selection import Selection
+from swarmcache.daemon.stored.unfinished import UnfinishedFiles
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import User
@@ -74,16 +75,26 @@ class CacheHandler:
         cancel_on_disconnect(connection)
         limiter = self._verify_limiter if isinstance(request, Verify) else self._limiter
         access = ReadAccess(self._context, connection)
+        unfinished = self._unfinished_for(request)
         self._requests[uid] += 1
         try:
             async with limiter.admit(uid):
                 async for path in self._paths(request, connection.user, access):
-                    found = await self._apply(connection, request, path, access)
+                    found = await _remove_unfinished(connection, unfinished, path)
+                    found |= await self._apply(connection, request, path, access)
                     # After ``verify``, a corrupt file is already being fetched again.
                     if request.paths and not (found and isinstance(request, Verify)):
                         connection.send(*self._not_cached(path, connection.user, found=found))
         finally:
             self._requests[uid] -= 1
+
+    def _unfinished_for(self, request: AboutCache) -> UnfinishedFiles | None:
+        """The unfinished files, if the request removes them. A client's own clean-up does not."""
+        if not isinstance(request, Rm):
+            return None
+        if request.spare_held or request.denied or isinstance(request.inodes, list):
+            return None
+        return UnfinishedFiles(self._context, self._transfers, even_pinned=request.force)
 
     async def _paths(
         self, request: AboutCache, user: User, access: ReadAccess
@@ -212,6 +223,20 @@ def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
     for item in items:
         item.unpin(uid)
     return [""] * len(items)
+
+
+async def _remove_unfinished(
+    connection: LocalConnection, unfinished: UnfinishedFiles | None, path: bytes
+) -> bool:
+    """Remove the client's unfinished files at or below a path; True if there was any."""
+    if unfinished is None:
+        return False
+
+    user = None if is_admin(connection.user) else connection.user.name
+    removed = await unfinished.remove_at(behind_view(path), user)
+    for file in removed:
+        connection.send(Outcome(file.path, True, size_bytes=file.size_bytes))
+    return bool(removed)
 
 
 def _remove(item: Stored, request: Rm) -> Outcomes:

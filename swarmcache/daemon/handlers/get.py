@@ -23,7 +23,13 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.events import AnswerCached, AnswerOriginal, ReplicaDropped, RequestGone
+from swarmcache.core.node.events import (
+    AnswerCached,
+    AnswerOriginal,
+    ReplicaDropped,
+    RequestCancelled,
+    RequestGone,
+)
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.directory import directory_around
@@ -270,7 +276,7 @@ class WaitingGet:
 
     def start(self) -> None:
         self._cache.hold(self._source.version.version_id)  # not evicted before it is handed out
-        self._connection.on_closed[self] = self._abandon
+        self._connection.on_closed[self] = self._disconnected
         if (wait_s := self._get.wait_s) is not None:
             self._timers["deadline"] = self._context.loop.call_later(wait_s, self._time_out, wait_s)
         self._want()
@@ -312,6 +318,7 @@ class WaitingGet:
             (user, self._file),
             link=link,
             is_counted=self._connection.is_counted,
+            claims=not self._get.is_probe,
         )
 
     def _send_progress(self) -> None:
@@ -339,6 +346,15 @@ class WaitingGet:
         """End the request early, and withdraw it from the state machine."""
         self._end(*answer)
         self._context.submit(RequestGone(self._number))
+
+    def _disconnected(self) -> None:
+        if not self._connection.has_cancelled(self._get):
+            self._abandon()
+            return
+
+        self._end()
+        self._context.submit(RequestCancelled(self._number, self._connection.user.name))
+        self._handler.transfers.release_if_unwanted(self._source.version.version_id)
 
     def _fail(self, error: SwarmcacheError) -> None:
         self._end(_original(error))

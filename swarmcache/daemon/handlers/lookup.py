@@ -23,7 +23,7 @@ from typing import TypeVar
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.node.batches import batchable
-from swarmcache.core.node.events import AnswerFiles
+from swarmcache.core.node.events import AnswerFiles, RequestCancelled, RequestGone
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, side_by_side_as
 from swarmcache.daemon.handlers.get import PROGRESS_S
@@ -79,6 +79,7 @@ class Lookup:
         self._missing: dict[int, FileVersion] = {}  # the files of the batches
         self._held: list[VersionId] = []
         self._lent = LentFiles(connection.user, self._files, {})
+        self._numbers: list[int] = []  # of the batches' requests
         self._answers: list[AnswerFiles] = []
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
@@ -238,7 +239,7 @@ class Lookup:
 
         self._files.retain()  # the first batch may be answered at once
         for file_server, versions in batches.items():
-            self._groups.want(versions, file_server, self._lent, answered)
+            self._numbers.append(self._groups.want(versions, file_server, self._lent, answered))
         self._files.release()
 
     def _after(self, delay_s: float, name: str, function: Callable[[], None]) -> None:
@@ -265,10 +266,22 @@ class Lookup:
         self._connection.on_closed.pop(self, None)
         while self._timers:
             self._timers.popitem()[1].cancel()
+        self._leave_batches()
+
         if self._connection.is_open:
             self._in_thread(self._find_fetched, self._end, 0.0 if late else self._request.wait_s)
         else:
             self._end_without_batch()
+
+    def _leave_batches(self) -> None:
+        """Cancel the unfinished batches, or let them continue without a client."""
+        context, connection = self._context, self._connection
+        unfinished = [number for number in self._numbers if number in context.pending]
+        for number in unfinished:
+            if connection.has_cancelled(self._request):
+                context.submit(RequestCancelled(number, connection.user.name))
+            else:
+                context.submit(RequestGone(number))
 
     def _timed_out(self) -> set[int]:
         """The indexes of the files whose batch reported a timeout for them."""

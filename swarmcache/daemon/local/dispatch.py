@@ -18,6 +18,7 @@ from swarmcache.protocol.local import (
     Answer,
     AnyRequest,
     CheckMounts,
+    Detach,
     End,
     Failed,
     FellBack,
@@ -29,7 +30,7 @@ from swarmcache.runtime.background import Spawn
 
 KEEP_ALIVE_S = 5.0  # a client gives up after 30 s of silence
 # These have no answer, so they may be sent at any time.
-NOTIFICATIONS = (CheckMounts, FellBack, Release, SlotHeard)
+NOTIFICATIONS = (CheckMounts, Detach, FellBack, Release, SlotHeard)
 
 # A handler gets the connection, the request and its file descriptors, which it must close.
 Handler = Callable[[LocalConnection, Any, list[int]], None]

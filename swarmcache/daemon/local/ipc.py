@@ -40,9 +40,13 @@ from swarmcache.protocol.local import (
     LOOK_UP_MAX,
     Answer,
     AnyRequest,
+    Detach,
     Failed,
+    Get,
+    LookUp,
     decode_request,
     encode_answer,
+    encode_request,
 )
 from swarmcache.runtime.executor import BulkheadPool
 
@@ -102,6 +106,7 @@ class LocalConnection:
         self.lines_heard = 0  # grows while the client runs, if it sends a pulse
         self.is_open = True
         self.client_left = False  # the client closed the connection, not the daemon
+        self._detached: AnyRequest | None = None
         self._listening = False
         self._scheduled = False  # ``_take_next`` is scheduled
 
@@ -109,6 +114,25 @@ class LocalConnection:
         """Start reading requests."""
         self.user = User(self.user.uid, user_name)
         self._resume()
+
+    def detach(self) -> None:
+        """Handle ``Detach``."""
+        self._detached = self.request
+
+    def has_cancelled(self, request: Get | LookUp) -> bool:
+        """Whether the client has left in a way that cancels the downloads of its request."""
+        if request.cancellable is not True or request is self._detached:
+            return False
+        waited_s = now_s() - self.request_began_s
+        timed_out = request.wait_s is not None and waited_s >= request.wait_s
+        return self.client_left and not timed_out
+
+    def _take_unread_detach(self) -> None:
+        """Look for a ``Detach``, since a send can fail before the client's last line is read."""
+        line = encode_request(Detach())
+        with suppress(OSError):
+            if self._sock.recv(len(line), socket.MSG_PEEK) == line:
+                self.detach()
 
     def _end_request(self, answer: Answer | None) -> None:
         """Mark the connection as free, and report the last answer to the server's observer."""
@@ -236,6 +260,7 @@ class LocalConnection:
             pass
         except OSError as error:
             log.debug("a client disconnected: %s", error)
+            self._take_unread_detach()
             self.client_left = True
             self.close()
             return

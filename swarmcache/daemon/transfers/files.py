@@ -138,12 +138,13 @@ class FileTransfers:
         *,
         link: bool = True,
         is_counted: bool = True,
+        claims: bool = True,
     ) -> None:
         """Start or join a download for pending request ``number``.
 
         ``reader``: a local user and their open source; without one, only peers can supply the file.
         ``link``: whether users get a link to the copy when it is published.
-        ``is_counted``: as in ``FileWanted``.
+        ``is_counted``, ``claims``: as in ``FileWanted``.
         """
         version = source.version
         if reader is not None and link:
@@ -158,7 +159,8 @@ class FileTransfers:
         if not link:
             transfer.users.clear()
         wanted = (number, version, source.file_server, user_name, chunk_size_bytes)
-        self._submit(events.FileWanted(*wanted, can_read=reader is not None, is_counted=is_counted))
+        can_read = reader is not None
+        self._submit(events.FileWanted(*wanted, can_read, is_counted=is_counted, claims=claims))
         self.release_if_unwanted(version.version_id)
 
     def _try_batch(self, version: FileVersion, user: User) -> None:
@@ -186,6 +188,23 @@ class FileTransfers:
         self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
         self.release_if_unwanted(version.version_id)
 
+    def remove(self, version_id: VersionId, user_name: str | None) -> None:
+        """Remove a download for one user, who then gets no link, or (None) for all."""
+        if (transfer := self._transfers.get(version_id)) is not None:
+            users = transfer.users.items()
+            transfer.users = {
+                uid: user for uid, user in users if user_name not in (None, user.name)
+            }
+
+        self._submit(events.DownloadRemoved(version_id, user_name))
+        self.release_if_unwanted(version_id)
+
+    def is_ending(self, version_id: VersionId) -> bool:
+        """Whether a download has ended, but still has I/O or disk work."""
+        state = self._context.state
+        has_work = state.is_ending(version_id) or version_id in self._tail
+        return has_work and state.fetching(version_id) is None
+
     def _end(self, version_id: VersionId) -> list[Task]:
         """End a download, unless it is wanted again. Returns the tasks that reply to clients."""
         self._recently_ended[version_id] = None
@@ -197,6 +216,8 @@ class FileTransfers:
 
     def release_if_unwanted(self, version_id: VersionId) -> None:
         """Close the sources of a download that the state machine has ended."""
+        if self.partial(version_id) is not None:  # ``drop`` needs it, and then releases them
+            return
         if version_id in self._transfers and self._context.state.fetching(version_id) is None:
             for file in self._transfers.pop(version_id).files.values():
                 file.release()
@@ -450,13 +471,16 @@ class FileTransfers:
         return await self._context.on_all_disks(begin)
 
     async def _recover(self, partial: Partial) -> dict[int, Digest]:
-        """Hash the chunks that an earlier download left, until ``stop``. Raises LocalError."""
+        """Hash the chunks that an earlier download left, until this one ends or ``stop``.
+
+        Raises LocalError.
+        """
         context, version_id = self._context, partial.version.version_id
         next_slice = bind(self._check_slice, partial.recover())
         digests: dict[int, Digest] = {}
 
         with DiskProgress(context, version_id, DiskWork.CHECKING, lambda: partial.checked_bytes):
-            while not self._stopping.is_set():
+            while not (self._stopping.is_set() or context.state.is_ending(version_id)):
                 intact = await context.loop.run_in_executor(context.threads.digest, next_slice)
                 if not intact:
                     break

@@ -97,8 +97,8 @@ class GroupTransfers:
         file_server: str,
         lent: LentFiles,
         on_answer: Callable[[events.AnswerFiles], None],
-    ) -> None:
-        """Start a batch. It continues if its client leaves, as a download does."""
+    ) -> int:
+        """Start a batch, and return the number of its request."""
         pending = self._context.pending
 
         def answered(answer: events.AnswerFiles) -> None:
@@ -110,6 +110,7 @@ class GroupTransfers:
         lent.owner.retain()
         self._lent[number] = lent
         self._submit(events.FilesWanted(number, versions, file_server, lent.user.name))
+        return number
 
     # --- start and end ----------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 
 from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
@@ -49,6 +50,16 @@ from swarmcache.storage.space import (
 
 PARTIAL_AGE_MAX_S = 24 * 3600.0
 JOURNAL_SUFFIX = ".chunks"
+HEADER_MAX_BYTES = 64 * 1024  # far more than a journal's header with the longest path
+
+
+@dataclass(frozen=True, slots=True)
+class ListedPartial:
+    """A partial file. ``requester``: the user who is charged for it; unknown after a restart."""
+
+    version: FileVersion
+    requester: str | None
+    written_s: float
 
 
 class PartialFiles:
@@ -77,6 +88,24 @@ class PartialFiles:
     def opened(self) -> list[Partial]:
         """The open partial files. Takes no lock, since a thread stuck on the disk may hold it."""
         return list(self.open.values())
+
+    def listed(self) -> list[ListedPartial]:
+        """The partial files with a valid journal, open or not. Raises LocalError."""
+        found = []
+        with disk_errors("scan the partial files"):
+            for version_id in list(self.account.partials):
+                if (version := self._version_in_journal(version_id.hex())) is not None:
+                    requester = self.account.requesters.get(version_id)
+                    found.append(ListedPartial(version, requester, self.written_s(version_id)))
+        return found
+
+    def remove_if_closed(self, version_id: VersionId) -> bool:
+        """Remove a partial file that no download has open; True if it did. Raises LocalError."""
+        with self.account.lock, disk_errors("remove a partial file"):
+            if version_id in self.open or version_id not in self.account.partials:
+                return False
+            self.remove(version_id)
+            return True
 
     def close(self) -> None:
         """Close all partial files, keeping them for later, and cancel all batch reservations."""
@@ -227,14 +256,22 @@ class PartialFiles:
         """Remove the users' links to a partial file that was a replica; return those users."""
         try:
             status = self._stat(name)
-            if status.st_nlink == 1:
-                return []  # the usual case: it has never been a replica
-            fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
         except FileNotFoundError:
             return []
+        if status.st_nlink == 1:
+            return []  # the usual case: it has never been a replica
+
+        version = self._version_in_journal(name)
+        return self._tree.unlink_all(version.path, Stamp.of(status).inode) if version else []
+
+    def _version_in_journal(self, name: str) -> FileVersion | None:
+        try:
+            fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
+        except FileNotFoundError:
+            return None
         with os.fdopen(fd, "rb") as file:
-            decoded = decode_header(JOURNAL_MAGIC, file.read())
-        return self._tree.unlink_all(decoded[0].path, Stamp.of(status).inode) if decoded else []
+            decoded = decode_header(JOURNAL_MAGIC, file.read(HEADER_MAX_BYTES))
+        return decoded[0] if decoded else None
 
     def written_s(self, version_id: VersionId) -> float:
         """When a partial file or its journal was last written."""

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from shutil import rmtree
 from typing import Any
@@ -16,6 +17,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from swarmcache.client.connection.local_socket import Connection
+from swarmcache.client.files.messages import get_line
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
     Answer,
@@ -290,19 +293,23 @@ def test_a_pinned_file_stays_until_it_is_unpinned_or_forced(node: LocalNode, sou
     assert node.get(second) and node.listed()[0]["pinned_by"] == [], "the pin went with the file"
 
 
-def test_a_download_in_progress_is_not_removed(local: LocalDaemons, sources: Path) -> None:
-    node = local.start_daemon()  # without a tracker nothing can be read
+def test_a_download_is_removed_once_no_client_waits(local: LocalDaemons, sources: Path) -> None:
+    node = local.start_daemon(settings='get.stall = "600s"')  # no tracker, so nothing is read
     (file,) = write(sources, "file")
-    done = node.run("get", "--timeout=0", file)
-    assert (done.returncode, done.stdout) == (0, bytes(file) + b"\n")
+    with file.open() as source, closing(Connection(bytes(node.socket))) as waiting:
+        waiting.send(get_line(bytes(file), None), source.fileno())
+        wait_until(lambda: node.status()["node"]["downloads"], PATIENCE_S, "the download")
 
-    for path in (file, sources):
-        refused = node.run("rm", path)
-        assert refused.returncode == 1
-        assert refused.stderr.decode() == (
-            f"swarmcache: '{file}': it is being fetched, and was left alone\n"
-        )
-    assert len(node.status()["node"]["downloads"]) == 1
+        for path in (file, sources):
+            refused = node.run("rm", path)
+            assert refused.returncode == 1
+            assert refused.stderr.decode() == (
+                f"swarmcache: '{file}': it is being fetched, and was left alone\n"
+            )
+    assert len(node.status()["node"]["downloads"]) == 1, "an older client cancels nothing"
+
+    assert node.run("rm", sources).returncode == 0
+    assert not node.status()["node"]["downloads"]
 
 
 def test_pin_and_unpin_name_what_is_not_cached(node: LocalNode, sources: Path) -> None:

@@ -198,6 +198,35 @@ def test_a_group_continues_after_a_timeout_and_then_closes_its_sources(cluster, 
     wait_until(sources_are_closed, 30, "the sources to be closed")
 
 
+@pytest.mark.parametrize("cause", ["interruption", "rm"])
+def test_an_unwanted_group_ends_and_closes_its_sources(cluster, make, cause):
+    paths, node = make(300_000), cluster.nodes[0]
+
+    def downloads():
+        return node.status()["node"]["downloads"]
+
+    def interrupt(_):
+        if downloads():
+            raise KeyboardInterrupt
+
+    def sources_are_closed():
+        return not any("/sources/" in it for it in open_descriptors(node.process.pid).values())
+
+    (cluster.top / "pause").touch()
+    with ThreadPoolExecutor(1) as threads:
+        if cause == "rm":
+            cluster.a.get_many(paths, timeout_s=1.0)
+            threads.submit(node.run, "rm", os.path.dirname(paths[0]))
+        else:
+            with pytest.raises(KeyboardInterrupt):
+                cluster.a.get_many(paths, on_progress=interrupt)
+        wait_until(lambda: not downloads(), 30, "the group to end")
+        (cluster.top / "pause").unlink()
+
+    wait_until(sources_are_closed, 30, "the sources to be closed")
+    assert not all(answer.hit for answer in cluster.a.get_many(paths, strict=True))
+
+
 def test_corrupt_data_of_a_peer_is_not_stored(cluster, make):
     """The last test, since the peer is distrusted afterwards."""
     paths = make(300_000)

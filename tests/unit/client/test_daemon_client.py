@@ -822,7 +822,8 @@ def test_a_daemon_that_refuses_groups_is_asked_without_them_from_then_on(
             for _ in range(2):
                 assert all(answer.cached for answer in client.get_all(numbered[:2]))
 
-    assert [each.group is True for each in daemon.look_ups] == [True, False, False]
+    assert [each.cancellable is True for each in daemon.look_ups] == [True, False, False, False]
+    assert [each.group is True for each in daemon.look_ups] == [True, True, False, False]
 
 
 class Stopped:

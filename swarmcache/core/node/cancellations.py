@@ -1,0 +1,89 @@
+"""Ends the downloads that nobody wants any more.
+
+A request leaves a *claim* of its user on the download. The claim outlives a timeout or a fallback.
+Cancelling the request takes it back, and ``rm`` takes back all claims of a user.
+
+Invariant: a download ends here only if it has neither a claim nor a waiting request.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from swarmcache.core.groups import Group
+from swarmcache.core.node import events as ev
+from swarmcache.core.node.batched_files import BatchedFiles
+from swarmcache.core.node.downloads import Downloads
+from swarmcache.core.node.events import NodeEffect
+from swarmcache.core.node.fetching import Fetching, Phase
+
+# How long a cancelled download stays in its torrent without taking leases, so that partners need
+# not read its chunks from the file server again. It must end within a minute.
+HAND_OVER_S = 45.0
+
+
+class Cancellations:
+    """Takes back claims, and ends a download with its last one."""
+
+    def __init__(self, downloads: Downloads, batched_files: BatchedFiles) -> None:
+        self._downloads = downloads
+        self._batched_files = batched_files
+
+    def cancel(self, event: ev.RequestCancelled, now_s: float, effects: list[NodeEffect]) -> None:
+        """Take back one request with its claim. The chunks stay on disk for the next request."""
+        fetching = self._downloads.withdraw(event.request, now_s)
+        if fetching is None:
+            self._batched_files.cancel(event.request, now_s, effects)
+            return
+
+        fetching.claims -= Counter([event.user])
+        if fetching.claims or _must_finish(fetching):
+            return
+
+        version_id = fetching.version.version_id
+        if _has_incomplete_partner(fetching):
+            fetching.can_read = False
+            fetching.ends_at_s = now_s + HAND_OVER_S
+            self._downloads.join_again(version_id, effects)
+            self._downloads.advance(version_id, now_s, effects)
+        else:
+            reason = "the request was cancelled"
+            self._downloads.abandon(version_id, reason, now_s, effects, keep=True)
+
+    def may_remove(self, fetching: Fetching, user: str | None) -> bool:
+        """Whether no client waits for a download, and it is this user's. None is an admin."""
+        if _must_finish(fetching) or self._is_in_awaited_group(fetching):
+            return False
+        owners = fetching.claims or fetching.users
+        return user is None or user in owners
+
+    def remove(self, event: ev.DownloadRemoved, now_s: float, effects: list[NodeEffect]) -> None:
+        """Take back the claims of one user or all. The chunks are discarded with the last."""
+        fetching = self._downloads.wanted.get(event.version_id)
+        if fetching is None or not self.may_remove(fetching, event.user):
+            return
+
+        if event.user is None:
+            fetching.claims.clear()
+        else:
+            del fetching.claims[event.user]
+
+        if not fetching.claims:
+            self._downloads.abandon(event.version_id, "the download was removed", now_s, effects)
+
+    def _is_in_awaited_group(self, fetching: Fetching) -> bool:
+        """Whether it is, or arrives with, a group that a lookup waits for."""
+        bringer = self._batched_files.awaited(fetching.version.version_id)
+        if bringer is None or not isinstance(bringer.version, Group):
+            return False
+        return self._batched_files.batches.has_client(bringer.version.version_id)
+
+
+def _must_finish(fetching: Fetching) -> bool:
+    """Whether a request waits for the download, or its file is being put in place."""
+    return bool(fetching.requests) or fetching.phase is Phase.PUBLISHING
+
+
+def _has_incomplete_partner(fetching: Fetching) -> bool:
+    download = fetching.download
+    return download is not None and not all(map(download.availability.is_complete, download.peers))

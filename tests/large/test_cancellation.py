@@ -1,0 +1,74 @@
+"""A cancelled job stops loading the file server, and ``rm`` and ``forget`` end a download."""
+
+import signal
+import time
+
+import pytest
+
+from testbed.modelled_bytes.cluster import make_file, make_shards
+from testbed.modelled_bytes.hardware import GB
+from tests.large.outcomes import succeed
+
+pytestmark = pytest.mark.timeout(300)
+
+
+def await_more_reading(node):
+    goal_bytes, end_s = node.read_bytes + GB // 2, time.monotonic() + 60
+    while node.read_bytes < goal_bytes:
+        assert time.monotonic() < end_s, "the node does not read"
+        time.sleep(0.1)
+
+
+def await_no_reading(node):
+    read_bytes = None
+    while read_bytes != node.read_bytes:
+        read_bytes = node.read_bytes
+        time.sleep(2)
+
+
+@pytest.mark.parametrize(
+    ("shape", "stop"), [("directory", signal.SIGTERM), ("list", signal.SIGKILL)]
+)
+def test_a_cancelled_job_stops_reading_and_the_next_resumes(cluster, shape, stop):
+    (node,) = cluster.start_nodes(1)
+    model = make_shards(cluster.export / "model", 4, GB)
+    paths = [model] if shape == "directory" else sorted(model.iterdir())
+    cluster.set_server(0.2 * GB)
+    job = node.get(*paths)
+    await_more_reading(node)
+
+    job.signal(stop)
+    await_no_reading(node)
+    assert node.read_bytes < 2 * GB
+
+    cluster.set_server(2 * GB)
+    succeed(node.get(*paths), within_s=60)
+    assert node.read_bytes < 4.25 * GB
+
+
+def test_another_node_gets_the_file_and_the_chunks_of_a_cancelled_job(cluster):
+    node, other = cluster.start_nodes(2)
+    file = make_file(cluster.export / "file", 4 * GB)
+    cluster.set_server(0.3 * GB)
+    cancelled, job = node.get(file), other.get(file)
+    await_more_reading(node)
+
+    cancelled.signal(signal.SIGKILL)
+
+    succeed(job, within_s=60)
+    assert cluster.read_bytes == pytest.approx(4 * GB, rel=0.02)
+
+
+@pytest.mark.parametrize("command", ["rm", "forget"])
+def test_downloads_outlive_a_timeout_until_they_are_removed(cluster, command):
+    (node,) = cluster.start_nodes(1)
+    model = make_shards(cluster.export / "model", 2, 10 * GB)
+    cluster.set_server(0.2 * GB)
+    node.get("--timeout=6", model).wait(60)
+    await_more_reading(node)
+
+    succeed(node.start(command, model), within_s=60)
+    await_no_reading(node)
+
+    assert node.read_bytes < 10 * GB
+    assert not list(node.directory.glob("**/partial/*"))

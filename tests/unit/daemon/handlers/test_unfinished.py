@@ -1,0 +1,52 @@
+"""Who may remove the chunks that a download has left."""
+
+import os
+from random import Random
+
+import pytest
+
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
+from swarmcache.core.node.state import NodeState
+from swarmcache.daemon.stored.unfinished import UnfinishedFiles
+from swarmcache.daemon.transfers.files import FileTransfers
+from swarmcache.disk import Cache
+from swarmcache.protocol.control import NodeAddress
+from tests.support.daemon_context import a_context
+
+FILE = FileVersion(b"/nfs/model", 1000, 7)
+
+
+@pytest.fixture
+async def unfinished(cache):
+    """Ada's download of the file has ended."""
+    state = NodeState(NodeAddress("m:1", 2), Random(1))
+    context = a_context(lambda _: None, cache=Cache([cache]), state=state)
+    context.cache.begin(FILE, CHUNK_SIZE_MIN_BYTES, "ada").close()
+    yield UnfinishedFiles(context, FileTransfers(context, io=None), even_pinned=False)
+    context.threads.close()
+
+
+@pytest.mark.parametrize(
+    ("path", "user", "goes"),
+    [
+        ("/nfs", "ada", True),
+        ("/nfs/model", None, True),
+        ("/nfs/mod", None, False),
+        ("/nfs", "bob", False),
+        ("{cache}/ada/nfs", "ada", True),
+        ("{cache}/ada/nfs", "bob", False),
+        ("{cache}/bob/nfs", None, False),
+    ],
+)
+async def test_chunks_are_removed_for_their_user_or_an_admin(unfinished, cache, path, user, goes):
+    removed = await unfinished.remove_at(os.fsencode(path.format(cache=cache.path)), user)
+
+    assert removed == [FILE] * goes
+    assert cache.partials.knows(FILE.version_id) != goes
+
+
+async def test_chunks_that_are_recent_or_pinned_stay(unfinished, cache):
+    assert not await unfinished.remove(lambda _: True, None, unused_s=3600)
+
+    cache.pin(FILE.version_id, 1000)
+    assert not await unfinished.remove_at(b"/", None)
