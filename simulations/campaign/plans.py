@@ -27,7 +27,15 @@ _STOPS = ["daemon stopped", "writer stopped"]
 DISK_TRAPS = ("manifest slow", "recovery slow")
 DISK_EVENT = "one of two disks lost"
 HANGS = ("file server hung", "mount hung")  # drawn by ``_with_hangs``
-_NOT_IN_THEMES = {"stand-in killed", "stand-in stopped", "peer lies", DISK_EVENT, *HANGS}
+CANCELLATION = "jobs cancelled"  # drawn by ``with_cancellations``
+_NOT_IN_THEMES = {
+    "stand-in killed",
+    "stand-in stopped",
+    "peer lies",
+    DISK_EVENT,
+    CANCELLATION,
+    *HANGS,
+}
 # The faults of each theme: kinds of events, and prefixes of kinds of traps.
 _LATE = ("message", "peer message")
 THEMES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
@@ -232,6 +240,25 @@ def draw(seed: int) -> Plan:
     if seed % FIREWALLS_EVERY == FIREWALLS_EVERY - 1:
         return _with_firewalls(plan)
     return _with_hangs(plan) if seed % HANGS_EVERY == HANGS_EVERY - 1 else plan
+
+
+def with_cancellations(plan: Plan) -> Plan:
+    """Cancel jobs soon after their start in every second plan. They are then submitted again.
+
+    Themes whose checks allow no other fault are left as they are.
+    """
+    rng = Random(f"cancellations {plan.seed}")
+    exact = ("calm", "ends of nodes", ONLY_FIREWALLS, ONLY_HUNG_MOUNTS, ONLY_A_PAUSE)
+    if plan.theme in exact or rng.random() < 0.5:
+        return plan
+
+    starts = [(job.at_s, job.node) for job in plan.jobs]
+    starts += [(batch.at_s, batch.node) for batch in plan.together]
+    faults = [
+        Fault(at_s + rng.random() ** 2, CANCELLATION, node)
+        for at_s, node in rng.choices(starts, k=rng.randint(1, EVENTS_MAX))
+    ]
+    return replace(plan, faults=(*plan.faults, *faults))
 
 
 def _with_hangs(plan: Plan) -> Plan:

@@ -25,6 +25,7 @@ from simulations.campaign.plans import (
     Output,
     Plan,
     draw,
+    with_cancellations,
 )
 from simulations.model.checkers import Watch
 from simulations.model.clients import Client, Clients
@@ -70,6 +71,11 @@ def run_seed(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
     """Run a seed's plan, optionally with only these faults."""
     plan = draw(seed)
     return run_plan(plan if faults is None else replace(plan, faults=tuple(faults)))
+
+
+def run_with_cancellations(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
+    """``run_seed`` with cancelled jobs among the plan's faults, as the campaign runs it."""
+    return run_seed(seed, with_cancellations(draw(seed)).faults if faults is None else faults)
 
 
 def run_plan(plan: Plan) -> Outcome:

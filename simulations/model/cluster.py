@@ -68,6 +68,7 @@ from swarmcache.core.node.events import (
     PublishFile,
     ReadRange,
     RefuseReplica,
+    RequestCancelled,
     RequestGone,
     ReserveSpace,
     SendToPeer,
@@ -143,6 +144,7 @@ class Cluster(Runtime):
         self.requests += 1
         self.wanted_bytes += version.size_bytes
         node.waiting[request] = version
+        node.users[request] = user
         replica = node.disk.replicas.get(version.version_id)
         if replica is not None and replica.published and replica.settled:
             self.hits += 1
@@ -181,6 +183,17 @@ class Cluster(Runtime):
         node.gone.add(request)
         self.answer_without_daemon(node, request)
         self.post(node, RequestGone(request))
+
+    def cancel_requests(self, node: Node) -> None:
+        """All clients that wait for files on this node are killed."""
+        cancelled = [RequestCancelled(request, node.users[request]) for request in node.waiting]
+        for event in cancelled:
+            node.gone.add(event.request)
+            self._answered(node, event.request, False, "cancelled")
+
+        cancelled += [RequestCancelled(request, USER) for request in sorted(node.batches)]
+        for event in cancelled:
+            self.post(node, event)
 
     def run(self, until_s: float) -> None:
         """Run until every request is answered. Raises SimulationFailed."""
@@ -374,6 +387,7 @@ class Cluster(Runtime):
 
     def _answered(self, node: Node, request: int, cached: bool, reason: str) -> None:
         version = node.waiting.pop(request)
+        node.users.pop(request, None)
         self.originals += not cached
         node.answered_s[request] = self.engine.now_s
         self.trace.answer(node.index, request)

@@ -347,6 +347,12 @@ class Faults:
         self._cluster.client_leaves(node, requests[fault.other % len(requests)])
         return True
 
+    def _jobs_cancelled(self, node: Node, fault: Fault) -> bool:
+        if not (node.waiting or node.batches) or not node.alive:
+            return False
+        self._cluster.cancel_requests(node)
+        return True
+
     def _some_writer(self, node: Node, fault: Fault) -> Writer | None:
         writers = [each for each in self._cluster.writers.pending if each.node is node]
         return writers[fault.other % len(writers)] if writers else None
@@ -378,6 +384,7 @@ EVENTS: dict[str, Callable[[Faults, Node, Fault], bool | None]] = {
     "disk lost": Faults._disk_lost,
     "file server hung": Faults._file_server_hung,
     "file server slow": Faults._slow_file_server,
+    "jobs cancelled": Faults._jobs_cancelled,
     "journal lost": Faults._journal_lost,
     "mount hung": Faults._hang,
     "node lost": Faults._node_lost,

@@ -57,6 +57,7 @@ class Node:
             self.clock = Clock(rng.uniform(0, 2 * spread_s), 1 + rng.uniform(-drift, drift))
         self.disk = Disk(settings.disk_bytes, settings.min_age_s, POLICIES[settings.policy])
         self.waiting: dict[int, FileVersion] = {}
+        self.users: dict[int, str] = {}  # of the waiting requests
         self.batches: set[int] = set()  # requests for batches of small files
         self.gone: set[int] = set()  # requests whose client has left
         self.answered_s: dict[int, float] = {}
