@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.directory_catalog import select
 from swarmcache.storage.downloads.partial_files import ListedPartial
 
 Result = TypeVar("Result")
@@ -21,6 +22,11 @@ class PartialCatalog:
     def listed(self) -> list[ListedPartial]:
         by_disk = self._on_each(lambda disk: disk.partials.listed())
         return [partial for partials in by_disk for partial in partials]
+
+    def incomplete_directories(self) -> list[bytes]:
+        """The sources of the directories whose copies are not complete."""
+        records = [copy.record for copy in select(self._disks, b"/", None)]
+        return [record.root for record in records if not record.complete]
 
     def is_pinned(self, version_id: VersionId) -> bool:
         """Whether a file has a pin, as a corrupt copy may have during its repair."""

@@ -67,8 +67,10 @@ def test_downloads_outlive_a_timeout_until_they_are_removed(cluster, command):
     node.get("--timeout=6", model).wait(60)
     await_more_reading(node)
 
-    succeed(node.start(command, model), within_s=60)
+    removal = node.start(command, model)
+    succeed(removal, within_s=60)
     await_no_reading(node)
 
+    assert command == "rm" or " 2 files dropped" in removal.stdout
     assert node.read_bytes < 10 * GB
     assert not list(node.directory.glob("**/partial/*"))

@@ -98,8 +98,7 @@ class AdminHandler:
         if isinstance(query, ForgetReplicas):
             force = query.force is True
             unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=force)
-            if files := await unfinished.remove(matches, None, query.unused_s):
-                yield Forgotten(len(files), sum(file.size_bytes for file in files), [])
+            yield await unfinished.forget(matches, query.unused_s)
 
         pages: Iterator[Page] = (
             cache.forget(matches, query.unused_s, force=query.force is True)

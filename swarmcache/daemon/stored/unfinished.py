@@ -17,6 +17,7 @@ from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.groups import Group, PackGroup
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.files import FileTransfers
+from swarmcache.disk import Forgotten
 from swarmcache.storage.downloads.partial_files import ListedPartial
 from swarmcache.storage.partial_catalog import PartialCatalog
 
@@ -54,6 +55,15 @@ class UnfinishedFiles:
             path = disk.listing.source_path(path)
 
         return await self.remove(lambda source: is_within(source, path), user)
+
+    async def forget(self, matches: Matches, unused_s: float | None) -> Forgotten:
+        """``remove`` for an admin. Files in a matching directory are counted with that one."""
+        files = await self.remove(matches, None, unused_s)
+
+        roots = await self._context.on_disk(self._catalog.incomplete_directories)
+        for root in filter(matches, roots):
+            files = [file for file in files if not is_within(file.path, root)]
+        return Forgotten(len(files), sum(file.size_bytes for file in files), [])
 
     async def remove(
         self, matches: Matches, user: str | None, unused_s: float | None = None
