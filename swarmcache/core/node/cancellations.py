@@ -74,7 +74,8 @@ class Cancellations:
     def _is_in_awaited_group(self, fetching: Fetching) -> bool:
         """Whether it is, or arrives with, a group that a lookup waits for."""
         bringer = self._batched_files.awaited(fetching.version.version_id)
-        if bringer is None or not isinstance(bringer.version, Group):
+        assert bringer is not None, "the download has ended"
+        if not isinstance(bringer.version, Group):
             return False
         return self._batched_files.batches.has_client(bringer.version.version_id)
 

@@ -12,18 +12,22 @@ from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Cache
 from swarmcache.protocol.control import NodeAddress
 from tests.support.daemon_context import a_context
+from tests.support.disk_helpers import open_cache
 
 FILE = FileVersion(b"/nfs/model", 1000, 7)
 
 
 @pytest.fixture
-async def unfinished(cache):
-    """Ada's download of the file has ended."""
+async def unfinished(cache, tmp_path):
+    """Ada's download of the file has ended, after another of hers, on the second of two disks."""
+    first = open_cache(tmp_path / "first")
     state = NodeState(NodeAddress("m:1", 2), Random(1))
-    context = a_context(lambda _: None, cache=Cache([cache]), state=state)
-    context.cache.begin(FILE, CHUNK_SIZE_MIN_BYTES, "ada").close()
+    context = a_context(lambda _: None, cache=Cache([first, cache]), state=state)
+    for file in (FileVersion(b"/other", 1000, 7), FILE):
+        cache.downloads.begin(file, CHUNK_SIZE_MIN_BYTES, "ada").close()
     yield UnfinishedFiles(context, FileTransfers(context, io=None), even_pinned=False)
     context.threads.close()
+    first.close()
 
 
 @pytest.mark.parametrize(
@@ -49,4 +53,4 @@ async def test_chunks_that_are_recent_or_pinned_stay(unfinished, cache):
     assert not await unfinished.remove(lambda _: True, None, unused_s=3600)
 
     cache.pin(FILE.version_id, 1000)
-    assert not await unfinished.remove_at(b"/", None)
+    assert not await unfinished.remove_at(b"/nfs", None)
