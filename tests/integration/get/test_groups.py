@@ -24,8 +24,10 @@ DAEMON = """
 import errno, os, sys, time
 sys.path.insert(0, {parent!r})
 from swarmcache import disk
+from swarmcache.core.node import leases
 from swarmcache.daemon.sources import reader as source_reader
 
+leases.HUNG_S = 3600.0  # a pause must not end a group
 pread, begin, sendfile = source_reader._pread, disk.Cache.begin, os.sendfile
 
 def faulty_pread(fd, *arguments):
