@@ -55,6 +55,21 @@ def test_connections_to_peers_may_stay_up_to_the_size_of_the_pools(beyond_the_po
     assert descriptors.idle_figure(idle, counts_of_process_with([])).met is met
 
 
+def test_further_files_are_named_with_whether_they_stay_open(tmp_path):
+    index, brief = tmp_path / "index", tmp_path / "brief"
+    with index.open("w"):
+        at_start = descriptors.open_files(os.getpid())
+        with index.open(), socket.socket():
+            with brief.open("w"):
+                idle = descriptors.open_files(os.getpid())
+            later = descriptors.open_files(os.getpid())
+
+    assert descriptors.files_table(at_start, idle, later).splitlines() == [
+        f"closed later: {brief} (1 more than at the start)",
+        f"stays open: {index} (1 more than at the start)",
+    ]
+
+
 def test_fewer_of_one_kind_do_not_hide_more_of_another():
     at_start = Counter({"files": 3, "other sockets": 3})
 

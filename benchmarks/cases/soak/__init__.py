@@ -4,6 +4,7 @@ Five users on three nodes get changing sources through caches that evict all the
 tracker and two of the daemons are killed and suspended, and their workers are killed. The third
 daemon is sampled between the rounds. The first half of the run warms it up. The load pauses after
 each half, and the daemon's idle memory is compared. Its descriptors are counted in the last pause.
+Files that it has opened since its start are named, and a further pause shows which stay open.
 The tracker is killed only in the first half, so that its growth shows in the second.
 
 The logs and ``samples.jsonl`` are written as the run goes, into a directory that stays.
@@ -17,6 +18,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TextIO
@@ -53,6 +55,7 @@ def measure(options: Options) -> list[Figure]:
         site.start(stack)
         daemon = site.daemons[UNDISTURBED_NODE].process.pid
         at_start = descriptors.count_by_kind(daemon, site.data_ports)
+        files_at_start = descriptors.open_files(daemon)
 
         events = stack.enter_context((logs / "events.log").open("w", buffering=1))
         rounds = Rounds(site, options.seed, events, quick=options.quick)
@@ -64,6 +67,7 @@ def measure(options: Options) -> list[Figure]:
         load.play_until(duration_s, may_kill_tracker=False)
         at_end_mib = memory.when_idle(daemon, idle_s)
         idle = descriptors.count_by_kind(daemon, site.data_ports)
+        _name_further_files(daemon, files_at_start, idle_s)
 
     print(medians_table(load.samples), file=sys.stderr)
     print(descriptors.kinds_table(idle, at_start), file=sys.stderr)
@@ -84,6 +88,17 @@ def measure(options: Options) -> list[Figure]:
         *growth_figures(load.samples),
         served,
     ]
+
+
+def _name_further_files(pid: int, at_start: Counter[str], wait_s: float) -> None:
+    """Print the files that an idle daemon has open beyond ``at_start``, if there are any."""
+    idle = descriptors.open_files(pid)
+    if idle <= at_start:
+        return
+
+    time.sleep(wait_s)
+    later = descriptors.open_files(pid)
+    print(descriptors.files_table(at_start, idle, later), file=sys.stderr)
 
 
 class _Load:

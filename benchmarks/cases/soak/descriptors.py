@@ -12,19 +12,21 @@ from benchmarks.cases.soak.site import NODES
 from benchmarks.tools.report import Figure, Spread
 from swarmcache.net.chunk_connections import IDLE_PER_PEER_MAX
 
+FILES = "files"
 DATA_CONNECTIONS = "data connections"
 # A daemon pools its connections to each peer, and accepts those of each peer's pool.
 POOLED_MAX = 2 * (NODES - 1) * IDLE_PER_PEER_MAX
 
 
 def count_by_kind(pid: int, data_ports: Container[int]) -> Counter[str]:
-    targets = []
-    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):
-            targets.append(os.readlink(descriptor))
-
+    targets = _targets(pid)
     data_sockets = _sockets_at(pid, data_ports)
     return Counter(_kind_of(target, data_sockets) for target in targets)
+
+
+def open_files(pid: int) -> Counter[str]:
+    """The number of descriptors for each path that a process has open."""
+    return Counter(target for target in _targets(pid) if _kind_of(target, ()) == FILES)
 
 
 def excess(idle: Counter[str], at_start: Counter[str]) -> Counter[str]:
@@ -40,6 +42,16 @@ def kinds_table(idle: Counter[str], at_start: Counter[str]) -> str:
     return "\n".join(lines)
 
 
+def files_table(at_start: Counter[str], idle: Counter[str], later: Counter[str]) -> str:
+    """The further files that the idle daemon has open, and whether each was closed ``later``."""
+    staying = later - at_start
+    lines = []
+    for path, count in sorted((idle - at_start).items()):
+        fate = "stays open" if path in staying else "closed later"
+        lines.append(f"{fate}: {path} ({count} more than at the start)")
+    return "\n".join(lines)
+
+
 def idle_figure(idle: Counter[str], at_start: Counter[str]) -> Figure:
     return Figure(
         "soak: descriptors of the idle daemon",
@@ -51,6 +63,15 @@ def idle_figure(idle: Counter[str], at_start: Counter[str]) -> Figure:
     )
 
 
+def _targets(pid: int) -> list[str]:
+    """What each descriptor of a process refers to, as ``/proc/PID/fd`` names it."""
+    targets = []
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            targets.append(os.readlink(descriptor))
+    return targets
+
+
 def _kind_of(target: str, data_sockets: Container[str]) -> str:
     if target in data_sockets:
         return DATA_CONNECTIONS
@@ -58,7 +79,7 @@ def _kind_of(target: str, data_sockets: Container[str]) -> str:
         return "other sockets"
     if target.startswith("/memfd:"):
         return "shared memory"
-    return "files" if target.startswith("/") else "pipes and events"
+    return FILES if target.startswith("/") else "pipes and events"
 
 
 def _sockets_at(pid: int, ports: Container[int]) -> set[str]:
