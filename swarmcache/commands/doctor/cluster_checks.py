@@ -15,6 +15,7 @@ from swarmcache.commands.doctor.encryption_checks import refusing_nodes
 from swarmcache.commands.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.config import START_TRACKER, Config, load_secrets
 from swarmcache.config.secret_file import other_spellings
+from swarmcache.core.version_order import version_order
 from swarmcache.daemon.sources.mounts import MountTable, unmatched_file_servers
 from swarmcache.errors import ConfigError, TurnedAway
 from swarmcache.protocol.auth import ClusterKey
@@ -191,8 +192,8 @@ def check_members(status: Document) -> Found:
 
     versions = Counter(member["version"] for member in alive)
     if len(versions) > 1:
-        # The most common version; of several, the one that sorts first.
-        usual, count = min(versions.items(), key=lambda item: (-item[1], item[0]))
+        # The most common version; of several, the oldest.
+        usual, count = min(versions.items(), key=lambda item: (-item[1], version_order(item[0])))
         others = [
             f"{member['node']} ({member['version']})"
             for member in alive

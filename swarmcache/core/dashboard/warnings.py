@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from swarmcache.core.dashboard.document import Alert, FileServerRow, NodeCondition, NodeRow
 from swarmcache.core.dashboard.history import Step
 from swarmcache.core.tracker.view import TrackerView
+from swarmcache.core.version_order import version_order
 from swarmcache.protocol.status import SitePath
 
 SUBJECTS_MAX = 5
@@ -123,7 +124,8 @@ def _of_versions(nodes: Sequence[NodeRow]) -> Iterator[Alert]:
     connected = [row for row in nodes if row.condition is not NodeCondition.LOST]
     versions = Counter(row.version for row in connected)
     if len(versions) > 1:
-        usual = max(versions, key=lambda version: (versions[version], version))
+        # The most common version; of several, the newest.
+        usual = max(versions, key=lambda version: (versions[version], version_order(version)))
         names = [row.name or row.address for row in connected if row.version != usual]
         advice = "Install the same version everywhere; the versions work together until then."
         yield _about(names, "node", "with a different version", advice)

@@ -185,6 +185,14 @@ def test_other_versions_corrupt_chunks_and_rejections_are_warnings(bench):
     }
 
 
+def test_of_two_equally_common_versions_the_older_is_the_warning(bench):
+    bench.connect("new", "old")
+    bench.register("new", version="0.10.0")
+    bench.register("old", version="0.9.0")
+
+    assert bench.warnings() == {"1 node with a different version": ["old"]}
+
+
 def test_the_document_names_no_user_and_no_file(bench):
     bench.connect("a")
     for file, user in ((FILE, "ada"), (OTHER, "bob")):
