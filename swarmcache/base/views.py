@@ -24,6 +24,12 @@ def view_of(path: bytes) -> bytes:
     return user_directory + prefix + number if number.isdigit() else b""
 
 
+def is_view_lock(name: bytes) -> bool:
+    """Whether a name in a user's cache directory is that of a view's lock file."""
+    number = name.removeprefix(VIEW_PREFIX).removesuffix(LOCK_SUFFIX)
+    return number.isdigit() and name == VIEW_PREFIX + number + LOCK_SUFFIX
+
+
 def behind_view(path: bytes) -> bytes:
     """The shared path that a path in a view stands for. Any other path is returned as it is."""
     view = view_of(path)

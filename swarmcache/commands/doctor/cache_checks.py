@@ -22,6 +22,7 @@ from urllib.parse import quote
 from swarmcache.base.confined import status_within
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.units import rounded_size
+from swarmcache.base.views import is_view_lock
 from swarmcache.commands.doctor.findings import (
     Finding,
     Found,
@@ -329,6 +330,8 @@ class _Directory:
                 directories.clear()
                 continue
             for name in names:
+                if not within and is_view_lock(os.fsencode(name)):
+                    continue
                 try:
                     status = status_within(os.fsencode(name), fd)
                 except OSError as error:

@@ -32,16 +32,17 @@ from swarmcache.commands.doctor.encryption_checks import (
 )
 from swarmcache.commands.doctor.findings import (
     Finding,
+    NoInstallation,
     Note,
     Report,
     name_list,
 )
 from swarmcache.commands.doctor.head_checks import check_head, daemon_traces, is_head
-from swarmcache.commands.doctor.job_checks import check_job, check_namespaces
+from swarmcache.commands.doctor.job_checks import check_job, check_namespaces, check_run
 from swarmcache.commands.doctor.mount_checks import check_mounts
 from swarmcache.commands.doctor.running_checks import check_running_settings
 from swarmcache.config import Config
-from swarmcache.config.loading import load_with_origins
+from swarmcache.config.loading import Loaded, load_with_origins
 from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.errors import (
     BadMessage,
@@ -68,7 +69,8 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     config = loaded.config
     report.add(Finding(each.problem, each.place, each.remedy) for each in loaded.warnings)
     where = str(config.file) if config.file else "no file: all settings have their defaults"
-    report.add([Note("the source of the settings", where), *check_namespaces()])
+    mount_obstacles = list(check_namespaces())
+    report.add([Note("the source of the settings", where), *mount_obstacles])
 
     # ``listener_uid`` is set if the socket accepts, and ``daemon_uid`` if the daemon answers too.
     status: Document | None = None
@@ -80,17 +82,15 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         status, daemon_uid = cast(Document, client.status()), listener_uid
     except (DaemonUnavailable, BadMessage, DaemonRefused) as error:
         report.add(check_job(config))
+        if listener_uid is None:
+            report.add(check_run(config, can_mount=not mount_obstacles))
+
         owner_uid = socket_owner(config.daemon.socket)
         if os.geteuid() == 0 != owner_uid:  # root does not trust another user's daemon
             what = f"this is the daemon of uid {owner_uid}, which serves only that user"
             report.add([Finding(what, str(config.daemon.socket), "run doctor as that user")])
             return report
-        is_set_up = config.file is not None or any(
-            each.origin != "default"
-            for key, each in loaded.given.items()
-            if key != SOCKET_KEY and key[0] != "run"
-        )
-        if listener_uid is None and (finding := _without_installation(error, config, is_set_up)):
+        if listener_uid is None and (finding := _without_installation(error, loaded)):
             report.add([finding])
             return report
         is_named = socket_path or os.environ.get("SWARMCACHE_SOCKET")
@@ -128,18 +128,27 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
     return report
 
 
-def _without_installation(
-    error: SwarmcacheError, config: Config, is_set_up: bool
-) -> Finding | None:
+def _without_installation(error: SwarmcacheError, loaded: Loaded) -> Finding | None:
     """The finding if no permanent daemon is expected here, so that no other check applies."""
-    socket = str(config.daemon.socket)
+    socket = str(loaded.config.daemon.socket)
     if is_swarm_socket(socket, os.geteuid()):
         remedy = "the job's swarm has ended, or has no daemon on this node: see the job's output"
-    elif is_set_up or daemon_traces(config):
+        return Finding(error.problem, socket, remedy)
+
+    if _has_daemon_settings(loaded) or daemon_traces(loaded.config):
         return None
-    else:
-        remedy = f"{USE_RUN}, which needs no admin; 'swarmcache setup' installs a permanent daemon"
-    return Finding(error.problem, socket, remedy)
+
+    remedy = f"{USE_RUN}, which needs no admin; 'swarmcache setup' installs a permanent daemon"
+    return NoInstallation(error.problem, socket, remedy)
+
+
+def _has_daemon_settings(loaded: Loaded) -> bool:
+    """Whether there is a settings file, or any setting but the socket and those of ``run``."""
+    return loaded.config.file is not None or any(
+        each.origin != "default"
+        for key, each in loaded.given.items()
+        if key != SOCKET_KEY and key[0] != "run"
+    )
 
 
 def _start_remedy(config: Config, may_be_head: bool) -> str:

@@ -25,6 +25,14 @@ class Finding:
 
 
 @dataclass(frozen=True)
+class NoInstallation(Finding):
+    """The finding that no permanent daemon is set up, which is normal for users of ``run``.
+
+    The text report shows it as a note. For programs, it counts in the exit code and the JSON.
+    """
+
+
+@dataclass(frozen=True)
 class Note:
     """Information that needs no action."""
 
@@ -70,7 +78,8 @@ class Report:
     def lines(self) -> Iterator[str]:
         """Yield the lines of the text report."""
         for finding in self.findings:
-            yield f"wrong: {finding.what}"
+            label = "note" if isinstance(finding, NoInstallation) else "wrong"
+            yield f"{label}: {finding.what}"
             yield f"   in: {finding.where}"
             yield f"   do: {finding.do}"
         for caution in self.cautions:
@@ -82,8 +91,11 @@ class Report:
                 yield f"note: {note.what}"
                 yield f"   in: {note.where}"
 
-        if self.findings:
-            yield f"wrong: {len(self.findings)} in all"
+        faults = [each for each in self.findings if not isinstance(each, NoInstallation)]
+        if faults:
+            yield f"wrong: {len(faults)} in all"
+        elif self.findings:
+            yield "no permanent daemon is set up, so the exit code is 1; run needs none"
         elif self.cautions:
             yield f"warnings: {len(self.cautions)} in all"
         else:

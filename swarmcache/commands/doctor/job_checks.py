@@ -1,4 +1,4 @@
-"""Shows the disk and the network that ``run`` chooses on this node. It creates nothing."""
+"""Says whether ``run`` works on this node, and with which disk and network. It creates nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from swarmcache.base.locations import NO_JOB, job_of
+from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, job_of
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.units import rounded_size
 from swarmcache.commands.doctor.findings import Found, Note, name_list
@@ -17,6 +17,7 @@ from swarmcache.net import interfaces
 from swarmcache.protocol.run import NCCL_VARIABLE
 from swarmcache.run.mounts import namespace
 from swarmcache.run.workspace import places
+from swarmcache.runtime.process_setup import lack_of_address_space
 
 
 def check_job(config: Config) -> Found:
@@ -31,10 +32,40 @@ def check_namespaces() -> Found:
         yield Note(f"run --mount has no effect: {obstacle}; use --data and --env", "this node")
 
 
-def _check_disk(setting: str | None, job: str) -> Found:
+def check_run(config: Config, *, can_mount: bool) -> Found:
+    """Yield a note on whether ``run`` can start a daemon of its own here, and mount its copies."""
+    if obstacle := _obstacle_to_run(config):
+        yield Note(f"run will not cache: {obstacle}", "this node")
+    elif can_mount:
+        yield Note("run will work, also with --mount", "this node")
+    else:
+        yield Note("run will work with --data and --env, but not with --mount", "this node")
+
+
+def _obstacle_to_run(config: Config) -> str | None:
+    """Why the daemon of a job could not work on this node; None if it could."""
+    if lack := lack_of_address_space():
+        return lack
+
+    if not places.socket_places():
+        return f"its socket needs one of {name_list(SWARMS_DIRS)} to be local and writable"
+
+    candidates = _cache_places(config.run.cache_dir, job_of(os.environ))
+    if all(each.problem or each.full for each in candidates):
+        return "it finds no local directory with free space; name one with --cache-dir"
+    return None
+
+
+def _cache_places(setting: str | None, job: str) -> list[places.Place]:
+    """The places that ``run`` considers for its cache, best first, also unusable ones."""
     found = places.best_first(places.cache_candidates(job, os.environ), keep=False)
     if setting is not None:
         found.insert(0, _place_of(setting, job))
+    return found
+
+
+def _check_disk(setting: str | None, job: str) -> Found:
+    found = _cache_places(setting, job)
     if best := next((each for each in found if not each.problem), None):
         what = f"run puts its cache {'in memory' if best.in_memory else 'on a disk'}"
         free = rounded_size(best.free_bytes)

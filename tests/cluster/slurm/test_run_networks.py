@@ -99,6 +99,7 @@ def test_doctor_in_a_job_shows_the_choices(site):
     assert [each["where"] for each in report["notes"][1:]] == [
         SCRATCH,
         "ib0 (10.78.0.1), eth0 (10.77.1.1), docker0 (172.17.0.1)",
+        "this node",
     ]
 
 

@@ -22,6 +22,7 @@ from swarmcache.commands.doctor.checks import examine
 from swarmcache.commands.doctor.findings import LISTED_MAX, Report
 from swarmcache.disk import Cache
 from swarmcache.protocol.local import Failed, NodeStatus
+from swarmcache.run.workspace.places import Place
 from testbed.box import wait_until
 from tests.support.disk_helpers import (
     ME,
@@ -121,6 +122,47 @@ def test_without_an_installation_run_is_the_only_advice(tmp_path, monkeypatch, i
     assert finding.what.startswith("no daemon answers")
     assert ("see the job's output" if in_swarm else "'swarmcache run'") in finding.do
     assert ("'swarmcache run'" in Client(path).get(__file__).reason) != in_swarm
+
+
+@pytest.fixture
+def bare_socket(tmp_path, monkeypatch):
+    """The socket's path on a node that allows mounts, and has neither settings nor a daemon."""
+    monkeypatch.setattr("swarmcache.config.loading.find_config_file", lambda *_: None)
+    monkeypatch.setattr("swarmcache.commands.doctor.checks.daemon_traces", lambda _: [])
+    monkeypatch.setattr("swarmcache.run.mounts.namespace.obstacle", lambda: "")
+    return tmp_path / "none.sock"
+
+
+def test_a_node_without_a_daemon_is_called_wrong_only_for_programs(bare_socket):
+    report = examine(bare_socket, None)
+    lines = list(report.lines())
+
+    assert "note: run will work, also with --mount" in lines
+    assert not any(line.startswith("wrong") for line in lines)
+    assert "the exit code is 1" in lines[-1]
+    assert [set(each) for each in report.as_dict()["wrong"]] == [{"what", "where", "do"}]
+
+
+@pytest.mark.parametrize(
+    ("probe", "result", "verdict"),
+    [
+        ("run.mounts.namespace.obstacle", "turned off", "but not with --mount"),
+        ("runtime.process_setup.address_space_limit_bytes", 1 << 20, "not cache: the address"),
+        ("run.workspace.places.socket_places", [], "not cache: its socket"),
+        (
+            "run.workspace.places.cache_candidates",
+            [Place(Path("/a"), full=True), Place(Path("/b"), "it is remote")],
+            "not cache: it finds no local directory",
+        ),
+    ],
+)
+def test_an_obstacle_to_run_is_named(bare_socket, monkeypatch, probe, result, verdict):
+    monkeypatch.setattr(f"swarmcache.{probe}", lambda *_: result)
+
+    said = notes(examine(bare_socket, None))
+
+    assert verdict in said
+    assert "also with --mount" not in said
 
 
 def test_a_file_server_entry_that_matches_no_mount_is_named(settings: Path) -> None:
@@ -227,6 +269,18 @@ def test_files_of_users_are_counted_some_are_named_and_none_is_touched(
     assert "\x1b" not in "\n".join(report.lines())
     assert "passwd" not in notes(report)
     assert len(list(place.iterdir())) == 3 + LISTED_MAX + 5 + 1
+
+
+def test_the_lock_of_a_view_is_no_file_of_a_user(settings: Path, filled: Path) -> None:
+    lock = filled / "me" / ".swarmcache-view-12.lock"
+    lock.touch()
+    for name in ("12.lock", ".swarmcache-view-my.lock", f"nfs/{lock.name}"):
+        (filled / "me" / name).touch()
+
+    said = notes(examine(None, settings))
+
+    assert "3 files that users put there" in said
+    assert str(lock) not in said
 
 
 def test_leftovers_are_found(settings: Path, filled: Path) -> None:
@@ -345,6 +399,18 @@ def test_nodes_with_failing_disks_or_other_versions_are_named(settings: Path, ro
     ]
     assert "these nodes are dead in d" in notes(report)
     assert "are full in c" in notes(report)
+
+
+def test_of_two_equally_common_versions_the_newer_is_named(settings: Path, root: Path) -> None:
+    members = [
+        {"node": node, "version": version, "disk": "ok", "state": "alive"}
+        for node, version in [("new", "0.10.0"), ("old", "0.9.0")]
+    ]
+    status = NodeStatus({"tracker_connected": True, "directories": []}, {}, members=members)
+    with ScriptedDaemon(root.parent, lambda _: [status]) as daemon:
+        report = examine(daemon.path, settings)
+
+    assert [each.where for each in report.findings] == ["new (0.10.0)"]
 
 
 @pytest.mark.parametrize(
