@@ -85,7 +85,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _order_modules(items: list[pytest.Item]) -> None:
     """Start the long modules first, so that no worker is left with one at the end.
 
-    The folders take turns, so that cluster tests, which mostly wait, run beside CPU-bound ones.
+    The folders alternate, so that cluster tests, which mostly wait, run beside CPU-bound ones.
     Unit tests are short and fill the gaps at the end.
     """
     modules = list(dict.fromkeys(item.path for item in items))

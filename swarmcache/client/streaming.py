@@ -2,7 +2,7 @@
 
 Each file is requested on a connection of its own, with a hold that ends when the file is consumed.
 The daemon downloads the next files while their requests wait, so no thread runs between two files,
-and the iterator survives a fork. A file is requested again when its turn comes, which checks its
+and the iterator survives a fork. A file is requested again when it is reached, which checks its
 source at that time.
 """
 
@@ -179,7 +179,7 @@ class FileStream:
     def _request_coming(self) -> None:
         """Request each coming file that has no request, or whose request was released for space.
 
-        A failure is reported when the file's turn comes.
+        A failure is reported when the file is reached.
         """
         check_cancelled()
         names = {index: name for index, (name, early) in enumerate(list(self._coming)) if not early}

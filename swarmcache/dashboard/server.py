@@ -33,7 +33,7 @@ BUILD_CORES_MAX = 0.02
 # Sending costs 1 to 2 % of a core at either limit.
 REPLIES_PER_S_MAX = 15
 SENT_BYTES_PER_S_MAX = 2 << 20
-# A viewer that would wait longer for its turn gets status 503. The page's timeout is twice this.
+# A viewer that would wait longer for a reply gets status 503. The page's timeout is twice this.
 WAIT_MAX_S = 4.0
 RETRY_AFTER_S = 15
 
@@ -63,11 +63,11 @@ class SharedDocument:
         self._build = build
         self._plain = self._compressed = b""
         self._expires_s = -math.inf
-        self._next_turn_s = -math.inf
+        self._next_reply_s = -math.inf
 
     async def serve(self, request: web.Request) -> web.Response:
         compress = "gzip" in request.headers.get("Accept-Encoding", "")
-        if not await self._wait_for_turn(len(self._compressed if compress else self._plain)):
+        if not await self._wait_to_reply(len(self._compressed if compress else self._plain)):
             response = _response(b"too many viewers\n", "text/plain", status=503)
             response.headers["Retry-After"] = str(RETRY_AFTER_S)
             return response
@@ -78,13 +78,13 @@ class SharedDocument:
             response.headers["Content-Encoding"] = "gzip"
         return response
 
-    async def _wait_for_turn(self, size_bytes: int) -> bool:
+    async def _wait_to_reply(self, size_bytes: int) -> bool:
         """Sleep until the rate limits allow a reply. Returns False at once if that is too long."""
-        turn_s = max(self._next_turn_s, now_s())
-        if turn_s > now_s() + WAIT_MAX_S:
+        reply_s = max(self._next_reply_s, now_s())
+        if reply_s > now_s() + WAIT_MAX_S:
             return False
-        self._next_turn_s = turn_s + max(1 / REPLIES_PER_S_MAX, size_bytes / SENT_BYTES_PER_S_MAX)
-        await asyncio.sleep(turn_s - now_s())
+        self._next_reply_s = reply_s + max(1 / REPLIES_PER_S_MAX, size_bytes / SENT_BYTES_PER_S_MAX)
+        await asyncio.sleep(reply_s - now_s())
         return True
 
     def _rebuild(self) -> None:

@@ -391,7 +391,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> Iterator[tuple[str, Any, str | None]]:
         """Yield each source of a ``get``, its target, and its copy if it was cached ahead.
 
-        A source that is also a target is read only when its turn comes.
+        A source that is also a target is read only when it is reached.
         """
         written = {
             _LOCAL._strip_protocol(each) for each in targets if each and not isfilelike(each)

@@ -42,7 +42,7 @@ class DiskQueue:
         self._lags = True
         self._lock = threading.Lock()
 
-    def turn(self) -> AbstractContextManager[object]:
+    def queueing_lock(self) -> AbstractContextManager[object]:
         """The lock to hold while an upload queues its reads; for a fast disk, one that is a no-op.
 
         A fast disk reads faster than one thread can queue, so there all uploads queue at once.
@@ -105,7 +105,7 @@ def read_ahead(
         if request_all is None:
             _request_each(parts, opened)
         else:
-            with queue.turn():
+            with queue.queueing_lock():
                 request_all(queue.step_bytes)
 
         with opened(parts[0]) as first:
@@ -130,7 +130,7 @@ def _request_each(parts: Sequence[Part], opened: Opener[Part]) -> None:
     """Queue the reads of each part, while holding the lock of the disk that has it."""
     for queue, extents in groupby(_extents(parts, opened), lambda extent: queue_of(extent[0])):
         if queue is not None:
-            with queue.turn():
+            with queue.queueing_lock():
                 for extent in extents:
                     request_pages(*extent, queue.step_bytes)
 

@@ -27,7 +27,7 @@ class BufferPool:
         self._bytes_max = bytes_max
         self._mapped_bytes = 0
         self._free: list[mmap.mmap] = []
-        self._turn = threading.Lock()  # FIFO, so that small requests cannot starve a large one
+        self._queue = threading.Lock()  # FIFO, so that small requests cannot starve a large one
         self._changed = threading.Condition()
         _pools.add(self)
 
@@ -83,7 +83,7 @@ class BufferPool:
         """Reuse or map a buffer of at least this size, waiting until the budget allows it."""
         assert 0 < size_bytes <= CHUNK_SIZE_MAX_BYTES, "no chunk is larger"
         capacity = max(CHUNK_SIZE_MIN_BYTES, 1 << (size_bytes - 1).bit_length())
-        with self._turn, self._changed:
+        with self._queue, self._changed:
             while True:
                 if fitting := [each for each in reversed(self._free) if len(each) >= capacity]:
                     self._free.remove(buffer := min(fitting, key=len))

@@ -204,13 +204,13 @@ class _Pipeline:
 class _Stream:
     """A pipeline, and what the threads that serve it share.
 
-    ``fetches``: those that no thread has taken yet. ``turn``: held while receiving.
+    ``fetches``: those that no thread has taken yet. ``receiving``: held while receiving.
     ``timeout``: that of the latest response to be awaited.
     """
 
     pipeline: _Pipeline
     fetches: deque[_Fetch] = field(default_factory=deque)
-    turn: threading.Lock = field(default_factory=threading.Lock)
+    receiving: threading.Lock = field(default_factory=threading.Lock)
     timeout: Timeout | None = None
 
 
@@ -352,7 +352,7 @@ class ChunkFetcher:
             connection.receive_data(view, timeout, self._rate)
 
         with ExitStack() as stack:
-            with stream.turn:
+            with stream.receiving:
                 fetch = stream.fetches.popleft()
                 taken.append(fetch)
                 try:

@@ -483,7 +483,7 @@ class PauseReading(Message, tag="pause_reading"):
 
 
 class WantScan(Message, tag="want_scan"):
-    """Asks for a snapshot whose scan began at most ``max_age_s`` ago, or for the turn to scan.
+    """Asks for a snapshot whose scan began at most ``max_age_s`` ago, or for the right to scan.
 
     ``key`` identifies the directory. Only for a tracker that has announced ``coordinates_scans``.
     """
@@ -494,7 +494,7 @@ class WantScan(Message, tag="want_scan"):
 
 
 class EndScan(Message, tag="end_scan"):
-    """Ends a turn to scan, with the result if there is one, or withdraws ``WantScan``."""
+    """Ends a right to scan, with the result if there is one, or withdraws ``WantScan``."""
 
     request_id: Count
     snapshot: SnapshotId | None = None

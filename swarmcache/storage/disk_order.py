@@ -1,6 +1,6 @@
 """Asks a node's disks what they would evict for a new copy, and has ``core`` order them.
 
-Nothing is evicted or reserved here, so the order is advice: the caller tries the disks in turn.
+Nothing is evicted or reserved here, so the order is advice: the caller tries the disks one by one.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ SEED = int(os.environ.get("DIRECTORY_KILLS_SEED", "1"))
 FILES = 200
 STALE_S = 3600
 # The points at which each victim is killed: in a cold get, then in updates of that copy.
-#   scan    the client has scanned, and its node still has the turn
+#   scan    the client has scanned, and its node still has the scan right
 #   pack    the client has read a pack, and its node still has the lease
 #   unpack  the daemon is writing small files
 #   large   small files are written, and the large one is not requested yet

@@ -111,7 +111,7 @@ class Rounds:
             server.require_running()
 
     def _next_activities(self) -> list[Activity]:
-        """Two different ones. All take turns, so that all periods have the same load."""
+        """Two different ones. They rotate, so that all periods have the same load."""
         if not self._due:
             self._due = self._rng.sample(ACTIVITIES, len(ACTIVITIES))
         return [self._due.pop(), self._due.pop()]

@@ -65,7 +65,7 @@ sys.exit(run_cf(sys.argv[1:]))"""
 CQSUB = """\
 #!/bin/sh
 # {mark}
-# --try-hard tried each node in turn and then any node, which is what a soft request does.
+# --try-hard tried the nodes in order and then any node, as a soft request does.
 [ "$1" != --try-hard ] || shift
 python={python}
 [ -x "$python" ] || exec qsub "$@"

@@ -47,7 +47,7 @@ class SnapshotFound(Struct):
 
 
 class TurnGranted(Struct):
-    """It is this node's turn to scan or to check access.
+    """This node has the right to scan or to check access.
 
     ``use_slot``: that work needs a slot at the file server. False if there is no tracker.
     """
@@ -202,7 +202,7 @@ class PublishSnapshot(Struct):
 
 
 class EndTurn(Struct):
-    """Give the turn back, with its result if there is one."""
+    """Give the scan right back, with its result if there is one."""
 
     snapshot: SnapshotId | None
 

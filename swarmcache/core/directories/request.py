@@ -24,7 +24,7 @@ from swarmcache.core.directories.events import RequestEffect, RequestEvent, Scan
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.pack_queue import PackQueue
 from swarmcache.core.directories.revision import OverQuota, Ration, Revised, Revision
-from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
+from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
 from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
 from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
@@ -57,7 +57,7 @@ class Phase(Enum):
 
 _GETTING_PERMIT = (Phase.WAITING_FOR_PERMIT, Phase.CHECKING_ACCESS)
 _BUILDING = (Phase.LOADING, *_GETTING_PERMIT, Phase.PLANNING, Phase.FILLING, Phase.COMMITTING)
-_AT_FILE_SERVER = (Phase.SCANNING, Phase.CHECKING_ACCESS)  # in a turn, which may have ended
+_AT_FILE_SERVER = (Phase.SCANNING, Phase.CHECKING_ACCESS)  # the scan right may have ended
 
 
 class TimedOut(NotCached):
@@ -111,14 +111,14 @@ class DirectoryRequest:
         self.totals = Done(b"", 0, 0, [])
         self.large_hit_bytes = 0
         self._budget = budget
-        self._turn_timeout_s = turn_timeout_s(stall_s)
+        self._scan_right_timeout_s = scan_right_timeout_s(stall_s)
         self._scanned = goal.offered
         self._revised: Revised | None = None
         self._outcome: ev.Answer | None = None  # once no further attempt follows
 
         # The scan:
         self._started_s = goal.called_s
-        self._has_turn = self._scan_runs = False
+        self._has_scan_right = self._scan_runs = False
         self._advanced_s = -math.inf  # when the scan last made progress
 
         # What failed attempts have taught:
@@ -160,7 +160,7 @@ class DirectoryRequest:
                 self.totals.scan_s = self.totals.scan_s or now_s - self._started_s
                 return self._snapshot_found(event.scanned)
             case ev.SnapshotPublished():
-                self._has_turn = False
+                self._has_scan_right = False
                 return [ev.EndTurn(event.snapshot), *self._use_snapshot()]
             case ev.SnapshotLoaded():
                 return self._snapshot_loaded(event)
@@ -179,7 +179,7 @@ class DirectoryRequest:
         """When ``TimePassed`` is next due. Ask again after every ``handle``."""
         if self.phase in (Phase.RELEASING, Phase.ANSWERED):
             return None
-        at_s = min(self._deadline_s(), self._turn_ends_s(), self._scan_hangs_s())
+        at_s = min(self._deadline_s(), self._scan_right_ends_s(), self._scan_hangs_s())
         if self._packs is not None:
             at_s = min(at_s, self._packs.ask_again_at_s)
         return None if at_s == math.inf else at_s
@@ -194,7 +194,7 @@ class DirectoryRequest:
             self._packs.check()
         elif self.phase is not Phase.RELEASING:
             assert self._packs is None or self._packs.done, "memory for packs is not given back"
-        assert self.phase in (*_AT_FILE_SERVER, Phase.PUBLISHING) or not self._has_turn
+        assert self.phase in (*_AT_FILE_SERVER, Phase.PUBLISHING) or not self._has_scan_right
         assert self._attempts <= SCANS_PER_REQUEST_MAX, "a request scans for ever"
 
     @property
@@ -224,7 +224,7 @@ class DirectoryRequest:
     ) -> list[RequestEffect]:
         self._advanced_s = now_s
         if isinstance(event, ev.TurnGranted):
-            self.phase, self._has_turn, self._scan_runs = Phase.SCANNING, True, False
+            self.phase, self._has_scan_right, self._scan_runs = Phase.SCANNING, True, False
             return [ev.ScanSource(event.use_slot, self._careful)]
         self._scan_runs |= isinstance(event, ev.ScanBegun)
         return []
@@ -277,16 +277,16 @@ class DirectoryRequest:
 
     # --- the permit -----------------------------------------------------------------------------
 
-    def _check_access(self, turn: ev.TurnGranted, now_s: float) -> list[RequestEffect]:
+    def _check_access(self, granted: ev.TurnGranted, now_s: float) -> list[RequestEffect]:
         self.phase = Phase.CHECKING_ACCESS
-        self._has_turn = self._scan_runs = True
+        self._has_scan_right = self._scan_runs = True
         self._advanced_s = now_s
-        return [ev.CheckAccess(turn.use_slot)]
+        return [ev.CheckAccess(granted.use_slot)]
 
     def _permit_settled(self, event: ev.PermitSettled) -> list[RequestEffect]:
         if self.phase is Phase.WAITING_FOR_PERMIT:
             return self._plan()
-        self._has_turn = False
+        self._has_scan_right = False
         return [ev.EndTurn(event.published), *self._plan()]
 
     # --- the build ------------------------------------------------------------------------------
@@ -417,7 +417,7 @@ class DirectoryRequest:
         return self._release()
 
     def _release(self) -> list[RequestEffect]:
-        self.phase, self._has_turn = Phase.RELEASING, False
+        self.phase, self._has_scan_right = Phase.RELEASING, False
         return [ev.Release()]
 
     def _handle_releasing(self, event: RequestEvent, now_s: float) -> list[RequestEffect]:
@@ -441,9 +441,9 @@ class DirectoryRequest:
         building = self.phase in _BUILDING and self.goal.copy
         return self.goal.build_until_s if building else self.goal.until_s
 
-    def _turn_ends_s(self) -> float:
-        scanning = self.phase in _AT_FILE_SERVER and self._has_turn
-        return self._advanced_s + self._turn_timeout_s if scanning else math.inf
+    def _scan_right_ends_s(self) -> float:
+        scanning = self.phase in _AT_FILE_SERVER and self._has_scan_right
+        return self._advanced_s + self._scan_right_timeout_s if scanning else math.inf
 
     def _scan_hangs_s(self) -> float:
         scanning = self.phase in _AT_FILE_SERVER and self._scan_runs
@@ -454,7 +454,7 @@ class DirectoryRequest:
             return self._finish(TimedOut())
         if now_s >= self._scan_hangs_s():
             return self._finish(ScanHangs())
-        if now_s >= self._turn_ends_s():
-            self._has_turn = False
+        if now_s >= self._scan_right_ends_s():
+            self._has_scan_right = False
             return [ev.EndTurn(None)]
         return [] if self._packs is None else self._packs.advance(now_s)

@@ -1,7 +1,7 @@
 """What limits the scans of directories.
 
 * Per directory, one node scans at a time, and the others share its snapshot. The tracker gives out
-  this *turn* (``core/tracker/scans.py``).
+  this *scan right* (``core/tracker/scans.py``).
 * Per file server, a scan takes one of the ``slots_max`` slots, like a read or a write. The scanning
   client holds it (``client/connection/slot.py``).
 * Per user and node, per scan and per request, the constants below apply.
@@ -20,8 +20,8 @@ THREADS_REMOTE = 32
 THREADS_LOCAL = 2
 
 
-def turn_timeout_s(stall_s: float) -> float:
-    """How long a scan without progress keeps the turn; the client reports once per tick.
+def scan_right_timeout_s(stall_s: float) -> float:
+    """How long a scan without progress keeps the scan right; the client reports once per tick.
 
     Other nodes then stop waiting for a client that is suspended, or whose mount hangs.
     """

@@ -4,7 +4,7 @@ Records are broadcast without profiles. The sender of a record has the profile, 
 forwarded only once its profile is known, so it is asked first. After ``TRIES_MAX`` tries a random
 member is asked.
 
-Invariant: missing profiles are requested in turn, so none starves.
+Invariant: missing profiles are requested round-robin, so none starves.
 """
 
 from __future__ import annotations

@@ -668,7 +668,7 @@ class FetchChunk(Struct):
     ``digest``: the digests of its chunks, concatenated.
     ``held_chunks``: how many chunks of the file this node has. ``deadline_s``: the total timeout.
     ``stall_s``: the timeout between two bytes. ``stream``: requests with the same file version,
-    address and stream are pipelined on one connection; the timeouts of each start at its turn.
+    address and stream are pipelined on one connection; each is timed once it is first in line.
     """
 
     version_id: VersionId

@@ -17,20 +17,20 @@ CLOCK_RATE_MIN = 0.998
 
 
 class Scans:
-    """The open requests, and the scans for which this node has the turn."""
+    """The open requests, and the scans to which this node has the right."""
 
     def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
         self._waiting: dict[int, tuple[ScanWanted, float]] = {}  # with the time of the event
         self._sent_s: dict[int, float] = {}  # when each request went to the current tracker
-        self._turns: set[int] = set()
+        self._scan_rights: set[int] = set()
         # Whether the tracker coordinates scans; None without a tracker.
         self._coordinated: bool | None = None
         self._lost_s: float | None = None
 
     def __bool__(self) -> bool:
-        """Whether heartbeats must be frequent, to renew a turn."""
-        return bool(self._waiting or self._turns)
+        """Whether heartbeats must be frequent, to renew a scan right."""
+        return bool(self._waiting or self._scan_rights)
 
     def want(self, event: ScanWanted, now_s: float, effects: list[NodeEffect]) -> None:
         self._waiting[event.request] = (event, now_s)
@@ -44,21 +44,21 @@ class Scans:
     def end(self, request: int, snapshot: SnapshotId | None, effects: list[NodeEffect]) -> None:
         """Report the result of a scan, or withdraw the request."""
         self._waiting.pop(request, None)
-        if self._sent_s.pop(request, None) is not None or request in self._turns:
-            self._turns.discard(request)
+        if self._sent_s.pop(request, None) is not None or request in self._scan_rights:
+            self._scan_rights.discard(request)
             effects.append(SendToTracker(EndScan(request, snapshot)))
 
     def registered(self, coordinated: bool, now_s: float, effects: list[NodeEffect]) -> None:
         """A tracker has accepted this node. It knows none of its requests."""
         self._coordinated, self._lost_s = coordinated, None
-        self._turns.clear()
+        self._scan_rights.clear()
         self._sent_s.clear()
         for request in list(self._waiting):
             self._ask(request, now_s, effects)
 
     def tracker_lost(self, now_s: float) -> None:
         self._coordinated = None
-        self._turns.clear()
+        self._scan_rights.clear()
         self._sent_s.clear()
         if self._lost_s is None:
             self._lost_s = now_s
@@ -66,14 +66,14 @@ class Scans:
     def on_answer(
         self, message: ScanTurn | ScanResult, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        """Pass on the tracker's answer: the turn to scan, or a recent snapshot."""
+        """Pass on the tracker's answer: the right to scan, or a recent snapshot."""
         request = message.request_id
         sent_s = self._sent_s.pop(request, None)
         if sent_s is None:
             return
         del self._waiting[request]
         if isinstance(message, ScanTurn):
-            self._turns.add(request)
+            self._scan_rights.add(request)
             effects.append(AnswerScan(request, None, now_s))
         else:
             effects.append(AnswerScan(request, message.snapshot, sent_s - message.age_s))

@@ -2,7 +2,7 @@
 
 Inputs get room from the smallest to the largest, each whole if it fits. One that is smaller than an
 equal share fits whatever the others need, so it is requested at once. The others are *bulky*, and
-wait for their turn. The first that does not fit gets a portion (``core/directories/portion.py``).
+follow one by one. The first that does not fit gets a portion (``core/directories/portion.py``).
 
 Invariant: a portion leaves ``RESERVE_SHARE`` of the room free, for the job's own files.
 """

@@ -289,7 +289,7 @@ class SiteKeeper:
         self._entries[path].note_failure(problem, reason, self._interval_s, now_s)
 
     def _abandon_silent(self, now_s: float, effects: list[SiteEffect]) -> None:
-        """Give up the checks that hang, so that the paths on other mounts get their turn."""
+        """Give up the checks that hang, so that the paths on other mounts are checked."""
         for path, check in self._getting().items():
             if now_s >= check.heard_s + SILENT_S:
                 self._abandon(path, effects)

@@ -2,7 +2,7 @@
 
 A request accepts any snapshot whose scan began at or after a certain time. One node at a time scans
 a directory, and its result answers all requests that accept it. The others share the next scan, so
-a crowd costs about two. The turn to scan is a lease that heartbeats renew. It takes no slot: the
+a crowd costs about two. The right to scan is a lease that heartbeats renew. It takes no slot: the
 scanning client asks for one like a writer.
 
 All of this is soft state: a restarted tracker knows no snapshot, and the next request scans.
@@ -60,7 +60,7 @@ class TrackerScans:
     def want(
         self, node: str, message: WantScan, now_s: float, effects: list[TrackerEffect]
     ) -> None:
-        """Answer a request with a recent snapshot, or queue it, or give it the turn to scan."""
+        """Answer a request with a recent snapshot, or queue it, or give it the right to scan."""
         if message.request_id in self._keys.get(node, ()):
             return
         requester, key = (node, message.request_id), message.key
@@ -97,13 +97,13 @@ class TrackerScans:
         self._begin_next(key, scan.waiting, now_s, effects)
 
     def renew(self, node: str, now_s: float) -> None:
-        """Extend the turns of the scans that a node is running."""
+        """Extend the rights to the scans that a node is running."""
         for request_id, key in self._keys.get(node, {}).items():
             if self._scans[key].scanner == (node, request_id):
                 self._expiry.set(key, now_s + LEASE_S)
 
     def lose_node(self, node: str, now_s: float, effects: list[TrackerEffect]) -> None:
-        """End a lost node's requests: the waiting ones first, so that no turn passes to them."""
+        """End a lost node's requests: the waiting ones first, so that none gets the scan right."""
         keys = self._keys.get(node, {})
         for each in sorted(keys, key=lambda it: self._scans[keys[it]].scanner == (node, it)):
             self.end(node, EndScan(each), now_s, effects)
@@ -112,7 +112,7 @@ class TrackerScans:
         return self._expiry.next_at_s()
 
     def tick(self, now_s: float, effects: list[TrackerEffect]) -> None:
-        """Pass on the turns of silent nodes."""
+        """Pass on the scan rights of silent nodes."""
         for key in self._expiry.pop_due(now_s):
             node, request_id = self._scans[key].scanner
             self.end(node, EndScan(request_id), now_s, effects)
@@ -121,7 +121,7 @@ class TrackerScans:
         """Assert the invariants."""
         self._expiry.check()
         for key, scan in self._scans.items():
-            assert self._expiry.at_s(key) is not None, "a turn to scan never expires"
+            assert self._expiry.at_s(key) is not None, "a right to scan never expires"
             for node, request_id in (scan.scanner, *scan.waiting):
                 assert self._keys[node][request_id] == key, "a scan request is not indexed"
         indexed = sum(map(len, self._keys.values()))
@@ -148,7 +148,7 @@ class TrackerScans:
         now_s: float,
         effects: list[TrackerEffect],
     ) -> None:
-        """Give the turn to the oldest waiting request, or forget the scan if there is none."""
+        """Let the oldest waiting request scan, or forget the scan if there is none."""
         if not waiting:
             del self._scans[key]
             self._expiry.set(key, None)

@@ -27,7 +27,7 @@ from swarmcache.daemon.directories.slot import DaemonSlot
 from swarmcache.errors import SourceFailed
 from swarmcache.runtime.server_stat import matches
 
-# The user's other requests take turns with these calls, so each must be short.
+# The user's other requests alternate with these calls, so each must be short.
 FILES_PER_CALL = 16
 # These say nothing about the file, so no permit may remember them.
 _TRANSIENT = (errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ETIMEDOUT)

@@ -146,7 +146,7 @@ class RequestDriver:
         self._operations: set[asyncio.Task[None]] = set()
         self._releasing: asyncio.Task[None] | None = None
         self._held = AsyncExitStack()  # until ``Release``
-        self._turn = 0  # the number of the request for a scan or a permit
+        self._scan_request = 0  # the number of the request for a scan or a permit
         self._permit: PermitSearch | None = None
         self._build: Build | None = None
         self._filler: Filler | None = None
@@ -180,7 +180,7 @@ class RequestDriver:
     def _carry_out(self, effect: ev.RequestEffect) -> None:
         match effect:
             case ev.EndTurn():
-                self._shared.snapshots.end_scan(self._turn, effect.snapshot)
+                self._shared.snapshots.end_scan(self._scan_request, effect.snapshot)
             case ev.Release():
                 for task in self._operations:
                     task.cancel()
@@ -267,12 +267,12 @@ class RequestDriver:
     # --- the snapshot ---------------------------------------------------------------------------
 
     async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.TurnGranted:
-        """Ask the tracker for a scan that began at ``oldest_s`` or later, or the turn to scan."""
+        """Ask the tracker for a scan that began at ``oldest_s`` or later, or the right to scan."""
         snapshots = self._shared.snapshots
         answer = await snapshots.want_scan(self._source.key, now_s() - oldest_s)
         if (named := answer.snapshot) is not None:
             return ev.SnapshotFound(ev.Scanned(named.digest, named.size_bytes, answer.began_s))
-        self._turn = answer.request
+        self._scan_request = answer.request
         self._held.callback(snapshots.end_scan, answer.request, None)
         return ev.TurnGranted(answer.tracker)
 
@@ -353,7 +353,7 @@ class RequestDriver:
         def on_progress() -> None:
             self._submit(ev.CheckAdvanced())
 
-        self._turn = search.turn
+        self._scan_request = search.scan_request
         return await search.check(credentials, on_progress, use_slot=operation.use_slot)
 
     # --- the build ------------------------------------------------------------------------------

@@ -119,7 +119,7 @@ class Filler:
             return SegmentFilled(index)
 
         if self.local.may_exist:
-            async with self._turn(segment):
+            async with self._unpacking_lock(segment):
                 served = await self.in_thread(self._assemble, index, segment)
             if served is not None:
                 self.packs.announce(served)
@@ -145,7 +145,7 @@ class Filler:
         finally:
             self.downloading.discard(version.version_id)
 
-    def _turn(self, segment: Segment) -> AbstractAsyncContextManager[None]:
+    def _unpacking_lock(self, segment: Segment) -> AbstractAsyncContextManager[None]:
         """The lock to hold while a segment is unpacked; none if others may be as well."""
         has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
@@ -154,7 +154,7 @@ class Filler:
         self, first: Segment, data: memoryview, packs: list[PackAt]
     ) -> list[VersionId]:
         """Write received packs into the copy; return the ids under which they can be served."""
-        async with self._turn(first):
+        async with self._unpacking_lock(first):
             served: list[VersionId] = await self.in_thread(self.build.unpack_all, data, packs)
         return served
 

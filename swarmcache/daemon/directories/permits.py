@@ -2,7 +2,7 @@
 
 A *permit* lists the segments whose files the user has been shown to be allowed to read.
 
-To the tracker, a check of access is a scan: it gives one node the turn, and names the result to the
+To the tracker, a check of access is a scan: it lets one node do it, and names the result to the
 others. The permit then travels like a snapshot.
 
 A request that gets no permit reads the files itself, so no error here ends it.
@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 class PermitSearch:
     """The search for one permit. The result goes to ``files``. Call ``close`` after the build.
 
-    ``turn``: the number of the request to the tracker that was granted the turn.
+    ``scan_request``: the number of the request to the tracker that was granted the scan right.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class PermitSearch:
         user: str,
     ) -> None:
         self.files = files
-        self.turn = 0
+        self.scan_request = 0
         self._context = context
         self._snapshots = snapshots
         self._source = source
@@ -67,12 +67,12 @@ class PermitSearch:
         self._held.close()
 
     async def find(self) -> PermitSettled | TurnGranted:
-        """Get the permit from another node, or the turn to check."""
+        """Get the permit from another node, or the right to check."""
         # The second round is for a permit whose last holder has just dropped it.
         for age_max_s in (site.PERMIT_AGE_MAX_S, 0.0):
             answer = await self._snapshots.want_scan(self._key, age_max_s)
             if answer.snapshot is None:
-                self.turn = answer.request
+                self.scan_request = answer.request
                 self._held.callback(self._snapshots.end_scan, answer.request, None)
                 return TurnGranted(answer.tracker)
 

@@ -45,7 +45,7 @@ class SnapshotTransfers:
     # --- scans ----------------------------------------------------------------------------------
 
     async def want_scan(self, key: bytes, max_age_s: float) -> AnswerScan:
-        """Ask the tracker for a snapshot of at most this age, or for the turn to scan.
+        """Ask the tracker for a snapshot of at most this age, or for the right to scan.
 
         If the answer names no snapshot, the caller scans and then calls ``end_scan``.
         """
@@ -58,12 +58,12 @@ class SnapshotTransfers:
         try:
             answer: AnswerScan = await self._context.pending.ask(send, cancel=True)
         except asyncio.CancelledError:
-            self.end_scan(numbers[0], None)  # the turn may have just been granted
+            self.end_scan(numbers[0], None)  # the scan right may have just been granted
             raise
         return answer
 
     def end_scan(self, request: int, snapshot: SnapshotId | None) -> None:
-        """Give the turn back, naming the resulting snapshot if there is one."""
+        """Give the scan right back, naming the resulting snapshot if there is one."""
         self._submit(ScanEnded(request, snapshot))
 
     async def publish(self, version: FileVersion, data: bytes, user: str) -> bool:

@@ -48,7 +48,7 @@ class _Request:
 
 
 class Unneeded:
-    """Runs conflicting requests in turn, so that each sees what the others have cached."""
+    """Runs conflicting requests one by one, so that each sees what the others have cached."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

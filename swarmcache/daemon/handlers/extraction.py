@@ -55,7 +55,7 @@ class ExtractionHandler:
         self._sessions: dict[LocalConnection, _Session] = {}
         self._awaited: dict[_Key, _Session] = {}  # the session for which other clients wait
         self._locks: WeakValueDictionary[_Key, asyncio.Lock] = WeakValueDictionary()
-        self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._user_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 
     async def open(
         self, connection: LocalConnection, request: OpenExtraction, _: list[int]
@@ -163,5 +163,5 @@ class ExtractionHandler:
 
         So an abort follows the call in progress, and a user's large removals take only one thread.
         """
-        async with self._turns.setdefault(connection.user.uid, asyncio.Lock()):
+        async with self._user_locks.setdefault(connection.user.uid, asyncio.Lock()):
             return await self._context.on_disk(function, *args)

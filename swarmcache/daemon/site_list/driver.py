@@ -51,7 +51,7 @@ class SiteList:
             self._keeper, self._carry_out, ev.TimePassed()
         )
         self._processes: dict[bytes, GetProcess] = {}  # the latest of each path
-        self._disk_turn = asyncio.Lock()  # its waiters are served in order
+        self._disk_lock = asyncio.Lock()  # its waiters are served in order
         self._logged: dict[bytes, str] = {}
         self._stopped = False
 
@@ -142,7 +142,7 @@ class SiteList:
     async def _start(self, process: GetProcess, path: bytes) -> None:
         """Start a ``Get``, and tell it where the pinned copy came from."""
         is_from_server = self._pins.is_from_server
-        async with self._disk_turn:
+        async with self._disk_lock:
             try:
                 was_on_server = await self._context.on_all_disks(is_from_server, owner_of(path))
             except LocalError as error:
@@ -156,7 +156,7 @@ class SiteList:
             owner = owner_of(effect.path)
             return self._pins.move(owner, effect.copy_path, user, from_server=effect.from_server)
 
-        async with self._disk_turn:
+        async with self._disk_lock:
             try:
                 copy = await self._context.on_all_disks(move)
             except LocalError as error:
@@ -170,7 +170,7 @@ class SiteList:
                 self._handle(ev.Pinned(effect.path, copy))
 
     async def _measure_room(self, path: bytes) -> None:
-        async with self._disk_turn:
+        async with self._disk_lock:
             try:
                 room = await self._context.on_all_disks(room_on, self._context.cache.trees.disks())
             except LocalError as error:
@@ -179,7 +179,7 @@ class SiteList:
                 self._handle(ev.RoomMeasured(path, room))
 
     async def _unpin(self, owners: frozenset[int]) -> None:
-        async with self._disk_turn:
+        async with self._disk_lock:
             try:
                 await self._context.on_all_disks(self._pins.remove, owners)
             except LocalError as error:
@@ -188,7 +188,7 @@ class SiteList:
                 log.info("copies that site.paths has unpinned: %d", len(owners))
 
     async def _survey(self) -> None:
-        async with self._disk_turn:
+        async with self._disk_lock:
             try:
                 copies = await self._context.on_all_disks(self._pins.survey)
             except LocalError as error:

@@ -120,7 +120,7 @@ def _is_on_a_server(mount: Mount) -> bool:
 def _generation(device: str) -> int:
     """A number that changes when the kernel reuses a device number; 0 if sysfs has none.
 
-    Two reproducible images that are mounted in turn (loop device, squashfuse) can agree in all
+    Two reproducible images that are mounted in sequence (loop device, squashfuse) can agree in all
     other attributes.
     """
     with suppress(OSError, ValueError):

@@ -20,14 +20,14 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-TURN_S = 1.0
+ROUND_S = 1.0
 # Rounds in which the disk completes no request of any process. Counting rounds instead of seconds
 # makes a pause of this process (SIGSTOP, suspend) count as one.
-SILENT_TURNS_MAX = 10
+SILENT_ROUNDS_MAX = 10
 # A busy disk still completes other requests: with two writers saturating a 4 MB/s disk, a probe
 # took up to 25 s, but some request completed every 0.4 s. Cached pages remain usable meanwhile. The
 # limit equals the time that a download may wait for the disk.
-BUSY_TURNS_MAX = 60
+BUSY_ROUNDS_MAX = 60
 
 
 class DiskWatch:
@@ -61,7 +61,7 @@ class DiskWatch:
     async def _reopen(self, old: CacheDir) -> CacheDir | None:
         """Create an emptied directory again; None if it is lost for good."""
         while old in self._cache.emptied:
-            await asyncio.sleep(TURN_S)  # lets the cleaner finish
+            await asyncio.sleep(ROUND_S)  # lets the cleaner finish
             if directory := await self._call(old, self._cache.reopen, old):
                 self._on_restored()
                 return directory
@@ -73,13 +73,13 @@ class DiskWatch:
             probe = self._call(directory, directory.root.ask_device)
             rounds = await _rounds_hung(probe, directory.root.requests_done)
             if rounds:
-                silent_s = rounds * TURN_S
+                silent_s = rounds * ROUND_S
                 self._cache.shut_out(directory, f"its disk has not answered for {silent_s:g} s")
                 await asyncio.gather(probe, return_exceptions=True)
             elif directory.gate.shut and directory.gate.empty:
                 await self._call(directory, self._cache.take_back, directory)
                 self._on_restored()
-            await asyncio.sleep(TURN_S)
+            await asyncio.sleep(ROUND_S)
 
     def _call(
         self, directory: CacheDir, function: Callable[..., Result], *args: object
@@ -93,14 +93,14 @@ async def _rounds_hung(probe: asyncio.Future[None], requests_done: Callable[[], 
     A probe that fails has completed too. Other code decides whether the disk is lost.
     """
     silent_rounds, before = 0, requests_done()
-    for round_number in range(1, BUSY_TURNS_MAX + 1):
-        done, _ = await asyncio.wait([probe], timeout=TURN_S)
+    for round_number in range(1, BUSY_ROUNDS_MAX + 1):
+        done, _ = await asyncio.wait([probe], timeout=ROUND_S)
         if done:
             log.debug("the disk responds: %s", probe.exception())
             return 0
         now = requests_done()
         silent_rounds = silent_rounds + 1 if now == before else 0
         before = now
-        if silent_rounds == SILENT_TURNS_MAX:
+        if silent_rounds == SILENT_ROUNDS_MAX:
             return round_number
-    return BUSY_TURNS_MAX
+    return BUSY_ROUNDS_MAX

@@ -49,14 +49,14 @@ class Recipient(Protocol):
 class Channel(Struct, frozen=True):
     """A round's access to the daemon and to the user.
 
-    ``wait_for_turn`` returns once the job's other inputs have their room, or at once with False if
+    ``wait_for_room`` returns once the job's other inputs have their room, or at once with False if
     some of them come in later rounds. ``rivals``: the number of those other inputs.
     """
 
     requests: Requests
     get: Callable[[Query], list[Answer]]
     warn: Callable[[str], None]
-    wait_for_turn: Callable[[], bool]
+    wait_for_room: Callable[[], bool]
     rivals: int
 
 
@@ -110,8 +110,8 @@ class Copying:
             self.fetch(inner_files, [path for path in directories if is_below(path, root)])
 
         bulky = self._fetch_side_by_side(outer_files[:MOUNTS_MAX], roots)
-        if bulky and self._channel.wait_for_turn():
-            self._fetch_in_turn(bulky, fetch_within)
+        if bulky and self._channel.wait_for_room():
+            self._fetch_one_by_one(bulky, fetch_within)
         elif bulky:
             self.is_complete = False
             self.is_postponed = True
@@ -153,7 +153,7 @@ class Copying:
     def _size_of(self, files: Sequence[bytes]) -> int:
         return sum(self._sources.sizes_bytes[path] for path in files)
 
-    def _fetch_in_turn(self, bulky: list[_Input], fetch_within: Callable[[bytes], None]) -> None:
+    def _fetch_one_by_one(self, bulky: list[_Input], fetch_within: Callable[[bytes], None]) -> None:
         """Cache the bulky inputs, smallest first, each as far as the remaining room allows.
 
         ``fetch_within`` caches the inputs that lie inside a directory.

@@ -146,7 +146,7 @@ class Round:
         warn = partial(self._reporter.warn, batch[0])
         options = self._context.order.options
         rivals = len(options.inputs) - len(batch)
-        channel = Channel(self._context.requests, get, warn, self._wait_for_turn, rivals)
+        channel = Channel(self._context.requests, get, warn, self._wait_for_room, rivals)
         self._mounting = Mounting(options, job, channel)
 
         copying = self._mounting.fetch([job_input.given.path for job_input in batch])
@@ -160,7 +160,7 @@ class Round:
         # Mounting forks, which is safe only once the other threads are idle.
         self._context.post(rounds.Arrived(batch, switch_last=True))
 
-    def _wait_for_turn(self) -> bool:
+    def _wait_for_room(self) -> bool:
         """Let the inputs that are not mounted go first, since they cannot be cached in part.
 
         Returns False at once if further inputs come in later rounds.

@@ -179,7 +179,7 @@ class FileWorkers:
 class _Lanes:
     """The connections to one set of workers. Thread-safe.
 
-    New lanes go to each worker in turn, and the oldest idle one is used first. So batches spread
+    New lanes go round the workers, and the oldest idle one is used first. So batches spread
     evenly over the workers.
     """
 

@@ -8,7 +8,7 @@ time.
 The small files of a directory go to the trash. What is there counts as freed when victims are
 chosen, and just enough of it is removed afterwards.
 
-A victim that is opened between the choice and its turn is spared, and another is chosen. If there
+A victim that is opened between its choice and removal is spared, and another is chosen. If there
 is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
 window of milliseconds.
 """

@@ -170,8 +170,8 @@ class ReplicaChecks:
         """Re-hash the replicas that a power cut or crash left unverified. Very slow.
 
         Yields the version ids of the good ones in groups, and quarantines the others. Until its
-        turn a replica is invisible to ``lookup``, but ``begin`` resumes it. ``after_piece``: as for
-        ``verify``. Raises LocalError if the disk fails.
+        check a replica is invisible to ``lookup``, but ``begin`` resumes it. ``after_piece``: as
+        for ``verify``. Raises LocalError if the disk fails.
         """
         good: list[VersionId] = []
         began_s = time.monotonic()

@@ -55,7 +55,7 @@ def test_nothing_is_asked_for_if_both_ends_are_in_memory(advice, fds, is_read):
 
 
 def test_a_disk_that_hangs_delays_only_its_own_cold_uploads(advice):
-    with ThreadPoolExecutor(2) as threads, module.queue_of(0).turn():
+    with ThreadPoolExecutor(2) as threads, module.queue_of(0).queueing_lock():
         # This upload passes the sound disk before it gets to the one that hangs.
         delayed = threads.submit(read_ahead, [(100, 0, PAGE), (0, 0, PAGE)], nullcontext)
         for fd in (102, 1):
@@ -109,7 +109,7 @@ def test_uploads_take_turns_only_on_a_disk_that_rotates_or_lags(
         read_ahead([(file.fileno(), 0, PAGE)], nullcontext)
         queue = queue_of(file.fileno())
 
-    assert isinstance(queue.turn(), nullcontext) != (rotational or lags)
+    assert isinstance(queue.queueing_lock(), nullcontext) != (rotational or lags)
     assert queue.step_bytes == 1280 * 1024
 
 

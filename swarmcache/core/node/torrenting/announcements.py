@@ -45,7 +45,7 @@ class Announcements:
     def partners_changed(self, rack: str) -> None:
         """A partner with this rack label has come or gone."""
         if rack and rack != self._rack:
-            self._announcer.take_turns(rack, self._layout.chunk_count)
+            self._announcer.divide_chunks(rack, self._layout.chunk_count)
 
     def greet(self, peer: PeerView, held: int, *, first: bool, again: bool) -> list[SendToPeer]:
         """Announce all held chunks to a partner. ``first`` and ``again`` are those of ``Have``."""
@@ -98,7 +98,7 @@ class Announcements:
             "an incoming chunk is neither in flight nor waiting to be announced"
         )
         for peer in self._peers.values():
-            assert peer.turns == ALL or not peer.near, "announcements within the rack are delayed"
+            assert peer.allotted == ALL or not peer.near, "announcements in the rack are delayed"
 
     def _haves(self, mask: int) -> list[Have]:
         """The messages that announce these chunks; one empty message if there are none."""

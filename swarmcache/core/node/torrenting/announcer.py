@@ -11,7 +11,7 @@ them fetches one. Each hears of the others' chunks a little later, in case that 
 A *span* is the consecutive chunks that arrive in one request.
 
 Invariant: a partner that lacks a held chunk hears of it within ``DELAY_MAX_S``, or in another
-rack ``OTHER_TURNS_S`` later.
+rack ``STAGGER_S`` later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ANNOUNCE_INTERVAL_S = 0.005
 # Without new spans, rounds go on at this fraction of a request's time: half of their usual rate.
 IDLE_ROUND_FRACTION = 0.5
 DELAY_MAX_S = 0.3  # well below the second after which a partner reports chunks as missing
-OTHER_TURNS_S = 0.1
+STAGGER_S = 0.1
 
 
 class Announcer:
@@ -43,9 +43,9 @@ class Announcer:
         self._urgent = 0
         self._round_s = -math.inf
         self._next_round_s = math.inf  # for the partners that the last round has left out
-        self._takes_turns = False
-        self._in_turns = 0  # the chunks of which only one partner per other rack hears
-        self._turns_end_s = math.inf
+        self._staggers = False
+        self._staggered = 0  # the chunks of which only one partner per other rack hears
+        self._stagger_ends_s = math.inf
 
     def add(self, chunks: int, *, urgent: bool) -> None:
         """These chunks have arrived."""
@@ -53,29 +53,29 @@ class Announcer:
         if urgent:
             self._urgent |= chunks
 
-    def take_turns(self, rack: str, chunk_count: int) -> None:
+    def divide_chunks(self, rack: str, chunk_count: int) -> None:
         """Divide the chunks among the partners in another rack, round-robin."""
         others = sorted(node for node, peer in self._peers.items() if peer.address.rack == rack)
         # One bit in every group of len(others) bits: all ones, divided by one group of ones.
         groups = -(-chunk_count // max(len(others), 1))
         every = ((1 << len(others) * groups) - 1) // ((1 << len(others)) - 1) if others else 0
-        for turn, node in enumerate(others):
-            self._peers[node].turns = every << turn if len(others) > 1 else ALL
-        self._takes_turns = any(peer.turns != ALL for peer in self._peers.values())
+        for position, node in enumerate(others):
+            self._peers[node].allotted = every << position if len(others) > 1 else ALL
+        self._staggers = any(peer.allotted != ALL for peer in self._peers.values())
 
     def wake_at_s(self) -> float:
         """When the next round is due; infinite if all partners are up to date."""
         earliest_s = self._round_s + ANNOUNCE_INTERVAL_S
         if self.fresh:
             return earliest_s
-        return max(earliest_s, min(self._next_round_s, self._turns_end_s))
+        return max(earliest_s, min(self._next_round_s, self._stagger_ends_s))
 
     def take_round(self, held: int, request_s: float, now_s: float) -> list[tuple[PeerView, int]]:
         """The partners to tell now, each with its chunks. At an infinite time, all of them.
 
         ``request_s``: how long a request of this download takes, or 0.
         """
-        self._advance_turns(now_s)
+        self._advance_stagger(now_s)
         self._round_s = now_s
         self._next_round_s = math.inf
 
@@ -92,14 +92,14 @@ class Announcer:
         self.fresh = self._urgent = 0
         return chosen
 
-    def _advance_turns(self, now_s: float) -> None:
+    def _advance_stagger(self, now_s: float) -> None:
         """Limit fresh chunks to one partner per other rack, and lift that limit when due."""
-        if self._takes_turns and self.fresh:
-            self._in_turns |= self.fresh
-            self._turns_end_s = min(self._turns_end_s, now_s + OTHER_TURNS_S)
-        if now_s >= self._turns_end_s:
-            self._in_turns = 0
-            self._turns_end_s = math.inf
+        if self._staggers and self.fresh:
+            self._staggered |= self.fresh
+            self._stagger_ends_s = min(self._stagger_ends_s, now_s + STAGGER_S)
+        if now_s >= self._stagger_ends_s:
+            self._staggered = 0
+            self._stagger_ends_s = math.inf
 
     def _waiting(self, held: int, now_s: float) -> list[tuple[float, float, PeerView, int]]:
         """The partners with chunks to hear of, as (waiting since, tie-breaker, peer, chunks).
@@ -110,8 +110,8 @@ class Announcer:
         waiting = []
         for peer in self._peers.values():
             chunks = held & ~(peer.mask | peer.announced)
-            if self._in_turns:
-                chunks &= peer.turns | ~self._in_turns
+            if self._staggered:
+                chunks &= peer.allotted | ~self._staggered
             if chunks:
                 peer.waiting_since_s = min(peer.waiting_since_s, now_s)
                 waiting.append((peer.waiting_since_s, self._rng.random(), peer, chunks))

@@ -26,7 +26,7 @@ class PeerView:
       are not. ``delays``: it has reported a delay, and neither a chunk nor a free slot since.
     * ``depth``: the most requests on one stream. ``service_s``: a stream's smoothed time per chunk.
       ``turnaround_s``: smoothed too; see ``streams.py``.
-    * ``announced``: the chunks announced to it. ``turns``: the chunks that are announced to it
+    * ``announced``: the chunks announced to it. ``allotted``: the chunks that are announced to it
       without delay; the peers of another rack share them round-robin. ``waiting_since_s``: since
       when there are chunks to announce to it.
     """
@@ -63,7 +63,7 @@ class PeerView:
 
     # Announcements
     announced: int = 0
-    turns: int = ALL
+    allotted: int = ALL
     waiting_since_s: float = math.inf
 
     @property

@@ -7,7 +7,7 @@ from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal, ScanHangs, TimedOut
 from swarmcache.core.directories.revision import Ration
-from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, turn_timeout_s
+from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
 from swarmcache.core.directories.snapshot import (
     PACK_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
@@ -144,7 +144,7 @@ def test_a_scan_without_progress_passes_its_turn_on_and_fails_much_later():
     request.apply(ev.ClientAdvanced())
 
     request.wake()
-    assert (request.now_s, request.last) == (4.0 + turn_timeout_s(STALL_S), ev.EndTurn(None))
+    assert (request.now_s, request.last) == (4.0 + scan_right_timeout_s(STALL_S), ev.EndTurn(None))
     request.wake()
     assert (request.now_s, type(request.last.error)) == (4.0 + FILE_SERVER_WAIT_S, ScanHangs)
 
@@ -220,7 +220,7 @@ def test_a_hung_check_of_access_gives_its_turn_up_long_before_it_fails():
     request.apply(ev.TurnGranted(use_slot=True))
 
     request.wake()
-    assert (request.now_s, request.last) == (turn_timeout_s(STALL_S), ev.EndTurn(None))
+    assert (request.now_s, request.last) == (scan_right_timeout_s(STALL_S), ev.EndTurn(None))
 
     request.wake()
     assert request.now_s == FILE_SERVER_WAIT_S

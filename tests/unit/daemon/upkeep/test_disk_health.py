@@ -31,7 +31,7 @@ async def test_a_probe_that_fails_counts_as_a_response(
         raise DiskFailed("input/output error")
 
     monkeypatch.setattr(CacheRoot, "ask_device", fail_late)
-    monkeypatch.setattr(disk_watch, "TURN_S", 0.001)
+    monkeypatch.setattr(disk_watch, "ROUND_S", 0.001)
     cache = Cache([open_cache(root)])
     cache.on_lost = lambda reason, partials: answers.set()
     watch = DiskWatch(cache, restored.set)
@@ -50,16 +50,16 @@ async def test_a_probe_that_fails_counts_as_a_response(
     cache.close()
 
 
-@pytest.mark.parametrize("answers_after_turns", [30, 1000])
+@pytest.mark.parametrize("answers_after_rounds", [30, 1000])
 async def test_a_busy_disk_gets_a_longer_timeout_than_a_silent_one(
-    root: Path, monkeypatch: pytest.MonkeyPatch, answers_after_turns: int
+    root: Path, monkeypatch: pytest.MonkeyPatch, answers_after_rounds: int
 ) -> None:
     answers, seen = threading.Event(), asyncio.Event()
     requests = itertools.count()
 
     def answer_others(directory: CacheRoot) -> int:
         number = next(requests)
-        if number == answers_after_turns:
+        if number == answers_after_rounds:
             answers.set()
         return number
 
@@ -71,7 +71,7 @@ async def test_a_busy_disk_gets_a_longer_timeout_than_a_silent_one(
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(CacheRoot, "requests_done", answer_others)
     monkeypatch.setattr(CacheRoot, "ask_device", answer_late)
-    monkeypatch.setattr(disk_watch, "TURN_S", 0.001)
+    monkeypatch.setattr(disk_watch, "ROUND_S", 0.001)
     directory = open_cache(root)
     cache = Cache([directory])
     reasons: list[str] = []
@@ -86,7 +86,7 @@ async def test_a_busy_disk_gets_a_longer_timeout_than_a_silent_one(
 
     await asyncio.wait_for(seen.wait(), DEADLINE_S)
 
-    assert len(reasons) == (0 if answers_after_turns < disk_watch.BUSY_TURNS_MAX else 1)
+    assert len(reasons) == (0 if answers_after_rounds < disk_watch.BUSY_ROUNDS_MAX else 1)
     watching.cancel()
     await asyncio.wait([watching])
     watch.close()

@@ -46,7 +46,7 @@ class Machine:
 def counts(
     machine: Machine, *questions: list[bytes], between: Callable[[], None] = lambda: None
 ) -> list[Mapping[bytes, int]]:
-    """The results of making these queries in turn from a thread."""
+    """The results of making these queries one by one from a thread."""
 
     async def ask_all() -> list[Mapping[bytes, int]]:
         async with asyncio.TaskGroup() as group:

@@ -308,7 +308,7 @@ def test_a_victim_requested_after_the_choice_is_spared_and_replaced(
     with ExitStack() as stack:
 
         def leave(version_id: bytes, newest_s: float) -> bool:
-            path = cache.lookup(versions[0], ME)  # between the choice and its turn
+            path = cache.lookup(versions[0], ME)  # between the choice and its removal
             assert path is not None
             monkeypatch.setattr(cache.store.uses, "leave", real)
             return real(version_id, newest_s)

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from swarmcache.chunks import ChunkLayout, FileVersion, chunks_in, full_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
-from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, OTHER_TURNS_S
+from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, STAGGER_S
 from swarmcache.core.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
 from swarmcache.core.node.torrenting.download import (
     Download,
@@ -887,7 +887,7 @@ def test_one_node_of_another_rack_gets_an_announcement_before_the_others() -> No
     assert Counter(node for node, _ in at_once) == dict(a=12, o=12, x=4, y=4, z=4)
     assert len({chunk for node, chunk in at_once if node in "xyz"}) == 12
     wake_at_s = download.wake_at_s(0.0)
-    assert wake_at_s == OTHER_TURNS_S
+    assert wake_at_s == STAGGER_S
     later = told_chunks(download.announcements(wake_at_s))
     assert {(node, chunk) for node in "xyz" for chunk in range(12)} <= at_once.keys() | later.keys()
     assert not any(node == "a" for node, _ in later)
