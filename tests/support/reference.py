@@ -18,7 +18,15 @@ names an original or its copy, and a directory selects all cached files below it
 Common options are described after the last command.
 """
 # Described once, at the end of the page.
-COMMON = ("--bundle", "--progress", "--json", "--socket", "--config")
+COMMON = (
+    "--bundle",
+    "--progress",
+    "--max-stale",
+    "--extract-limit",
+    "--json",
+    "--socket",
+    "--config",
+)
 TABLE = "| option | meaning |\n| --- | --- |\n"
 
 

@@ -40,10 +40,10 @@ def doctor(
     """Diagnose this installation and suggest fixes.
 
     Checks the settings, the secret, the daemon and the tracker. As root or the daemon's user, it
-    also checks the cache directories. Works without a running daemon.
+    also checks the cache directories. Without a daemon, it says whether "run" will work.
 
-    Exit code 0: no problems were found. 1: at least one was. A warning about the disks of other
-    nodes does not count.
+    Exit code 0: no problems were found. 1: at least one was, such as a missing daemon. A warning
+    about the disks of other nodes does not count.
     """
     if clean:
         from swarmcache.commands.doctor.clean import clean as clean_up
