@@ -54,6 +54,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("round_trips --cases get_list cp_tree cold peer", 6, marks=pytest.mark.box),
         pytest.param("disk_cost --cases xfs_list busy_file", 2, marks=pytest.mark.box),
         pytest.param("prediction --cases disk_2", 4, marks=pytest.mark.box),
+        pytest.param("real_size --cases cold_shards", 8, marks=pytest.mark.box),
         pytest.param("cp_cephfs", 1, marks=pytest.mark.box),
         pytest.param("run_images --round-trip-ms 0.5", 4, marks=pytest.mark.box),
         pytest.param("run_few run_million", 7, marks=pytest.mark.box),
