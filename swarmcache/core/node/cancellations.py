@@ -1,9 +1,9 @@
-"""Ends the downloads that nobody wants any more.
+"""Ends the downloads that are no longer wanted, by reference counting.
 
-A request leaves a *claim* of its user on the download. The claim outlives a timeout or a fallback.
-Cancelling the request takes it back, and ``rm`` takes back all claims of a user.
+A request leaves a *reference* of its user on the download. It outlives a timeout or a fallback.
+Cancelling the request takes it back, and ``rm`` takes back all references of a user.
 
-Invariant: a download ends here only if it has neither a claim nor a waiting request.
+Invariant: a download ends here only if it has neither a reference nor a waiting request.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ HAND_OVER_S = 45.0
 
 
 class Cancellations:
-    """Takes back claims, and ends a download with its last one."""
+    """Takes back references, and ends a download with its last one."""
 
     def __init__(self, downloads: Downloads, batched_files: BatchedFiles) -> None:
         self._downloads = downloads
         self._batched_files = batched_files
 
     def cancel(self, event: ev.RequestCancelled, now_s: float, effects: list[NodeEffect]) -> None:
-        """Take back one request with its claim. The chunks stay on disk for the next request."""
+        """Take back one request with its reference. The chunks stay for the next request."""
         fetching = self._downloads.withdraw(event.request, now_s)
         if fetching is None:
             self._batched_files.cancel(event.request, now_s, effects)
             return
 
-        fetching.claims -= Counter([event.user])
-        if fetching.claims or _must_finish(fetching):
+        fetching.references -= Counter([event.user])
+        if fetching.references or _must_finish(fetching):
             return
 
         version_id = fetching.version.version_id
@@ -54,21 +54,21 @@ class Cancellations:
         """Whether no client waits for a download, and it is this user's. None is an admin."""
         if _must_finish(fetching) or self._is_in_awaited_group(fetching):
             return False
-        owners = fetching.claims or fetching.users
+        owners = fetching.references or fetching.users
         return user is None or user in owners
 
     def remove(self, event: ev.DownloadRemoved, now_s: float, effects: list[NodeEffect]) -> None:
-        """Take back the claims of one user or all. The chunks are discarded with the last."""
+        """Take back the references of one user or all. The chunks are discarded with the last."""
         fetching = self._downloads.wanted.get(event.version_id)
         if fetching is None or not self.may_remove(fetching, event.user):
             return
 
         if event.user is None:
-            fetching.claims.clear()
+            fetching.references.clear()
         else:
-            del fetching.claims[event.user]
+            del fetching.references[event.user]
 
-        if not fetching.claims:
+        if not fetching.references:
             self._downloads.abandon(event.version_id, "the download was removed", now_s, effects)
 
     def _is_in_awaited_group(self, fetching: Fetching) -> bool:

@@ -31,7 +31,7 @@ from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
 
 DOWNLOADS_MAX = 4096  # half of this per user, since downloads outlive their clients
-NODE = ""  # in place of a user: the claim of a repair
+NODE = ""  # in place of a user: the reference of a repair
 
 
 class Downloads:
@@ -92,8 +92,8 @@ class Downloads:
             fetching.can_read = fetching.can_read or event.can_read
             self.join_again(version_id, effects)  # or else once it has space
 
-        if event.claims:
-            fetching.claims[event.user] += 1
+        if event.leaves_reference:
+            fetching.references[event.user] += 1
         fetching.requests[event.request] = now_s
         self._requests[event.request] = version_id
         self._session.schedule_heartbeat(now_s)
@@ -110,7 +110,7 @@ class Downloads:
         """Repair a copy from peers. At the download limit, leave that to the next request."""
         if event.version.version_id not in self.wanted and len(self.wanted) < DOWNLOADS_MAX:
             self.begin_unrequested(event, False, now_s, effects)
-            self.wanted[event.version.version_id].claims[NODE] += 1
+            self.wanted[event.version.version_id].references[NODE] += 1
 
     def begin_unrequested(
         self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]

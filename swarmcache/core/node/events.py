@@ -43,7 +43,7 @@ class FileWanted(Struct):
     descriptor of the source. ``stall_factor`` lengthens the timeout of a new download.
     ``needs_client``: only a waiting client can read the source, as with a pack.
     ``is_counted``: it is a request in the statistics, which those of the site list are not.
-    ``claims``: the download is to continue after this request, unless that is cancelled.
+    ``leaves_reference``: the download is to continue after this request, unless that is cancelled.
     """
 
     request: int
@@ -55,7 +55,7 @@ class FileWanted(Struct):
     stall_factor: int = 1
     needs_client: bool = False
     is_counted: bool = True
-    claims: bool = True
+    leaves_reference: bool = True
 
 
 class RequestGone(Struct):
@@ -76,7 +76,7 @@ class RequestCancelled(Struct):
 
 
 class DownloadRemoved(Struct):
-    """``rm`` or ``forget`` names a download. ``user``: whose claims it removes; None for all."""
+    """``rm`` or ``forget`` names a download. ``user``: whose references to drop; None for all."""
 
     version_id: VersionId
     user: str | None

@@ -87,7 +87,7 @@ class Fetching:
     all streams. ``busy_since_s``: since when it has had busy answers without a gap. ``bypasses``:
     all ``reported`` peers are merely busy. ``slice_began_s``: see ``stream_rotation.py``.
 
-    ``claims``: by user; see ``cancellations.py``. ``ends_at_s``: set while it is cancelled.
+    ``references``: by user; see ``cancellations.py``. ``ends_at_s``: set while it is cancelled.
     """
 
     version: FileVersion
@@ -118,7 +118,7 @@ class Fetching:
     bypasses: bool = False
     slice_began_s: float = -math.inf
     requests: dict[int, float] = field(default_factory=dict)
-    claims: Counter[str] = field(default_factory=Counter)
+    references: Counter[str] = field(default_factory=Counter)
     ends_at_s: float | None = None
 
     @property
@@ -237,7 +237,7 @@ class Fetching:
             reading=self.reading,
             needs_client=self.needs_client,
             requests=requests,
-            claims=self.claims,
+            references=self.references,
             ends_at_s=self.ends_at_s,
         )
 

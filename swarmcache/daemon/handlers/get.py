@@ -318,7 +318,7 @@ class WaitingGet:
             (user, self._file),
             link=link,
             is_counted=self._connection.is_counted,
-            claims=not self._get.is_probe,
+            leaves_reference=not self._get.is_probe,
         )
 
     def _send_progress(self) -> None:

@@ -97,7 +97,7 @@ class UnfinishedFiles:
     async def _end_downloads(
         self, matches: Matches, user: str | None
     ) -> dict[VersionId, list[FileVersion]]:
-        """Take back the user's claims. Returns the matching files of each such download."""
+        """Take back the user's references. Returns the matching files of each such download."""
         ended = {}
         # Groups come last, because their end starts the single downloads that they block.
         versions = [fetching.version for fetching in self._state.downloads()]

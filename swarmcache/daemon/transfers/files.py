@@ -138,13 +138,13 @@ class FileTransfers:
         *,
         link: bool = True,
         is_counted: bool = True,
-        claims: bool = True,
+        leaves_reference: bool = True,
     ) -> None:
         """Start or join a download for pending request ``number``.
 
         ``reader``: a local user and their open source; without one, only peers can supply the file.
         ``link``: whether users get a link to the copy when it is published.
-        ``is_counted``, ``claims``: as in ``FileWanted``.
+        ``is_counted``, ``leaves_reference``: as in ``FileWanted``.
         """
         version = source.version
         if reader is not None and link:
@@ -160,7 +160,11 @@ class FileTransfers:
             transfer.users.clear()
         wanted = (number, version, source.file_server, user_name, chunk_size_bytes)
         can_read = reader is not None
-        self._submit(events.FileWanted(*wanted, can_read, is_counted=is_counted, claims=claims))
+        self._submit(
+            events.FileWanted(
+                *wanted, can_read, is_counted=is_counted, leaves_reference=leaves_reference
+            )
+        )
         self.release_if_unwanted(version.version_id)
 
     def _try_batch(self, version: FileVersion, user: User) -> None:

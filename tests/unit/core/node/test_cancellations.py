@@ -55,11 +55,11 @@ def test_a_download_ends_with_its_last_request(bench, user):
     assert not bench.state.downloads()
 
 
-@pytest.mark.parametrize("claims", [True, False])
-def test_a_download_continues_for_a_request_that_timed_out_unless_it_was_a_probe(bench, claims):
-    bench.apply(wanted("ada", claims=claims), ev.RequestGone(2), CANCEL)
+@pytest.mark.parametrize("stays", [True, False])
+def test_a_download_continues_for_a_request_that_timed_out_unless_it_was_a_probe(bench, stays):
+    bench.apply(wanted("ada", leaves_reference=stays), ev.RequestGone(2), CANCEL)
 
-    assert bool(bench.state.downloads()) == claims
+    assert bool(bench.state.downloads()) == stays
 
 
 def test_a_user_cannot_end_a_repair():
