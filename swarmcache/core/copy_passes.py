@@ -3,16 +3,20 @@
 ``late_entries.py`` judges each pass. An entry is *owed* if the first pass has left it out, and it
 has neither arrived nor been removed since. All paths are real paths at the destination.
 
+Data that the job removes before it is read is no error in itself. But the copy must not succeed
+with neither a rotated checkpoint nor its *successor*, since a script may then delete the source.
+
 Invariant: only the first pass adds to what is owed, so a job that never pauses cannot prolong the
-copy or make it fail.
+copy.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Set
 from enum import Enum, auto
 
-from swarmcache.core.late_entries import Verdict, is_within, outermost
+from swarmcache.core.late_entries import Change, Verdict, is_within, outermost
 
 PASSES_MAX = 4  # the second is the last, unless the job's next save disturbs it too
 PAUSES_MAX = 20  # enough to save about 20 GB on a local SSD
@@ -23,6 +27,7 @@ class Fate(Enum):
     """What has become of an entry that the job has changed."""
 
     REMOVED = auto()
+    UNREPLACED = auto()  # removed, and a possible successor has not arrived either
     UNFINISHED = auto()
     WAITING = auto()  # for an unfinished entry, or for the successor of a removed one
     AS_LISTED = auto()  # it has arrived, but may be a checkpoint that lacks its later files
@@ -42,6 +47,9 @@ class Passes:
         self._count = 0
         self._fates: dict[bytes, Fate] = {}
         self._left_out: Set[bytes] = frozenset()  # by the current pass
+        self._checkpoints_ns: dict[bytes, int] = {}  # the mtimes of that pass's checkpoint files
+        self._successor_from_ns: float | None = None  # its oldest mtime, while one is awaited
+        self._lacks_successor = False
 
     @property
     def owed(self) -> set[bytes]:
@@ -58,8 +66,12 @@ class Passes:
         """Record what a pass leaves out, before it publishes the rest."""
         self._left_out = verdict.left_out
         self.saves = verdict.saves
+        self._checkpoints_ns = {
+            path: file.mtime_ns for path, file in verdict.data.items() if file.suggests_checkpoint
+        }
 
         if self._count == 1:
+            self._successor_from_ns = _oldest_lost_ns(verdict)
             self._set(verdict.saves, Fate.AS_LISTED)
             self._set(verdict.waiting, Fate.WAITING)
             self._set(verdict.unfinished, Fate.UNFINISHED)
@@ -73,6 +85,7 @@ class Passes:
 
     def end(self, published: Set[bytes], *, has_failed: bool) -> None:
         """Record the entries that a pass has published. After a failure, none follows."""
+        self._look_for_successor(published, has_failed=has_failed)
         if has_failed:
             self.goes_on = False
         if self._count == 1:
@@ -83,6 +96,18 @@ class Passes:
             examined = self.owed | self._with(Fate.AS_LISTED)
             settled |= {path for path in examined if not is_within(path, self._left_out)}
         self._fates = {path: fate for path, fate in self._fates.items() if path not in settled}
+
+    def _look_for_successor(self, published: Set[bytes], *, has_failed: bool) -> None:
+        from_ns = self._successor_from_ns
+        if from_ns is None:
+            return
+
+        newer = {path for path, mtime_ns in self._checkpoints_ns.items() if mtime_ns >= from_ns}
+        if newer.isdisjoint(published):
+            self._lacks_successor = has_failed or bool(newer)
+        else:
+            self._lacks_successor = False
+            self._successor_from_ns = None
 
     @property
     def pauses_max(self) -> int:
@@ -98,15 +123,31 @@ class Passes:
     def fates(self) -> dict[bytes, Fate]:
         """What to report. A removed directory stands for its content."""
         removed = self._with(Fate.REMOVED)
-        paths = (self._fates.keys() - removed).union(outermost(removed))
-        return {path: self._fates[path] for path in sorted(paths)}
+        fates = {path: fate for path, fate in self._fates.items() if path not in removed}
+        for path in outermost(removed):
+            fates[path] = Fate.UNREPLACED if self._lacks_successor else Fate.REMOVED
+        return dict(sorted(fates.items()))
 
     def errors(self) -> set[bytes]:
         """The entries that make the copy fail. A marker that only stays behind does not."""
-        return self.owed if self._with(Fate.UNFINISHED) else set()
+        owed = self.owed if self._with(Fate.UNFINISHED) else set()
+        unreplaced = self._with(Fate.REMOVED) if self._lacks_successor else set()
+        return owed | unreplaced
 
     def _with(self, *fates: Fate) -> set[bytes]:
         return {path for path, fate in self._fates.items() if fate in fates}
 
     def _set(self, paths: Set[bytes], fate: Fate) -> None:
         self._fates.update(dict.fromkeys(paths, fate))
+
+
+def _oldest_lost_ns(verdict: Verdict) -> float | None:
+    """The mtime of the oldest finished data that was removed before it was read; None if none was.
+
+    If only a save in progress was removed, any checkpoint makes up for it.
+    """
+    missed = [file for file in verdict.data.values() if file.is_missed]
+    lost = [file for file in missed if file.change is Change.REMOVED]
+    if not lost:
+        return None
+    return min((file.mtime_ns for file in lost if not file.is_fresh), default=-math.inf)

@@ -65,6 +65,7 @@ class Verdict(NamedTuple):
     unfinished: Set[bytes] = frozenset()  # data that a further pass must copy
     waiting: Set[bytes] = frozenset()  # must not arrive before that data, or its successor
     saves: Set[bytes] = frozenset()  # should have stopped changing before a further pass
+    data: Mapping[bytes, File] = {}  # the listed files that are neither markers nor logs
 
     @property
     def left_out(self) -> set[bytes]:
@@ -115,7 +116,9 @@ def decide(
     saves = overwritten | _possible_saves(directories, late | changed)
     saves |= {path for path in checkpoints if directories[path].suggests_checkpoint}
     saves |= {path for path in outdated if _is_half_saved(kept[path])}
-    return Verdict(removed, unfinished, waiting - unfinished, saves)
+
+    data = {path: file for path, file in files.items() if _is_data(file)}
+    return Verdict(removed, unfinished, waiting - unfinished, saves, data)
 
 
 def is_within(path: bytes, tops: Set[bytes]) -> bool:
@@ -149,6 +152,10 @@ def _removed(files: Mapping[bytes, File], directories: Mapping[bytes, Directory]
     return removed
 
 
+def _is_data(file: File) -> bool:
+    return not file.may_be_marker and file.change is not Change.LOGGED
+
+
 def _is_half_saved(file: File) -> bool:
     return file.change is Change.GROWN and file.suggests_checkpoint
 
@@ -162,7 +169,7 @@ def _overwritten_saves(files: Mapping[bytes, File]) -> set[bytes]:
     """The rewritten files that may have been listed while one save was replacing another."""
     saves = defaultdict(list)
     for path, file in files.items():
-        if not file.may_be_marker and file.change is not Change.LOGGED:
+        if _is_data(file):
             saves[_save_of(path, file)].append(path)
 
     result = set()

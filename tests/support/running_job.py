@@ -241,7 +241,10 @@ class Sync:
             elif code != TERMINATED and not self._is_reported(name):
                 yield f"a removal is not reported: {name}"
 
-        if code and not (self._is_cut or self._under_way):
+        if self._finished and not any(map(self._has_arrived, self._job.saved)):
+            if not (code or (self._target / "state.cpt").exists()):
+                yield "success without any checkpoint"
+        elif code and not (self._is_cut or self._under_way):
             yield "finished work ends in an error"
 
     def _check_order(self, code):

@@ -207,6 +207,25 @@ def test_what_is_rotated_during_the_wait_for_the_slot_has_a_successor(
     assert visible(target) == visible(out)
 
 
+def test_a_copy_fails_if_each_checkpoint_is_rotated_before_it_is_read(out, target):
+    numbers = itertools.count()
+
+    def rotate(_):
+        for old in list(out.glob("step-*")):
+            shutil.rmtree(old)
+        (new := out / f"step-{next(numbers)}").mkdir()
+        for name in ("model.pt", "optimizer.pt"):
+            (new / name).write_bytes(DATA)
+
+    rotate(None)
+    (out / "log.csv").write_text("1")
+
+    outcomes = cp(f"{out}/.", target, on_progress=rotate)
+
+    assert set(errors(outcomes)) == {"step-0"}
+    assert [path.name for path in target.glob("[!.]*")] == ["log.csv"]
+
+
 def test_the_slot_is_kept_between_passes(out, saving, target, monkeypatch):
     events = []
     monkeypatch.setattr(Slot, "begin", lambda _: events.append("asked"))

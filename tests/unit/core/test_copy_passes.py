@@ -3,7 +3,7 @@
 import pytest
 
 from swarmcache.core.copy_passes import PASSES_MAX, Fate, Passes
-from swarmcache.core.late_entries import Verdict
+from swarmcache.core.late_entries import Change, File, Verdict
 
 A, B, LATE = b"/a", b"/b", b"/late"
 
@@ -20,7 +20,7 @@ def test_an_undisturbed_or_failed_pass_is_the_last():
     assert not run(Passes(), unfinished={A}, has_failed=True).goes_on
 
 
-@pytest.mark.parametrize("kind", Verdict._fields)
+@pytest.mark.parametrize("kind", ["removed", "unfinished", "waiting", "saves"])
 def test_what_the_job_saves_later_prolongs_nothing(kind):
     passes = run(Passes(), **{kind: {A}})
     assert passes.goes_on
@@ -46,6 +46,38 @@ def test_an_owed_entry_that_is_removed_is_no_error(second):
     passes = run(run(Passes(), unfinished={A}, waiting={B}), waiting={B}, **second)
 
     assert (passes.fates(), passes.errors()) == ({A: Fate.REMOVED, B: Fate.WAITING}, set())
+
+
+ROTATED = File(5, Change.REMOVED, suggests_checkpoint=True, is_missed=True)
+OLDER, NEWER = (File(mtime_ns, suggests_checkpoint=True) for mtime_ns in (4, 5))
+
+
+@pytest.mark.parametrize(
+    ("second", "fate"),
+    [
+        ({}, Fate.REMOVED),
+        ({"data": {B: OLDER, LATE: NEWER}, "published": {LATE}}, Fate.REMOVED),
+        ({"data": {LATE: File(6)}, "removed": {LATE}}, Fate.REMOVED),
+        ({"data": {B: OLDER, LATE: NEWER}, "removed": {LATE}}, Fate.UNREPLACED),
+        ({"has_failed": True}, Fate.UNREPLACED),
+    ],
+)
+def test_a_rotated_checkpoint_is_an_error_if_its_successor_stays_behind(second, fate):
+    passes = run(Passes(), removed={A}, data={B: OLDER, A: ROTATED}, published={B})
+
+    run(passes, listed=(B, LATE), **second)
+
+    assert passes.fates() == {A: fate}
+    assert passes.errors() == ({A} if fate is Fate.UNREPLACED else set())
+
+
+@pytest.mark.parametrize(
+    "data", [{A: ROTATED, B: NEWER}, {A: ROTATED._replace(is_fresh=True), B: OLDER}]
+)
+def test_after_the_newest_finished_checkpoint_a_further_pass_may_fail(data):
+    passes = run(Passes(), removed={A}, data=data, published={B})
+
+    assert not run(passes, has_failed=True).errors()
 
 
 def test_a_failed_pass_settles_only_what_it_has_published():

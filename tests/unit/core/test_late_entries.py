@@ -38,7 +38,7 @@ def judge(tree, late=""):
     verdict = decide(files, directories, {f"/r/{name}".encode() for name in late.split()})
     return {
         kind: " ".join(sorted(path.decode().removeprefix("/r/") for path in paths))
-        for kind, paths in verdict._asdict().items()
+        for kind, paths in verdict._replace(data={})._asdict().items()
         if paths
     }
 

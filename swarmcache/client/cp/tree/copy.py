@@ -32,6 +32,7 @@ from swarmcache.core.late_entries import Change
 
 MESSAGES = {
     Fate.REMOVED: "its source was removed or renamed during the copy",
+    Fate.UNREPLACED: "its source was removed during the copy, and nothing newer could be copied",
     Fate.UNFINISHED: "withheld, because it is still being written",
     Fate.WAITING: "withheld, because it may belong to data that has not arrived",
     Fate.AS_LISTED: "what the job has saved there during the copy is left to the next one",
