@@ -244,3 +244,10 @@ def test_any_one_missing_file_makes_its_markers_wait(decisive):
 
 def test_an_unfinished_checkpoint_stands_for_its_markers():
     assert "waiting" not in judge({"d": CHECKPOINT, "d/a": REPLACED, "d/done": marker()})
+
+
+def test_markers_and_logs_are_no_data():
+    data = {b"/a": File(1), b"/b": File(2)}
+    others = {b"/latest": File(3, may_be_marker=True), b"/log": File(4, Change.LOGGED)}
+
+    assert decide(others | data, {}, set()).data == data
