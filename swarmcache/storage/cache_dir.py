@@ -583,6 +583,7 @@ class CacheDir:
         For a ``user``, with what others must give up, and at most that user's limit.
         """
         room_bytes = self.account.balance_bytes() + self.evictor.spare_bytes()
+        room_bytes += sum(self.downloads.idle_bytes().values())
         if user:
             room_bytes += self.evictor.yielded_bytes(Demand(FileVersion(b"/", 0, 0), 0, user=user))
             if (max_bytes := self.account.user_max_bytes(user)) is not None:
@@ -606,6 +607,8 @@ class CacheDir:
         version_id = version.version_id
         if not self.knows(version_id):
             return None
+        if self.partials.knows(version_id):
+            return self.downloads.idle_bytes().get(version_id, 0)
         return self.evictor.spare_bytes(version_id)
 
     def wanted_bytes(self, version: FileVersion, chunk_size_bytes: int) -> int:

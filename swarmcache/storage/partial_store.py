@@ -113,11 +113,16 @@ class PartialStore:
         return self._with_client_priority(demand, attempt) if may_evict else attempt()
 
     def _with_client_priority(
-        self, demand: Callable[[], Demand], attempt: Callable[[], Result]
+        self,
+        demand: Callable[[], Demand],
+        attempt: Callable[[], Result],
+        *,
+        is_awaited: bool = False,
     ) -> Result:
         """Like ``_with_eviction``, but may also remove downloads that no client waits for.
 
-        That happens only if a client waits for the new file.
+        That happens if a client holds the new file. A demand that has no such file, but
+        ``is_awaited``, removes only the partial files of downloads that have ended.
         """
         while True:
             try:
@@ -125,8 +130,10 @@ class PartialStore:
             except NoSpace as error:
                 refused = demand()
                 owner = refused.user if error.reason_code == ReasonCode.USER_LIMIT else None
-                waits = self._store.uses.held(refused.version.version_id)
-                if not (waits and self._evict_unwanted(owner)):
+                is_held = self._store.uses.held(refused.version.version_id)
+                if not (is_held or is_awaited):
+                    raise
+                if not self._evict_unwanted(owner, even_open=is_held):
                     raise
 
     def _with_eviction(self, demand: Callable[[], Demand], attempt: Callable[[], Result]) -> Result:
@@ -201,7 +208,9 @@ class PartialStore:
                 self.account.batches[reservation] = (sum(sizes.values()), demand.files)
                 return reservation
 
-        return self._with_eviction(lambda: demand, attempt) if may_evict else attempt()
+        if not may_evict:
+            return attempt()
+        return self._with_client_priority(lambda: demand, attempt, is_awaited=True)
 
     def _begin(
         self, version: FileVersion, layout: ChunkLayout, demand: Callable[[], Demand]
@@ -421,7 +430,15 @@ class PartialStore:
                 self._files.remove(version_id)
         return freed
 
-    def _evict_unwanted(self, owner: str | None) -> bool:
+    def idle_bytes(self) -> dict[VersionId, int]:
+        """The space of each partial file that neither a download nor a client needs now."""
+        return {
+            version_id: size_bytes
+            for version_id, size_bytes in list(self.account.partials.items())
+            if version_id not in self._files.open and not self._store.uses.held(version_id)
+        }
+
+    def _evict_unwanted(self, owner: str | None, *, even_open: bool) -> bool:
         """Remove the largest partial file that no client waits for; False if there is none.
 
         With ``owner``, only one of that user. If it is being written, its writers get a LocalError
@@ -430,7 +447,7 @@ class PartialStore:
         with self.account.lock:
             unwanted = [
                 key
-                for key in self.account.partials
+                for key in (self.account.partials if even_open else self.idle_bytes())
                 if not self._store.uses.held(key)
                 and (owner is None or self.account.requesters.get(key) == owner)
             ]

@@ -45,7 +45,7 @@ def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Cou
 
 
 def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[bytes]:
-    """The room of the copies at or below each path that eviction would not free."""
+    """The room of the copies and downloads at or below each path that eviction would not free."""
     evictor, registry = directory.evictor, directory.registry
     newest_s = evictor.newest_s()
     protected = {
@@ -59,6 +59,11 @@ def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[byte
         record = cached.record
         if record.user == user and (above := paths.intersection(with_ancestors(record.root))):
             held[min(above)] += protected.get(record.directory_id, 0)
+
+    idle = directory.downloads.idle_bytes()
+    for version in (listed.version for listed in directory.partials.listed()):
+        if version.version_id not in idle and not paths.isdisjoint(with_ancestors(version.path)):
+            held[version.path] += directory.account.partials.get(version.version_id, 0)
 
     for path in paths:
         replicas = directory.index.find_all(list(directory.index.versions_of(path)))

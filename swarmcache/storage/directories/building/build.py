@@ -208,6 +208,7 @@ class Build:
         whole -= self._disk.charges.on_loan(record)
         for size_bytes, _ in self._plan.downloads.values():
             whole += Size(size_bytes, INODES_PER_COPY)
+        whole += Size(sum(self._plan.resumed.values()), 0)
 
         replicas = {*held_replicas(record), *self._plan.present}
         pinned_copies = (disk.get(key) for disk in self._disks() for key in pinned)
@@ -261,7 +262,7 @@ class Build:
             self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
             if not self._reuses_room:
                 return False
-        self._disk.holds.add(self._cached, plan.present)
+        self._disk.holds.add(self._cached, [*plan.present, *plan.resumed])
         if room is RoomSource.RECLAIMED and not self._reclaim():
             return False
 
@@ -344,7 +345,7 @@ class Build:
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
-        disk.holds.keep_only(cached, [*held_replicas(record), *plan.present])
+        disk.holds.keep_only(cached, [*held_replicas(record), *plan.present, *plan.resumed])
 
         with self._writing() as (_, writer):
             writer.make_root()
@@ -623,12 +624,23 @@ class Build:
         try:
             if self._cached.record is self._record:
                 self._cached.aborted_s = time.time()
+                if not self._record.staged:
+                    self._release_partial_files()
                 with suppress(LocalError), self.directory.gate.visit():
                     self._record.large_bytes = self._large_bytes()
             else:
                 self._disk.holds.keep_only(self._cached, held_replicas(self._old))
         finally:
             self._end()
+
+    def _release_partial_files(self) -> None:
+        """Let the unfinished downloads of this build give way to other requests."""
+        disks = self._disks()
+        unfinished = {
+            key for disk in disks for key in list(disk.replicas.partials.account.partials)
+        }
+        kept = (self._cached.kept - unfinished).union(held_replicas(self._record))
+        self._disk.holds.keep_only(self._cached, kept)
 
     def _end(self) -> None:
         """Release the reservation, the holds on other copies, and the busy copy itself."""

@@ -7,11 +7,13 @@ import stat
 import time
 from collections import Counter
 from collections.abc import Sequence
+from functools import cached_property
 
 from blake3 import blake3
 from msgspec import structs
 
 from swarmcache.base.ids import NO_DIGEST, VersionId
+from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.plan import Clearing, Found, Route, clearing_for, route_of
 from swarmcache.core.directories.portion import DATA_PER_DIGEST_BYTE
 from swarmcache.core.directories.recency import Owner
@@ -76,6 +78,8 @@ class Plan:
         self.downloads: dict[bytes, tuple[int, int]] = {}
         # The version ids of existing replicas that the client will get.
         self.present: list[VersionId] = []
+        # The partial files that its downloads resume, with the bytes that these have reserved.
+        self.resumed: dict[VersionId, int] = {}
         # By segment: what is not on the disk yet, not even in a site copy.
         self.missing_bytes: Counter[int] = Counter()
         self.missing_inodes: Counter[int] = Counter()
@@ -336,7 +340,26 @@ class Plan:
         data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
         manifest_bytes = entry.size_bytes // DATA_PER_DIGEST_BYTE
         size_bytes = self._blocks(data_bytes) + self._blocks(manifest_bytes)
+
+        for version, reserved_bytes in self._partial_files.get(path, ()):
+            if is_version(entry, version):
+                self.resumed[version.version_id] = min(reserved_bytes, size_bytes)
+                size_bytes -= self.resumed[version.version_id]
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
+
+    @cached_property
+    def _partial_files(self) -> dict[bytes, list[tuple[FileVersion, int]]]:
+        """The version and the reserved bytes of the partial files on all disks, by real path."""
+        found: dict[bytes, list[tuple[FileVersion, int]]] = {}
+        for disk in self._disks:
+            partials = disk.replicas.partials
+            with disk.gate.visit():
+                versions = [listed.version for listed in partials.listed()]
+
+            for version in versions:
+                reserved_bytes = partials.account.partials.get(version.version_id, 0)
+                found.setdefault(version.path, []).append((version, reserved_bytes))
+        return found
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:
         """Add an entry to the record's size, and its absent part to the ``missing`` counters."""
