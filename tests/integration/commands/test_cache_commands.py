@@ -561,13 +561,17 @@ def test_only_root_may_pin_more_than_half_of_the_cache(local: LocalDaemons, sour
 
 @needs_root
 def test_other_users_downloads_are_not_named(local: LocalDaemons, sources: Path) -> None:
-    node = local.start_daemon()
+    node = local.start_daemon(settings='get.stall = "600s"')
     (file,) = write(sources, "file")
     node.run("get", "--timeout=0", file, uid=ANN)
 
-    assert b"being fetched" in node.run("rm", file, uid=ANN).stderr
-    assert b"not cached" in node.run("rm", file, uid=BEN).stderr
-    assert b"being fetched" in node.run("rm", file).stderr
+    with file.open() as source, closing(Connection(bytes(node.socket))) as waiting:
+        waiting.send(get_line(bytes(file), None), source.fileno())
+        waiting.receive_line(LINE_MAX_BYTES)  # its first progress
+
+        assert b"being fetched" in node.run("rm", file, uid=ANN).stderr
+        assert b"not cached" in node.run("rm", file, uid=BEN).stderr
+        assert b"being fetched" in node.run("rm", file).stderr
 
 
 # --- usage and errors -----------------------------------------------------------------------------
