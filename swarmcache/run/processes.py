@@ -22,6 +22,8 @@ JOB_SIGNALS: tuple[int, ...] = (
     *(signal.SIGALRM, signal.SIGXCPU, signal.SIGVTALRM, signal.SIGPROF, signal.SIGPWR),
     *range(signal.SIGRTMIN, signal.SIGRTMAX + 1),
 )
+# From an agent to its fetcher. Neither the kernel nor any scheduler uses it.
+DETACH_SIGNAL = signal.SIGSTKFLT
 # In the environment of a swarm's own processes, so that no agent waits for them.
 HELPER_VARIABLE = "_SWARMCACHE_HELPER"
 _PR_SET_PDEATHSIG = 1

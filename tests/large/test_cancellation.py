@@ -74,3 +74,40 @@ def test_downloads_outlive_a_timeout_until_they_are_removed(cluster, command):
     assert command == "rm" or " 2 files dropped" in removal.stdout
     assert node.read_bytes < 10 * GB
     assert not list(node.directory.glob("**/partial/*"))
+
+
+@pytest.mark.parametrize("name", ["model", "other"])
+def test_a_directory_fits_beside_the_chunks_of_a_cancelled_job(cluster, name):
+    (node,) = cluster.start_nodes(1, {"cache.max_usage": "5GB"})
+    models = {each: make_shards(cluster.export / each, 4, GB) for each in ("model", "other")}
+    cluster.set_server(0.4 * GB)
+    job = node.get(models["model"])
+    await_more_reading(node)
+    job.signal(signal.SIGTERM)
+    await_no_reading(node)
+
+    cluster.set_server(4 * GB)
+    succeed(node.get(models[name]), within_s=60)
+
+    assert (node.read_bytes < 4.4 * GB) == (name == "model")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_the_copy_of_a_job_that_does_not_wait_ends_only_if_it_is_cancelled(cluster, is_cancelled):
+    (node,) = cluster.start_nodes(1)
+    model = make_shards(cluster.export / "model", 3, GB)
+    end = cluster.export / "end"
+    cluster.set_server(0.3 * GB)
+    node.settings["daemon.socket"] = node.socket
+    command = ("sh", "-c", f"until [ -e {end} ]; do sleep 0.1; done")
+    job = cluster.start("run", "--no-wait", "--mount", model, "--", *command, node=node)
+    await_more_reading(node)
+
+    if is_cancelled:
+        job.signal(signal.SIGTERM)
+    else:
+        end.touch()
+    job.wait(60)
+    await_no_reading(node)
+
+    assert (node.read_bytes < 2.9 * GB) == is_cancelled

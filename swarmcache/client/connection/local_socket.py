@@ -57,7 +57,7 @@ from swarmcache.errors import (
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from typing import Any
 
 SILENCE_MAX_S = 30.0  # the daemon sends a line every second unless it is hung or suspended
@@ -242,6 +242,7 @@ class Connections:
     because the inherited connections are its parent's. ``knows_groups``: the daemon has not refused
     a lookup with ``group``. ``cancellable``: requests say so; see ``Get``. It is cleared for
     downloads that are to outlive this process, and once the daemon has refused it.
+    ``detachers``: if it is a set, it has a function that detaches each running call.
     """
 
     def __init__(self, socket_path: bytes | None = None, config_file: bytes | None = None) -> None:
@@ -249,6 +250,7 @@ class Connections:
         self._config_file = config_file
         self.knows_groups = True
         self.cancellable = True
+        self.detachers: set[Callable[[], None]] | None = None
         self._idle: list[Connection] = []
         self._pid = os.getpid()
 

@@ -173,6 +173,8 @@ class Exchanges:
         self._exhausted = False
         self._busy_since_s: float | None = None  # since when the daemon has refused all requests
         self._resume_at_s: float | None = None  # the end of the pause after such a refusal
+        if connections.detachers is not None:
+            connections.detachers.add(self.detach)
 
     def use_full_batches(self) -> None:
         """Skip the small first batch, for a caller that needs no answer early."""
@@ -186,6 +188,8 @@ class Exchanges:
 
     def close(self) -> None:
         """Cancel the requests in flight and close all sources, and report the fallbacks."""
+        if self._connections.detachers is not None:
+            self._connections.detachers.discard(self.detach)
         if self._wait_s() == 0:
             self.detach()
         for request in self._unanswered():  # not ``_forget``: a signal may have interrupted it

@@ -7,6 +7,7 @@ agent, because its mount may hang.
 from __future__ import annotations
 
 import os
+import select
 import signal
 import time
 import traceback
@@ -19,9 +20,12 @@ from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Fetch, Input, Ready
 from swarmcache.run.agent.child import fork_apart
+from swarmcache.run.processes import DETACH_SIGNAL
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.added_files import Copy
 from swarmcache.runtime.start_up import lasting_imports
+
+DETACH_MAX_S = 2.0  # it takes milliseconds, unless a mount hangs
 
 
 class FetcherProcess:
@@ -98,6 +102,17 @@ class FetcherProcess:
         is_fetching = bool(self.fds) and not self.done
         if is_fetching and time.monotonic() >= self._sent_s + 2 * HEARTBEAT_S:  # it may hang
             self._send(messages.Serving(advanced=False))
+
+    def detach(self) -> None:
+        """Have the fetcher exit without cancelling the downloads that the job has not awaited."""
+        if self._pid is None or not (self.done and self.fds):
+            return
+        os.kill(self._pid, DETACH_SIGNAL)
+
+        end_s = time.monotonic() + DETACH_MAX_S
+        while self.fds and (left_s := end_s - time.monotonic()) > 0:
+            select.select(self.fds, [], [], left_s)
+            self.advance()
 
     def close(self) -> None:
         """Kill the fetcher, and handle its last reports."""

@@ -74,6 +74,9 @@ def main() -> None:
         if plan.daemons and not node.has_daemon and not plan.options.hands_over:
             return
         lifetime = _supervise(plan, node, unread)
+        if plan.options.no_wait and lifetime.stopped and not lifetime.terminated:
+            node.fetcher.detach()  # a job that ends by itself is not cancelled
+
         wait_max_s = _SERVER_END_HURRIED_MAX_S if lifetime.terminated else _SERVER_END_MAX_S
         compares = lifetime.is_comparer and not lifetime.terminated
         node.stop(wait_max_s, compare_originals=compares, hurried=not lifetime.stopped)

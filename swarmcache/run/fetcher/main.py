@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import queue
 import select
+import signal
 import time
 from itertools import compress
 from typing import NoReturn
@@ -27,7 +28,7 @@ from swarmcache.run.fetcher.reporter import Reporter
 from swarmcache.run.fetcher.requests import Requests
 from swarmcache.run.fetcher.round import Context, Round
 from swarmcache.run.mounts import namespace
-from swarmcache.run.processes import become_idle
+from swarmcache.run.processes import DETACH_SIGNAL, become_idle
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.writes import FILE_CLOCK_LAG_S
 
@@ -63,6 +64,9 @@ class _Fetcher:
 
     def run(self) -> None:
         """Return when no further round can bring a copy."""
+        signal.signal(DETACH_SIGNAL, self._detach_and_exit)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [DETACH_SIGNAL])
+
         self._events.put(rounds.Began())
         while not self._rounds.is_done:
             event = self._next_event()
@@ -72,6 +76,12 @@ class _Fetcher:
             if _job_has_started():
                 self._handle(rounds.JobStarted())
             self._handle(event)
+
+    def _detach_and_exit(self, *_: object) -> NoReturn:
+        try:
+            self._context.requests.detach()
+        finally:
+            os._exit(0)
 
     def _is_usable(self, job_input: JobInput) -> bool:
         """Whether an input can be fetched. A problem with its source is reported."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -58,6 +58,12 @@ class Requests:
         self._exclusions = exclusions
         self._agent_began_s = agent_began_s
         self._cached: dict[str, int] = {}  # the size of each copy, by the requested path
+        self._detachers: set[Callable[[], None]] = set()
+
+    def detach(self) -> None:
+        """Let the downloads in flight continue after this process has ended."""
+        for detach in list(self._detachers):
+            detach()
 
     def get(self, query: Query, writes: Writes | None) -> list[Answer]:
         """Cache the paths, and return an answer for each. Raises SwarmcacheError, OSError.
@@ -114,6 +120,7 @@ class Requests:
         progress = self.progress.add_request()
         while True:
             with Client() as client, self.progress.attempt(progress) as on_progress:
+                client.connections.detachers = self._detachers
                 sent_s = time.time()
                 began_s = time.monotonic()
                 request = Request(client.connections, query.paths, on_progress=on_progress)
