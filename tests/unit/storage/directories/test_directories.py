@@ -326,6 +326,23 @@ def test_admitted_room_is_not_given_to_another_request(open_cache):
     assert build.commit().files == 2
 
 
+@pytest.mark.parametrize("root", ["/data", "/other"])
+def test_a_cancelled_download_is_resumed_by_its_directory_and_evicted_by_another(open_cache, root):
+    cache, files = open_cache(room_mib=8, min_age_s=3600), {"a": bytes(6 * MIB)}
+    version = version_of(b"/data/a", files["a"])
+    cancelled = Tree("/data", files).begin(cache)
+    cache.begin(version, choose_chunk_size(version.size_bytes)).close()
+    cancelled.abort()
+    assert cache.room([])[1] > 7 * MIB
+
+    tree = Tree(root, files)
+    build = tree.begin(cache)
+
+    assert cache.all_directories[0].partials.knows(version.version_id) == (root == "/data")
+    tree.fill(cache, build)
+    assert build.commit().files == 1
+
+
 def test_failed_build_does_not_block_the_cache_for_min_age(open_cache):
     cache = open_cache(room_mib=8, min_age_s=3600)
     tree = Tree("/data", {"a": bytes(6 * MIB), "b": b"1"})
