@@ -73,5 +73,5 @@ class BusyPeers:
         if waited_s < fetching.unreachable_after_s:
             return False
 
-        has_only_holders = all(map(download.availability.is_complete, download.peers))
+        has_only_holders = download.availability.all_complete()
         return has_only_holders or waited_s >= CROWD_FACTOR * fetching.unreachable_after_s

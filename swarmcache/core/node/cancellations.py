@@ -87,4 +87,4 @@ def _must_finish(fetching: Fetching) -> bool:
 
 def _has_incomplete_partner(fetching: Fetching) -> bool:
     download = fetching.download
-    return download is not None and not all(map(download.availability.is_complete, download.peers))
+    return download is not None and not download.availability.all_complete()

@@ -316,7 +316,7 @@ class Torrents:
         """Remember and log outages. Returns their nodes, and the partners that have not replied."""
         for node, outage in outages.items():
             view = download.peers.get(node)
-            if view is None or not view.delays:  # its request has passed any firewall
+            if view is None or not view.delays:  # a delayed request has passed any firewall
                 self.unreachable.add(node, outage, now_s, effects)
 
         version_id = download.version.version_id

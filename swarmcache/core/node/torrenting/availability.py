@@ -60,6 +60,10 @@ class Availability:
         peer = self._peers.get(node)
         return peer is not None and (peer.complete or peer.mask == self._chunks.full)
 
+    def all_complete(self) -> bool:
+        """Whether every partner holds every chunk."""
+        return all(map(self.is_complete, self._peers))
+
     def add(self, peer: PeerView, chunks: Sequence[int], digests: bytes) -> int:
         """Count a peer as a holder of these chunks; ``digests`` are in their order.
 
