@@ -53,7 +53,7 @@ COSTS_S = {
     "connections": 3e-3,  # at both ends
     "files": 60e-6,  # to unpack one
 }
-FILES_PER_TURN = 8  # other work goes on while a pack is unpacked
+FILES_PER_STEP = 8  # other work goes on while a pack is unpacked
 
 
 def receive_rate_max(factor: float) -> float:
@@ -93,6 +93,6 @@ class Cpu:
         if not self._factor or files <= 0:
             on_done()
             return
-        self.charge("files", min(files, FILES_PER_TURN))
-        rest = files - FILES_PER_TURN
+        self.charge("files", min(files, FILES_PER_STEP))
+        rest = files - FILES_PER_STEP
         self._engine.at(self._free_at_s, lambda _: self.unpack(rest, on_done), None)

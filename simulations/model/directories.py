@@ -154,10 +154,10 @@ class _Request:
         self._daemon = daemon
         self._node = job.node
         self._session = session
-        self._wants_scan = False  # under the number ``_turn``
+        self._wants_scan = False  # under the number ``_scan_id``
         self._build: Build | None = None
-        self._turn = 0
-        self._turn_s = 0.0
+        self._scan_id = 0
+        self._scan_began_s = 0.0
         self._building: ev.BeginBuild | None = None
         self._copy: Snapshot | None = None
         called_s = self._clock_s() - (self._engine.now_s - job.since_s)
@@ -181,16 +181,18 @@ class _Request:
                 self.job.scanned_s = daemon.scanned_s
                 self._answer_if(daemon.scanned_s >= effect.oldest_s)
             case ev.FindSnapshot():
-                self._turn = self._model.builds.expect(self._scan_answered)
+                self._scan_id = self._model.builds.expect(self._scan_answered)
                 self._wants_scan = True
                 max_age_s = self._clock_s() - effect.oldest_s
-                self._runtime.post(self._node, events.ScanWanted(self._turn, SOURCE.key, max_age_s))
+                self._runtime.post(
+                    self._node, events.ScanWanted(self._scan_id, SOURCE.key, max_age_s)
+                )
             case ev.ScanSource():
                 self._scan(effect.careful)
             case ev.PublishSnapshot():
                 self._publish(effect.scanned)
-            case ev.EndTurn():
-                self._runtime.post(self._node, events.ScanEnded(self._turn, effect.snapshot))
+            case ev.EndScanRight():
+                self._runtime.post(self._node, events.ScanEnded(self._scan_id, effect.snapshot))
             case ev.LookUp():
                 daemon.queue.append((self, effect.scanned))
                 if len(daemon.queue) == 1:
@@ -226,7 +228,7 @@ class _Request:
         assert isinstance(answer, events.AnswerScan)
         job, now_s, named = self.job, self._engine.now_s, answer.snapshot
         if named is None:
-            self._post(ev.TurnGranted(answer.tracker))
+            self._post(ev.ScanRightGranted(answer.tracker))
             return
         began_s = self._model.began_s[named.version_id]
         if began_s < self._oldest_s():
@@ -244,25 +246,25 @@ class _Request:
 
     def _scan(self, careful: bool) -> None:
         self._model.scans += 1
-        self._turn_s, self._session.scanning = self._engine.now_s, True
-        snapshot, turn = self._model.source.scan(careful=careful), self._turn
+        self._scan_began_s, self._session.scanning = self._engine.now_s, True
+        snapshot, scan_id = self._model.source.scan(careful=careful), self._scan_id
         found = ev.SnapshotFound(ev.Scanned(snapshot.digest, SNAPSHOT_BYTES, self._clock_s()))
 
         def finish() -> None:
             self._session.scanning = False
             if self.job.dies:
                 self._disturb()
-            elif self._wants_scan and turn == self._turn:
+            elif self._wants_scan and scan_id == self._scan_id:
                 self._post(found)
 
         self._post(ev.ScanBegun())
         self._session.in_client(finish, self.job.scan_s)
 
     def _publish(self, scanned: ev.Scanned) -> None:
-        version = FileVersion(b"/export/snapshot%d" % self._turn, SNAPSHOT_BYTES, 0)
+        version = FileVersion(b"/export/snapshot%d" % self._scan_id, SNAPSHOT_BYTES, 0)
         version_id, model = version.version_id, self._model
         self._runtime.versions[version_id] = version
-        model.began_s[version_id] = self._turn_s
+        model.began_s[version_id] = self._scan_began_s
         model.disks.publish_batch(self._node, [version])
         model.disks.files_announced(self._node, [version_id])
         self._runtime.post(self._node, events.ReplicasRecovered([version_id]))
@@ -303,8 +305,8 @@ class _Request:
             self._build.cancel()
             self._build = None
         self._wants_scan = False
-        self._model.builds.waiters.pop(self._turn, None)
-        self._runtime.post(self._node, events.ScanEnded(self._turn))
+        self._model.builds.waiters.pop(self._scan_id, None)
+        self._runtime.post(self._node, events.ScanEnded(self._scan_id))
         had_lock = bool(daemon.queue) and daemon.queue[0][0] is self
         daemon.queue = deque(each for each in daemon.queue if each[0] is not self)
         if had_lock and daemon.queue:

@@ -46,7 +46,7 @@ class SnapshotFound(Struct):
     scanned: Scanned
 
 
-class TurnGranted(Struct):
+class ScanRightGranted(Struct):
     """This node has the right to scan or to check access.
 
     ``use_slot``: that work needs a slot at the file server. False if there is no tracker.
@@ -149,7 +149,7 @@ RequestEvent = (
     | CopyReady
     | CopyMissing
     | SnapshotFound
-    | TurnGranted
+    | ScanRightGranted
     | ScanBegun
     | ClientAdvanced
     | SnapshotPublished
@@ -182,7 +182,7 @@ class Recall(Struct):
 class FindSnapshot(Struct):
     """Ask the tracker for the snapshot of a scan that began at ``oldest_s`` or later.
 
-    Ends in ``SnapshotFound`` or ``TurnGranted``.
+    Ends in ``SnapshotFound`` or ``ScanRightGranted``.
     """
 
     oldest_s: float
@@ -201,7 +201,7 @@ class PublishSnapshot(Struct):
     scanned: Scanned
 
 
-class EndTurn(Struct):
+class EndScanRight(Struct):
     """Give the scan right back, with its result if there is one."""
 
     snapshot: SnapshotId | None
@@ -224,7 +224,7 @@ class LoadSnapshot(Struct):
 
 
 class FindPermit(Struct):
-    """Ask the tracker for a permit. Ends in ``PermitSettled`` or ``TurnGranted``."""
+    """Ask the tracker for a permit. Ends in ``PermitSettled`` or ``ScanRightGranted``."""
 
 
 class CheckAccess(Struct):
@@ -307,4 +307,4 @@ Operation = (
     | GetLargeFiles
     | Commit
 )
-RequestEffect = Operation | EndTurn | Release | Answer
+RequestEffect = Operation | EndScanRight | Release | Answer

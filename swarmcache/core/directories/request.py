@@ -152,16 +152,16 @@ class DirectoryRequest:
                 return self._find_snapshot(self.goal.called_s - self.goal.stale_s)
             case ev.CopyMissing():
                 return self._load()
-            case ev.TurnGranted() if self.phase is Phase.WAITING_FOR_PERMIT:
+            case ev.ScanRightGranted() if self.phase is Phase.WAITING_FOR_PERMIT:
                 return self._check_access(event, now_s)
-            case ev.TurnGranted() | ev.ScanBegun() | ev.ClientAdvanced() | ev.CheckAdvanced():
+            case ev.ScanRightGranted() | ev.ScanBegun() | ev.ClientAdvanced() | ev.CheckAdvanced():
                 return self._handle_scan(event, now_s)
             case ev.SnapshotFound():
                 self.totals.scan_s = self.totals.scan_s or now_s - self._started_s
                 return self._snapshot_found(event.scanned)
             case ev.SnapshotPublished():
                 self._has_scan_right = False
-                return [ev.EndTurn(event.snapshot), *self._use_snapshot()]
+                return [ev.EndScanRight(event.snapshot), *self._use_snapshot()]
             case ev.SnapshotLoaded():
                 return self._snapshot_loaded(event)
             case ev.PermitSettled():
@@ -219,11 +219,11 @@ class DirectoryRequest:
 
     def _handle_scan(
         self,
-        event: ev.TurnGranted | ev.ScanBegun | ev.ClientAdvanced | ev.CheckAdvanced,
+        event: ev.ScanRightGranted | ev.ScanBegun | ev.ClientAdvanced | ev.CheckAdvanced,
         now_s: float,
     ) -> list[RequestEffect]:
         self._advanced_s = now_s
-        if isinstance(event, ev.TurnGranted):
+        if isinstance(event, ev.ScanRightGranted):
             self.phase, self._has_scan_right, self._scan_runs = Phase.SCANNING, True, False
             return [ev.ScanSource(event.use_slot, self._careful)]
         self._scan_runs |= isinstance(event, ev.ScanBegun)
@@ -277,7 +277,7 @@ class DirectoryRequest:
 
     # --- the permit -----------------------------------------------------------------------------
 
-    def _check_access(self, granted: ev.TurnGranted, now_s: float) -> list[RequestEffect]:
+    def _check_access(self, granted: ev.ScanRightGranted, now_s: float) -> list[RequestEffect]:
         self.phase = Phase.CHECKING_ACCESS
         self._has_scan_right = self._scan_runs = True
         self._advanced_s = now_s
@@ -287,7 +287,7 @@ class DirectoryRequest:
         if self.phase is Phase.WAITING_FOR_PERMIT:
             return self._plan()
         self._has_scan_right = False
-        return [ev.EndTurn(event.published), *self._plan()]
+        return [ev.EndScanRight(event.published), *self._plan()]
 
     # --- the build ------------------------------------------------------------------------------
 
@@ -456,5 +456,5 @@ class DirectoryRequest:
             return self._finish(ScanHangs())
         if now_s >= self._scan_right_ends_s():
             self._has_scan_right = False
-            return [ev.EndTurn(None)]
+            return [ev.EndScanRight(None)]
         return [] if self._packs is None else self._packs.advance(now_s)

@@ -179,7 +179,7 @@ class RequestDriver:
 
     def _carry_out(self, effect: ev.RequestEffect) -> None:
         match effect:
-            case ev.EndTurn():
+            case ev.EndScanRight():
                 self._shared.snapshots.end_scan(self._scan_request, effect.snapshot)
             case ev.Release():
                 for task in self._operations:
@@ -266,7 +266,7 @@ class RequestDriver:
 
     # --- the snapshot ---------------------------------------------------------------------------
 
-    async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.TurnGranted:
+    async def _find_snapshot(self, oldest_s: float) -> ev.SnapshotFound | ev.ScanRightGranted:
         """Ask the tracker for a scan that began at ``oldest_s`` or later, or the right to scan."""
         snapshots = self._shared.snapshots
         answer = await snapshots.want_scan(self._source.key, now_s() - oldest_s)
@@ -274,7 +274,7 @@ class RequestDriver:
             return ev.SnapshotFound(ev.Scanned(named.digest, named.size_bytes, answer.began_s))
         self._scan_request = answer.request
         self._held.callback(snapshots.end_scan, answer.request, None)
-        return ev.TurnGranted(answer.tracker)
+        return ev.ScanRightGranted(answer.tracker)
 
     async def _scan(self, effect: ev.ScanSource) -> ev.SnapshotFound:
         """Have the client scan the source directory."""

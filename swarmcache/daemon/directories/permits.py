@@ -20,7 +20,7 @@ from blake3 import blake3
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import site
-from swarmcache.core.directories.events import PermitSettled, TurnGranted
+from swarmcache.core.directories.events import PermitSettled, ScanRightGranted
 from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import Credentials
@@ -66,7 +66,7 @@ class PermitSearch:
     def close(self) -> None:
         self._held.close()
 
-    async def find(self) -> PermitSettled | TurnGranted:
+    async def find(self) -> PermitSettled | ScanRightGranted:
         """Get the permit from another node, or the right to check."""
         # The second round is for a permit whose last holder has just dropped it.
         for age_max_s in (site.PERMIT_AGE_MAX_S, 0.0):
@@ -74,7 +74,7 @@ class PermitSearch:
             if answer.snapshot is None:
                 self.scan_request = answer.request
                 self._held.callback(self._snapshots.end_scan, answer.request, None)
-                return TurnGranted(answer.tracker)
+                return ScanRightGranted(answer.tracker)
 
             version = self._hold(answer.snapshot.digest, answer.snapshot.size_bytes)
             try:

@@ -55,7 +55,7 @@ class Request:
 
     def scan(self, result):
         """Returns whether the scan was careful."""
-        self.apply(ev.TurnGranted(True))
+        self.apply(ev.ScanRightGranted(True))
         careful = self.last.careful
         self.apply(ev.ScanBegun(), ev.SnapshotFound(result), ev.SnapshotPublished(None))
         return careful
@@ -139,12 +139,15 @@ def test_a_snapshot_that_no_peer_sends_is_scanned_again():
 
 def test_a_scan_without_progress_passes_its_turn_on_and_fails_much_later():
     request = Request()
-    request.apply(ev.TurnGranted(True), ev.ScanBegun())
+    request.apply(ev.ScanRightGranted(True), ev.ScanBegun())
     request.now_s = 4.0
     request.apply(ev.ClientAdvanced())
 
     request.wake()
-    assert (request.now_s, request.last) == (4.0 + scan_right_timeout_s(STALL_S), ev.EndTurn(None))
+    assert (request.now_s, request.last) == (
+        4.0 + scan_right_timeout_s(STALL_S),
+        ev.EndScanRight(None),
+    )
     request.wake()
     assert (request.now_s, type(request.last.error)) == (4.0 + FILE_SERVER_WAIT_S, ScanHangs)
 
@@ -201,9 +204,9 @@ def needing_a_permit():
 def test_the_node_that_checks_access_passes_the_permit_on_before_it_builds():
     request, permit = needing_a_permit(), object()
 
-    request.apply(ev.TurnGranted(use_slot=True), ev.CheckAdvanced(), ev.PermitSettled(permit))
+    request.apply(ev.ScanRightGranted(use_slot=True), ev.CheckAdvanced(), ev.PermitSettled(permit))
 
-    assert request.effects[-3:-1] == [ev.CheckAccess(use_slot=True), ev.EndTurn(permit)]
+    assert request.effects[-3:-1] == [ev.CheckAccess(use_slot=True), ev.EndScanRight(permit)]
     assert isinstance(request.last, ev.BeginBuild)
 
 
@@ -217,10 +220,10 @@ def test_a_node_that_gets_the_permit_of_another_builds_without_a_check():
 
 def test_a_hung_check_of_access_gives_its_turn_up_long_before_it_fails():
     request = needing_a_permit()
-    request.apply(ev.TurnGranted(use_slot=True))
+    request.apply(ev.ScanRightGranted(use_slot=True))
 
     request.wake()
-    assert (request.now_s, request.last) == (scan_right_timeout_s(STALL_S), ev.EndTurn(None))
+    assert (request.now_s, request.last) == (scan_right_timeout_s(STALL_S), ev.EndScanRight(None))
 
     request.wake()
     assert request.now_s == FILE_SERVER_WAIT_S
