@@ -1,7 +1,16 @@
 """The round trips to the file server that a job waits for in series, by how it names its files.
 
 The server counts the longest chain of operations in which each began after the previous one had
-ended. ``docs/internals/measurements.md`` describes the method and its error.
+ended. ``docs/internals/measurements.md`` describes the method. Its errors:
+
+- The chain is exact for a serial loop. It is too long if operations could overlap but the client
+  lacks the CPU time to issue them, so use an idle machine or a higher ``--round-trip-ms``.
+- ``--round-trip-ms 0 10`` adds a second estimate: the difference of the two wall times, divided by
+  that of the latencies. It is noisy, and misses the waits that overlap with computing.
+- The kernel caches attributes for 3 s. A further pass over the files costs operations only if it
+  comes later than that, so the counts can grow with the latency and the number of files.
+- Unlike on NFSv4, a close is free, and a listing brings no attributes. FUSE also fetches a
+  directory's attributes again after each change in it, which adds to the counts for writes.
 """
 
 from __future__ import annotations
