@@ -43,9 +43,10 @@ def costs_from(pair: Measurement, crowd: Measurement) -> dict[str, float]:
     return {"bytes": byte_s, "messages": message_s, "requests": MESSAGES_PER_REQUEST * message_s}
 
 
-# The benchmark case ``crowd_file`` with 2 and 8 nodes, on one core of a virtual machine at 2 GHz.
-PAIR = Measurement(serial_s=0.63, spans=101, refused_requests=0, messages=88)
-CROWD = Measurement(serial_s=1.49, spans=383, refused_requests=9, messages=1346)
+# The benchmark case ``crowd_file`` on one core of a virtual machine, with the largest files that fit
+# its memory: 4,608 MiB on 2 nodes, and 1,792 MiB on 8. Small files overstate the cost of a byte.
+PAIR = Measurement(serial_s=0.30, spans=62, refused_requests=0, messages=57)
+CROWD = Measurement(serial_s=0.78, spans=239, refused_requests=8, messages=842)
 
 # Seconds for each kind of work. A byte costs its receiver; a message or request costs both ends.
 COSTS_S = {
