@@ -57,7 +57,7 @@ _READ_ONLY_HINT = (
     "mounted files are read-only: if the command failed with 'Read-only file system' or 'Device or"
     " resource busy', name all that it writes, recent work included, with --exclude PATH;"
     " if it only reads a file that it opens for writing, as databases do, use the program's"
-    " read-only mode, or --data with --writable GLOB instead of --mount"
+    " read-only mode, or --data NAME=PATH if you use neither --share nor a permanent daemon"
 )
 
 
