@@ -251,3 +251,9 @@ def test_markers_and_logs_are_no_data():
     others = {b"/latest": File(3, may_be_marker=True), b"/log": File(4, Change.LOGGED)}
 
     assert decide(others | data, {}, set()).data == data
+
+
+def test_a_further_pass_waits_for_every_half_saved_file():
+    verdict = judge({"model.pt": HALF_SAVED, "optimizer.pt": HALF_SAVED})
+
+    assert verdict["saves"] == "model.pt optimizer.pt"
