@@ -43,8 +43,8 @@ def costs_from(pair: Measurement, crowd: Measurement) -> dict[str, float]:
     return {"bytes": byte_s, "messages": message_s, "requests": MESSAGES_PER_REQUEST * message_s}
 
 
-# The benchmark case ``crowd_file`` on one core of a virtual machine, with the largest files that fit
-# its memory: 4,608 MiB on 2 nodes, and 1,792 MiB on 8. Small files overstate the cost of a byte.
+# The benchmark case ``crowd_file`` on one core of a virtual machine, with the largest files that
+# fit its memory: 4,608 MiB on 2 nodes, and 1,792 MiB on 8. Small files overstate a byte's cost.
 PAIR = Measurement(serial_s=0.30, spans=62, refused_requests=0, messages=57)
 CROWD = Measurement(serial_s=0.78, spans=239, refused_requests=8, messages=842)
 
