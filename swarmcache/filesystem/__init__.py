@@ -440,7 +440,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if not isinstance(path1, list) and not patterns.is_pattern(self, path1, removing=True):
             if self.auto_mkdir:
                 self.makedirs(self._parent(path2), exist_ok=True)
-            self._on_both(shutil.move, path1, path2)
+            self._on_both(destinations.rename, path1, path2)
         elif isinstance(path1, list):
             if not isinstance(path2, list):
                 self.makedirs(path2, exist_ok=True)

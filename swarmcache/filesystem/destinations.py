@@ -11,6 +11,10 @@ import shutil
 import stat
 from contextlib import suppress
 
+from swarmcache.client.cp.link_targets import is_other_link, leads_to
+from swarmcache.client.cp.modes import Modes
+from swarmcache.client.cp.target import real_place
+
 
 def _error(code: int, path: str) -> OSError:
     return OSError(code, os.strerror(code), path)
@@ -83,7 +87,27 @@ def move(source: str, destination: str) -> None:
     if os.path.isdir(destination):
         raise _error(errno.EISDIR, destination)
     os.makedirs(os.path.dirname(destination), exist_ok=True)
-    shutil.move(source, destination)
+    rename(source, destination)
+
+
+def rename(source: str, destination: str) -> None:
+    """``shutil.move``, except that a link never replaces the file that it leads to."""
+    if not os.path.isdir(destination) and _is_link_to(source, destination):
+        os.remove(source)
+    else:
+        shutil.move(source, destination)
+
+
+def _is_link_to(source: str, destination: str) -> bool:
+    """Whether ``source`` is a symbolic link that leads to the entry ``destination``."""
+    link, target = os.fsencode(source), os.fsencode(destination)
+    if not (is_other_link(link, target) and os.path.lexists(target)):
+        return False
+
+    real_link, real_target = real_place(link, follow=False), real_place(target, follow=False)
+    return leads_to(
+        os.readlink(link), real_link, real_target, os.lstat(target), Modes().original_of
+    )
 
 
 def remove_if_empty(path: str) -> None:

@@ -41,7 +41,7 @@ from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
-from swarmcache.client.cp.target import LATER_MTIME, Place, Target
+from swarmcache.client.cp.target import LATER_MTIME, Place, SameFile, Target
 from swarmcache.client.cp.temp_files import (
     make_beside,
     remove_own_left_over,
@@ -87,6 +87,7 @@ class FileCopy:
         self.outcome = CopyOutcome(source, target)
         self.source_grew = False  # and that is why the copy failed
         self.source_moved_on = False  # likewise: it is gone, or its version is not accepted
+        self.is_same_file = False  # likewise: the source leads to the destination
         self._accepts = accepts
         self._capture = capture
         self._run = run
@@ -185,6 +186,7 @@ class FileCopy:
             self._position.give_way()
         if isinstance(error, SourceUnreadable) and isinstance(cause, FileNotFoundError):
             self.source_moved_on = True
+        self.is_same_file = isinstance(error, SameFile)
         self.outcome.record(error)
 
     def _written(self, path: bytes, staged: bytes) -> Written:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 
 from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
@@ -67,6 +68,10 @@ class ListCopy:
             return copy.outcome
 
         copy.copy()
+        if copy.is_same_file and is_other_link(source, target):
+            copy.outcome.error = ""
+            copy.outcome.note(LINKED)
+
         self._outcomes[target] = copy.outcome
         if not copy.outcome.error:
             self._copied[real_target] = real_source

@@ -69,6 +69,11 @@ class Modes:
             return mode & stat.S_IRWXU | stat.S_IWUSR, PRIVATE
         return mode, ""
 
+    def original_of(self, real_path: bytes) -> bytes:
+        """The path that an entry of a cache stands for; empty for an entry outside the caches."""
+        top = self._top(os.path.dirname(real_path))
+        return behind_view(real_path)[len(top) :] if top else b""
+
     def _of_mounted(self, path: bytes, mode: int) -> tuple[int, str] | None:
         """The result of ``of`` if ``run --mount`` hides the original at a path."""
         if path in self._mounted:

@@ -22,6 +22,10 @@ LATER_MTIME = "the source's mtime was not kept, so that caches notice the change
 TAKEN = "another source has the same destination"
 
 
+class SameFile(CopyFailed):
+    """The destination is the file that the source's path leads to."""
+
+
 def real_place(path: bytes, *, follow: bool) -> bytes:
     """Return the real path of a directory entry or, with ``follow``, of its target."""
     if follow:
@@ -112,7 +116,7 @@ class Target(Place):
     def _look_at(self, there: os.stat_result, source: os.stat_result) -> None:
         """Record the existing destination. Raises CopyFailed if it must not be replaced."""
         if os.path.samestat(there, source):
-            raise CopyFailed("source and destination are the same file")
+            raise SameFile("source and destination are the same file")
         if not (stat.S_ISREG(there.st_mode) or stat.S_ISLNK(there.st_mode)):
             kind = "a directory" if stat.S_ISDIR(there.st_mode) else "a special file"
             raise CopyFailed(f"the destination is {kind}")

@@ -96,8 +96,8 @@ class TreeCopy:
         ledger = self._ledger
         publishing = ExitStack()
         try:
-            with closing(self._stage(tops)) as staging_failures:
-                yield from map(self._weigh, staging_failures)
+            with closing(self._stage(tops)) as staging_outcomes:
+                yield from self._weigh(staging_outcomes)
 
             is_complete = ledger.is_complete and not self._passes.goes_on
             failures = [] if is_complete else mark_unfinished(ledger)
@@ -119,13 +119,17 @@ class TreeCopy:
         self._publishing = False
         yield from failures + unclosed
 
-    def _weigh(self, failure: CopyOutcome) -> CopyOutcome:
-        """Make a note of a failure in a further pass. What stays owed gets an error of its own."""
-        if self._ledger is self._first_ledger:
-            return failure
-        return CopyOutcome(
-            failure.source, failure.destination, notes=[f"not copied: {failure.error}"]
-        )
+    def _weigh(self, outcomes: Iterator[CopyOutcome]) -> Iterator[CopyOutcome]:
+        """Make notes of the failures of a further pass. What stays owed gets an error of its own.
+
+        The notes of such a pass are dropped, since they repeat those of the first.
+        """
+        for outcome in outcomes:
+            if self._ledger is self._first_ledger:
+                yield outcome
+            elif outcome.error:
+                note = f"not copied: {outcome.error}"
+                yield CopyOutcome(outcome.source, outcome.destination, notes=[note])
 
     def _unmark_if_complete(self) -> None:
         if self._first_ledger.is_complete and not self._passes.errors():

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
+from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh, names_checkpoint
 from swarmcache.client.cp.target import real_place
@@ -44,6 +45,7 @@ class Entry(NamedTuple):
     """A listed source. Without a ``parent``, the user has named it.
 
     ``error``: why it has no ``status``, or why the content of this directory is not listed.
+    ``skip_note``: why it needs no copy. It then has no status and no content either.
     """
 
     paths: Paths
@@ -52,6 +54,7 @@ class Entry(NamedTuple):
     suggests_checkpoint: bool  # by the names from those that the user gave down to its own
     status: os.stat_result | None = None
     error: str = ""
+    skip_note: str = ""
     is_gone: bool = False
     is_fresh: bool = False
     capture: Capture | None = None
@@ -70,6 +73,8 @@ def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     if not entry.is_directory:
         return entry
 
+    if paths.real_source == paths.real_target and is_other_link(source, target):
+        return entry._replace(skip_note=LINKED)
     if os.path.commonpath([paths.real_target, paths.real_source]) == paths.real_source:
         return entry._replace(error=INTO_ITSELF)
 
@@ -110,6 +115,9 @@ def list_entries(tops: list[Entry], known: Container[Paths] = ()) -> list[Entry]
 
 def _examine(entry: Entry) -> Entry:
     check_cancelled()
+    if entry.skip_note:
+        return entry
+
     try:
         status = os.stat(entry.paths.source, follow_symlinks=entry.parent is None)
     except (OSError, ValueError) as error:
@@ -120,7 +128,7 @@ def _examine(entry: Entry) -> Entry:
 
 def _walk(top: Entry) -> Iterator[Entry]:
     """Yield an entry and all below it, depth first and in the order of the names."""
-    if top.error or not top.is_directory:
+    if top.error or top.skip_note or not top.is_directory:
         yield top
         return
 

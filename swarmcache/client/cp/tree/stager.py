@@ -21,6 +21,7 @@ from swarmcache.client.calls.threads import Cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import capture
 from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.link_targets import LINKED, is_other_link, leads_to
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
@@ -42,8 +43,9 @@ from swarmcache.errors import CopyFailed
 
 
 class Stager:
-    """Stages the entries of one pass, and enters them in its ledger. Methods yield failures.
+    """Stages the entries of one pass, and enters them in its ledger.
 
+    Methods yield the failures, and a note for each entry that needs no copy.
     ``from_start``: the real targets of the first pass. ``owed``: those that have yet to arrive.
     """
 
@@ -57,6 +59,7 @@ class Stager:
         self._owed = owed
         self._entered: dict[Paths, Directory] = {}
         self._cancelled: list[bytes] = []  # the real targets of leaves
+        self._linked: set[bytes] = set()  # likewise, of those that are links to their targets
 
     def stage(self, entries: list[Entry]) -> Iterator[CopyOutcome]:
         """Stage a listing: first what is owed, before it changes again, and then small files."""
@@ -74,6 +77,7 @@ class Stager:
         with closing(Pipeline(stage, sorted(entries, key=rank)).results()) as results:
             for failures in results:
                 yield from failures
+        self._ledger.forget(self._linked)
 
     def _stage_entry(self, entry: Entry, position: Position) -> Iterator[CopyOutcome]:
         position.wait_for(Step.ADMITTED)
@@ -83,7 +87,9 @@ class Stager:
             return
 
         parent = self._entered[entry.parent] if entry.parent else None
-        if entry.is_directory:
+        if entry.skip_note:
+            yield CopyOutcome(entry.paths.source, entry.paths.target, notes=[entry.skip_note])
+        elif entry.is_directory:
             yield from self._stage_directory(entry, parent, position)
         else:
             yield from self._stage_leaf(entry, parent, position)
@@ -240,6 +246,10 @@ class Stager:
         leaf.staged = written.staged if written else b""
 
         position.wait_for(Step.ENDED)
+        if copy.is_same_file and _is_second_name(leaf):
+            yield self._leave_linked(leaf)
+            return
+
         cause = self._ledger.withheld_by(unit)  # an earlier file may have failed meanwhile
         if cause:
             unit.lacks = cause
@@ -263,7 +273,6 @@ class Stager:
 
     def _stage_link(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
-        target = leaf.target
         position.admit(leaf.status.st_size)
         link = leaf.entry.capture or capture(leaf.source, leaf.status)
         if link is None or not self._accepts(leaf, link.status):
@@ -275,16 +284,50 @@ class Stager:
             if unit.is_directory:
                 os.symlink(text, leaf.path)
                 leaf.staged = leaf.path
-            elif not os.path.islink(target) and os.path.isdir(target):
-                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
-            elif not os.path.islink(target) or os.readlink(target) != text:
-                unit.staged = self._staging.path_for(target)
-                unit.path = target
-                os.symlink(text, unit.staged)
-                leaf.staged = unit.staged
+            else:
+                yield from self._stage_link_over_target(leaf, text, position)
         except OSError as error:
             position.wait_for(Step.ENDED)
-            yield self._ledger.fail(leaf.source, target, reason_of(error), unit)
+            yield self._ledger.fail(leaf.source, leaf.target, reason_of(error), unit)
+
+    def _stage_link_over_target(
+        self, leaf: Leaf, text: bytes, position: Position
+    ) -> Iterator[CopyOutcome]:
+        """Stage a link for an existing directory, unless its target must stay. Raises OSError."""
+        _, target, real_source, real_target = leaf.entry.paths
+
+        current_names().enter(os.path.dirname(target))
+        with suppress(FileNotFoundError):
+            there = os.lstat(target)
+            if stat.S_ISLNK(there.st_mode) and os.readlink(target) == text:
+                return
+            if leads_to(text, real_source, real_target, there, self._run.modes.original_of):
+                position.wait_for(Step.ENDED)
+                yield self._leave_linked(leaf)
+                return
+            if stat.S_ISDIR(there.st_mode):
+                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
+
+        unit = leaf.unit
+        unit.staged = self._staging.path_for(target)
+        unit.path = target
+        os.symlink(text, unit.staged)
+        leaf.staged = unit.staged
+
+    def _leave_linked(self, leaf: Leaf) -> CopyOutcome:
+        """Count a link to its own target as copied."""
+        self._linked.add(leaf.entry.paths.real_target)
+        return CopyOutcome(leaf.source, leaf.target, notes=[LINKED])
+
+
+def _is_second_name(leaf: Leaf) -> bool:
+    """Whether a source that is the same file as its target is a symbolic or hard link to it.
+
+    Otherwise the copy must fail, because a script that then removed the source would lose the file.
+    """
+    paths = leaf.entry.paths
+    is_hard_link = leaf.status.st_nlink > 1 and paths.real_source != paths.real_target
+    return is_hard_link or is_other_link(paths.source, paths.target)
 
 
 def _add_permissions(path: bytes, wanted: int) -> int:
