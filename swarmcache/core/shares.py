@@ -49,7 +49,8 @@ def choose_fairly(
 ) -> list[Candidate]:
     """Choose the copies to evict, starting with those of users above the share.
 
-    Old copies that no user is charged for go with the first.
+    Old copies that no user is charged for go with the first. If no user is above the share, the
+    order is the usual one, whoever is charged.
     """
     worths = {copy: replicas_elsewhere_first(copy, now_s) for copy in candidates}
     old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.copy_id))
@@ -67,7 +68,7 @@ def choose_fairly(
         if copy.young:
             if is_above_share:
                 ranks[copy] = (_YOUNG_ABOVE_SHARE, -least_excess_bytes, *worths[copy])
-        elif is_above_share or not copy.users:
+        elif is_above_share or not copy.users or not shares.above:
             ranks[copy] = (_OLD_ABOVE_SHARE, *worths[copy])
         else:
             ranks[copy] = (_OLD_WITHIN_SHARE, *worths[copy])

@@ -90,3 +90,10 @@ def test_the_user_with_most_loses_first_and_old_copies_before_young_ones() -> No
     victims, _ = request([*anns, *bens, old_of_ben, old_of_cy], "di", 50)
 
     assert victims == [old_of_ben, anns[0], anns[1], bens[0], anns[2]]
+
+
+def test_without_a_user_above_the_share_the_oldest_goes_whoever_is_charged():
+    charged = Candidate(b"charged", 1, last_used_s=0.0, users=("ann",))
+    uncharged = Candidate(b"uncharged", 1, last_used_s=90_000.0)
+
+    assert choose_fairly([uncharged, charged], 1, 100_000.0, Shares(0, {})) == [charged]
