@@ -617,6 +617,10 @@ class Cache:
         """
         self._hooks.notify = tell
 
+    def tell_of_evicted_downloads(self, tell: Callable[[Partial], None]) -> None:
+        """Have ``tell`` called, in a worker thread, before an open partial file is evicted."""
+        self._hooks.on_download_evicted = tell
+
     def ask_before_evicting(
         self, ask: Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
     ) -> None:

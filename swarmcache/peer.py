@@ -357,7 +357,7 @@ class Daemon:
         meter = StatusMeter(
             context.cache,
             uploads=lambda: self._chunk_server.uploads,
-            downloads=lambda: len(context.state.downloads()),
+            downloads=lambda: len(context.state.running_downloads()),
             is_acting=lambda: self._tracker.is_acting,
         )
 

@@ -27,7 +27,7 @@ AGE_MIN_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """An evictable replica or cached directory.
+    """An evictable replica, cached directory or partial file.
 
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
     ``replicas_elsewhere``: how many other nodes are known to have it. ``users``: who is charged for

@@ -52,7 +52,7 @@ from swarmcache.protocol.control import DiskStatus, ReplicaPlace
 from swarmcache.records.manifest_files import SUFFIX
 from swarmcache.records.table import CopyTable
 from swarmcache.storage.cache_listing import CacheListing
-from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.directories.spare_replicas import SPARE_IDLE_S
 from swarmcache.storage.downloads.file_batch import FileBatch
@@ -143,6 +143,7 @@ class CacheDir:
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
             self.views = Views(self.registry)
+            self._resume_checks()
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
@@ -171,6 +172,14 @@ class CacheDir:
                 self.root.own,
                 self.index.database.lost,
             )
+
+    def _resume_checks(self) -> None:
+        """Resume the interrupted checks of the copies that a pin or a directory keeps."""
+        in_directories = {key for copy in self.registry.all() for key in held_replicas(copy.record)}
+        for partial in self.partials.listed():
+            version_id = partial.version.version_id
+            if version_id in in_directories or self.index.pinned_by(version_id):
+                self.store.report_damaged(Damaged(partial.version, partial.chunk_size_bytes))
 
     def close(self) -> None:
         """Close the directory, keeping its content. Open chunk sources stay valid."""
@@ -583,7 +592,6 @@ class CacheDir:
         For a ``user``, with what others must give up, and at most that user's limit.
         """
         room_bytes = self.account.balance_bytes() + self.evictor.spare_bytes()
-        room_bytes += sum(self.downloads.idle_bytes().values())
         if user:
             room_bytes += self.evictor.yielded_bytes(Demand(FileVersion(b"/", 0, 0), 0, user=user))
             if (max_bytes := self.account.user_max_bytes(user)) is not None:
@@ -607,8 +615,6 @@ class CacheDir:
         version_id = version.version_id
         if not self.knows(version_id):
             return None
-        if self.partials.knows(version_id):
-            return self.downloads.idle_bytes().get(version_id, 0)
         return self.evictor.spare_bytes(version_id)
 
     def wanted_bytes(self, version: FileVersion, chunk_size_bytes: int) -> int:

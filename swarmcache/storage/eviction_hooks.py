@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 
 from swarmcache.base.ids import VersionId
+from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.eviction_log import EvictionLog
 
 CountElsewhere = Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
@@ -16,11 +17,12 @@ CountElsewhere = Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
 class EvictionHooks:
     """The daemon's callbacks and the state that the evictors of all disks share.
 
-    ``notify`` is told of replicas that are about to be evicted. ``count_elsewhere`` returns how
-    many other nodes have each candidate.
+    ``notify`` is told of replicas that are about to be evicted, and ``on_download_evicted`` of
+    open partial files. ``count_elsewhere`` returns how many other nodes have each candidate.
     """
 
     notify: Callable[[Sequence[VersionId]], Future[None]] | None = None
+    on_download_evicted: Callable[[Partial], None] = lambda partial: None
     count_elsewhere: CountElsewhere | None = None
     # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
     # time of the last one. See ``Cache.stream``.

@@ -64,8 +64,6 @@ log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
-# A closed partial file that is to be resumed has been by then; see the node's ABANDON_S.
-ABANDONED_S = 300.0
 # XFS frees blocks asynchronously, so free space is polled after an eviction with these pauses.
 FREE_POLL_S = (0.0, 0.001, 0.01, 0.05, 0.2, 0.5)
 # One retry, for space that other programs took meanwhile. The cache does not compete further.
@@ -98,43 +96,20 @@ class PartialStore:
             """The space that is needed now, less what a partial file has reserved already."""
             inodes = inodes_needed([version.path])
             present_bytes = self.account.partials.get(version.version_id)
+            is_awaited = self._store.uses.held(version.version_id)
             # Packs and snapshots are part of a directory, which is charged as a whole.
             exempt_bytes = wanted_bytes if is_of_a_directory(version) else 0
             if present_bytes is None:
-                return Demand(version, wanted_bytes, inodes, 1, user, exempt_bytes)
+                return Demand(version, wanted_bytes, inodes, 1, user, exempt_bytes, is_awaited)
+
             size_bytes = max(0, wanted_bytes - present_bytes)
-            return Demand(
-                version, size_bytes, user=user, exempt_bytes=min(exempt_bytes, size_bytes)
-            )
+            exempt_bytes = min(exempt_bytes, size_bytes)
+            return Demand(version, size_bytes, 0, 0, user, exempt_bytes, is_awaited)
 
         def attempt() -> Partial:
             return self._begin(version, layout, demand)
 
-        return self._with_client_priority(demand, attempt) if may_evict else attempt()
-
-    def _with_client_priority(
-        self,
-        demand: Callable[[], Demand],
-        attempt: Callable[[], Result],
-        *,
-        is_awaited: bool = False,
-    ) -> Result:
-        """Like ``_with_eviction``, but may also remove downloads that no client waits for.
-
-        That happens if a client holds the new file. A demand that has no such file, but
-        ``is_awaited``, removes only the partial files of downloads that have ended.
-        """
-        while True:
-            try:
-                return self._with_eviction(demand, attempt)
-            except NoSpace as error:
-                refused = demand()
-                owner = refused.user if error.reason_code == ReasonCode.USER_LIMIT else None
-                is_held = self._store.uses.held(refused.version.version_id)
-                if not (is_held or is_awaited):
-                    raise
-                if not self._evict_unwanted(owner, even_open=is_held):
-                    raise
+        return self._with_eviction(demand, attempt) if may_evict else attempt()
 
     def _with_eviction(self, demand: Callable[[], Demand], attempt: Callable[[], Result]) -> Result:
         """Call ``attempt``; if it raises NoSpace, evict for ``demand`` and retry once."""
@@ -169,7 +144,10 @@ class PartialStore:
         version_id = version.version_id
         total_bytes = self._files.wanted_bytes(replace(version, data_bytes=data_bytes), layout)
         more_bytes = total_bytes - self.account.partials.get(version_id, total_bytes)
-        demand = Demand(version, more_bytes, user=self.account.requesters.get(version_id, ""))
+        user = self.account.requesters.get(version_id, "")
+        demand = Demand(
+            version, more_bytes, user=user, is_awaited=self._store.uses.held(version_id)
+        )
 
         def attempt() -> None:
             with self.account.lock, disk_errors("query free space"):
@@ -179,7 +157,7 @@ class PartialStore:
                 self.account.partials[version_id] = total_bytes
                 self.account.unallocated[version_id] = data_bytes
 
-        self._with_client_priority(lambda: demand, attempt)
+        self._with_eviction(lambda: demand, attempt)
 
     def reserve_all(
         self, files: Sequence[tuple[FileVersion, ChunkLayout]], user: str, *, may_evict: bool
@@ -210,7 +188,7 @@ class PartialStore:
 
         if not may_evict:
             return attempt()
-        return self._with_client_priority(lambda: demand, attempt, is_awaited=True)
+        return self._with_eviction(lambda: demand, attempt)
 
     def _begin(
         self, version: FileVersion, layout: ChunkLayout, demand: Callable[[], Demand]
@@ -348,8 +326,10 @@ class PartialStore:
                     self.account.unallocated_now(partial.version.version_id) - free_bytes
                 )
             if missing_bytes > 0:
+                is_awaited = self._store.uses.held(partial.version.version_id)
+                demand = Demand(partial.version, missing_bytes, is_awaited=is_awaited)
                 try:
-                    self._evictor.make_room(missing_bytes)
+                    self._evictor.make_room(missing_bytes, demand=demand)
                 except NoSpace as reason:
                     log.warning("the disk of the cache is full: %s", reason)
                     return False
@@ -385,7 +365,7 @@ class PartialStore:
             if missing_bytes > spare_bytes + evictor.yielded_bytes(rest):  # so evict none in vain
                 raise NoSpace(evictor.kept().why(evictor.why_young()))
         try:
-            evictor.lower_charge(demand.user, over_bytes, outdated)
+            evictor.lower_charge(demand, over_bytes, outdated)
         except NoSpace as error:
             raise account.user_limit_error(demand, over_bytes, str(error)) from error
 
@@ -410,57 +390,8 @@ class PartialStore:
                         break
 
     def _evict(self, demand: Demand, missing: int, measure: Measure) -> None:
-        """Free the ``missing`` amount: first abandoned partial files, then copies."""
-        missing -= self._evict_abandoned(missing, measure, demand.version.version_id)
-        if missing > 0:
-            outdated = self._store.other_versions(demand.version)
-            self._evictor.make_room(missing, measure, outdated, demand)
-
-    def _evict_abandoned(self, wanted: int, measure: Measure, keep: VersionId) -> int:
-        """Remove long-abandoned partial files; returns what that has freed."""
-        freed = 0
-        newest_s = time.time() - max(self.account.limits.min_age_s, ABANDONED_S)
-        with self.account.lock, disk_errors("scan the partial files"):
-            closed = self.account.partials.keys() - self._files.open.keys() - {keep}
-            written_s = {version_id: self._files.written_s(version_id) for version_id in closed}
-            for version_id in sorted(closed, key=written_s.__getitem__):
-                if freed >= wanted or written_s[version_id] > newest_s:
-                    break
-                freed += measure.of(self.account.partials[version_id])
-                self._files.remove(version_id)
-        return freed
-
-    def idle_bytes(self) -> dict[VersionId, int]:
-        """The space of each partial file that neither a download nor a client needs now."""
-        return {
-            version_id: size_bytes
-            for version_id, size_bytes in list(self.account.partials.items())
-            if version_id not in self._files.open and not self._store.uses.held(version_id)
-        }
-
-    def _evict_unwanted(self, owner: str | None, *, even_open: bool) -> bool:
-        """Remove the largest partial file that no client waits for; False if there is none.
-
-        With ``owner``, only one of that user. If it is being written, its writers get a LocalError
-        from now on.
-        """
-        with self.account.lock:
-            unwanted = [
-                key
-                for key in (self.account.partials if even_open else self.idle_bytes())
-                if not self._store.uses.held(key)
-                and (owner is None or self.account.requesters.get(key) == owner)
-            ]
-            if not unwanted:
-                return False
-            version_id = max(unwanted, key=self.account.partials.__getitem__)
-            partial = self._files.open.get(version_id)
-            if partial is None:
-                with disk_errors("remove a partial file"):
-                    self._files.remove(version_id)
-                return True
-        partial.discard()  # lock order: the partial file's, then the account's
-        return True
+        outdated = self._store.other_versions(demand.version)
+        self._evictor.make_room(missing, measure, outdated, demand)
 
     def _reserve(
         self, version: FileVersion, layout: ChunkLayout, fd: int, journal_fd: int

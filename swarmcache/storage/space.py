@@ -102,7 +102,7 @@ class Demand:
     """The space requested for ``version``, or for a batch that begins with it.
 
     ``user``: the name of the requester, or empty. ``exempt_bytes``: the part that is not charged to
-    that user.
+    that user. ``is_awaited``: a client waits for it, so it may take the room of open downloads.
     """
 
     version: FileVersion
@@ -111,6 +111,7 @@ class Demand:
     files: int = 0
     user: str = ""
     exempt_bytes: int = 0
+    is_awaited: bool = True
 
     @property
     def charged_bytes(self) -> int:

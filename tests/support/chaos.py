@@ -61,14 +61,12 @@ MIN_AGE_S = 3.0
 HELD_S = 1.5 * MIN_AGE_S
 TIMEOUT_S = 60.0
 SYS_PIDFD_GETFD = 438
-# Shortens the five minutes for which a killed daemon's partial files keep their space.
 COMMAND = [
     sys.executable,
     "-c",
     f"import sys; sys.path.insert(0, {str(REPOSITORY)!r})\n"
     "from swarmcache import cli\n"
-    "from swarmcache.storage import partial_store\n"
-    "partial_store.ABANDONED_S = 5.0; sys.exit(cli.main())",
+    "sys.exit(cli.main())",
 ]
 
 

@@ -104,6 +104,8 @@ def ls(
     their own. A copy whose original has changed or was deleted stays listed until it is evicted or
     removed.
 
+    Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr.
+
     On a narrow terminal, some columns are hidden and long paths are shortened. The column "pinned
     by" names the users who protect a file from eviction; if it is hidden, "state" says "pinned"
     instead. To see everything, use a pipe: swarmcache ls | less -S

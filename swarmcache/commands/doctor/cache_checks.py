@@ -44,11 +44,12 @@ from swarmcache.fs.own_directory import check_ours
 from swarmcache.fs.user_tree import ACL_NAME, acl_for
 from swarmcache.protocol.status import Document
 from swarmcache.records.record_files import RecordFiles, read_records
-from swarmcache.storage.downloads.partial_files import PARTIAL_AGE_MAX_S
 from swarmcache.storage.index.rows import Trust
 from swarmcache.storage.layout.cache_root import open_cache_root
 from swarmcache.storage.ledgers.charges import Charges
 
+# A running daemon has finished creating or publishing a partial file within this time.
+INCOMPLETE_PAIR_MAX_S = 24 * 3600.0
 _VERSION_ID = re.compile("[0-9a-f]{64}")
 
 
@@ -215,13 +216,12 @@ class _Directory:
     # Leftovers
 
     def _partials(self) -> Found:
-        """Find partial files that cannot be resumed, since they are old or lack a journal."""
-        oldest_s = self._started_s - PARTIAL_AGE_MAX_S
+        """Find partial files that cannot be resumed, since they lack a journal."""
+        oldest_s = self._started_s - INCOMPLETE_PAIR_MAX_S
         names = dict(_entries(f"{self._own}/partial"))
         kept: set[str] = set()
-        for name, status in names.items():
-            journal = names.get(name + ".chunks") if _VERSION_ID.fullmatch(name) else None
-            if journal is not None and max(status.st_mtime, journal.st_mtime) >= oldest_s:
+        for name in names:
+            if _VERSION_ID.fullmatch(name) and name + ".chunks" in names:
                 kept |= {name, name + ".chunks"}
         # A running daemon may be in the middle of creating or publishing an incomplete pair. Use
         # ctime, because mtime may already be that of the source.

@@ -3,6 +3,9 @@
 A request leaves a *reference* of its user on the download. It outlives a timeout or a fallback.
 Cancelling the request takes it back, and ``rm`` takes back all references of a user.
 
+A download without references is *cancelled*. It takes no lease and requests no chunk, but stays
+open for a while. Partners can still get its chunks, and a new request goes on without a check.
+
 Invariant: a download ends here only if it has neither a reference nor a waiting request.
 """
 
@@ -17,9 +20,8 @@ from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
 from swarmcache.core.node.fetching import Fetching, Phase
 
-# How long a cancelled download stays in its torrent without taking leases, so that partners need
-# not read its chunks from the file server again. It must end within a minute.
-HAND_OVER_S = 45.0
+# How long a cancelled download stays open. A slow read of it must end within a minute.
+CANCELLED_OPEN_S = 45.0
 
 
 class Cancellations:
@@ -41,14 +43,15 @@ class Cancellations:
             return
 
         version_id = fetching.version.version_id
-        if _has_incomplete_partner(fetching):
-            fetching.can_read = False
-            fetching.ends_at_s = now_s + HAND_OVER_S
-            self._downloads.join_again(version_id, effects)
-            self._downloads.advance(version_id, now_s, effects)
-        else:
-            reason = "the request was cancelled"
-            self._downloads.abandon(version_id, reason, now_s, effects, keep=True)
+        if fetching.phase is Phase.BLOCKED:  # it has no file yet
+            self._downloads.abandon(version_id, "the request was cancelled", now_s, effects)
+            return
+
+        fetching.can_read = False
+        fetching.ends_at_s = now_s + CANCELLED_OPEN_S
+        fetching.set_waiting_for_stream(False, now_s)
+        self._downloads.join_again(version_id, effects)
+        self._downloads.advance(version_id, now_s, effects)
 
     def may_remove(self, fetching: Fetching, user: str | None) -> bool:
         """Whether no client waits for a download, and it is this user's. None is an admin."""
@@ -83,8 +86,3 @@ class Cancellations:
 def _must_finish(fetching: Fetching) -> bool:
     """Whether a request waits for the download, or its file is being put in place."""
     return bool(fetching.requests) or fetching.phase is Phase.PUBLISHING
-
-
-def _has_incomplete_partner(fetching: Fetching) -> bool:
-    download = fetching.download
-    return download is not None and not download.availability.all_complete()

@@ -53,6 +53,8 @@ class DiskEvents:
                 self._downloads.published(event.version_id, now_s, effects)
             case ev.SpaceRefused() | ev.PublishFailed() | ev.WriteFailed():
                 self._handle_disk_failed(event, now_s, effects)
+            case ev.DownloadEvicted():
+                self._handle_evicted(event.version_id, now_s, effects)
             case ev.ReplicaDropped():
                 self._handle_dropped(event.version_id, now_s, effects)
             case ev.ReplicasLost():
@@ -105,6 +107,7 @@ class DiskEvents:
             layout = layout_of(fetching.version, event.chunk_size_bytes)
             fetching.download = self._new_download(fetching.version, layout)
             fetching.download.span_picker.older = event.older
+            fetching.checks_copy = event.checks_copy
             fetching.phase = Phase.RECOVERING
             return
 
@@ -126,7 +129,7 @@ class DiskEvents:
         fetching = self._downloads.wanted.get(event.version_id)
         # A blocked attempt has started no disk I/O, so the failure belongs to an earlier one.
         if fetching is not None and fetching.phase is not Phase.BLOCKED:
-            final = fetching.failures == FAILURES_MAX or isinstance(fetching.version, BaseGroup)
+            final = fetching.failures >= FAILURES_MAX or isinstance(fetching.version, BaseGroup)
             if final or isinstance(event, ev.SpaceRefused):
                 self._downloads.abandon(
                     event.version_id, event.reason, now_s, effects, event.reason_code
@@ -135,6 +138,20 @@ class DiskEvents:
                 self._downloads.retry(fetching, event.reason, now_s, effects)
         if not isinstance(event, ev.WriteFailed):
             self._downloads.end_io(event.version_id, effects)
+
+    def _handle_evicted(
+        self, version_id: VersionId, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """End a download that has lost its file, or restart it if a request has come meanwhile."""
+        fetching = self._downloads.wanted.get(version_id)
+        if fetching is None or fetching.phase is Phase.BLOCKED:
+            return
+
+        reason = "the unfinished download was evicted"
+        if fetching.requests:
+            self._downloads.retry(fetching, reason, now_s, effects)
+        else:
+            self._downloads.abandon(version_id, reason, now_s, effects)
 
     def _handle_dropped(
         self, version_id: VersionId, now_s: float, effects: list[NodeEffect]

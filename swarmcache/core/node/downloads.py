@@ -87,10 +87,10 @@ class Downloads:
             fetching = self._begin_fetching(event, event.can_read, now_s, effects)
             fetching.needs_client = event.needs_client
         elif _changes_join(event, fetching):
-            fetching.ends_at_s = None
             fetching.users[event.user] = None
             fetching.can_read = fetching.can_read or event.can_read
             self.join_again(version_id, effects)  # or else once it has space
+            self._revive(fetching, now_s, effects)
 
         if event.leaves_reference:
             fetching.references[event.user] += 1
@@ -98,6 +98,14 @@ class Downloads:
         self._requests[event.request] = version_id
         self._session.schedule_heartbeat(now_s)
         self._arm(version_id, now_s)
+
+    def _revive(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> None:
+        """Go on with a download if it is cancelled. Its timeouts start again."""
+        if fetching.is_cancelled:
+            fetching.ends_at_s = None
+            fetching.progress_at_s = now_s
+            fetching.postpone_reachability_check(now_s)
+            self.advance(fetching.version.version_id, now_s, effects)
 
     def _fetches_too_many(self, user: str) -> bool:
         count, user_max = len(self.wanted), DOWNLOADS_MAX // 2
@@ -108,9 +116,13 @@ class Downloads:
 
     def repair(self, event: ev.CopyWanted, now_s: float, effects: list[NodeEffect]) -> None:
         """Repair a copy from peers. At the download limit, leave that to the next request."""
-        if event.version.version_id not in self.wanted and len(self.wanted) < DOWNLOADS_MAX:
+        version_id = event.version.version_id
+        if version_id not in self.wanted and len(self.wanted) < DOWNLOADS_MAX:
             self.begin_unrequested(event, False, now_s, effects)
-            self.wanted[event.version.version_id].references[NODE] += 1
+
+        if (fetching := self.wanted.get(version_id)) is not None:
+            fetching.references[NODE] += 1
+            self._revive(fetching, now_s, effects)
 
     def begin_unrequested(
         self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]
@@ -173,7 +185,8 @@ class Downloads:
         if download is not None and fetching.on_disk:
             self._share_memory(fetching, effects)
             if not download.complete:
-                self._request(version_id, download, now_s, effects)
+                if not fetching.is_cancelled:
+                    self._request(version_id, download, now_s, effects)
             elif fetching.phase is Phase.TRANSFERRING and not fetching.unpacking:
                 fetching.phase = Phase.PUBLISHING
                 self.pending_io.begin(version_id)
@@ -507,4 +520,4 @@ class Downloads:
 def _changes_join(event: ev.FileWanted, fetching: Fetching) -> bool:
     """Whether a request revives a download, or brings it a new user or its first source."""
     brings_source = event.can_read and not fetching.can_read
-    return fetching.ends_at_s is not None or event.user not in fetching.users or brings_source
+    return fetching.is_cancelled or event.user not in fetching.users or brings_source

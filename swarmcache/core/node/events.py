@@ -168,11 +168,13 @@ class SpaceReserved(Struct):
     """Space for the whole file is reserved. ``ChunksRecovered`` follows.
 
     ``older``: the digests of older copies on this node, from which the driver takes whole spans.
+    ``checks_copy``: the file has all its chunks, and needs only a check.
     """
 
     version_id: VersionId
     chunk_size_bytes: int
     older: tuple[tuple[Digest, ...], ...] = ()
+    checks_copy: bool = False
 
 
 class SpaceRefused(Struct):
@@ -233,6 +235,12 @@ class WriteFailed(Struct):
     version_id: VersionId
     reason: str
     reason_code: str = ReasonCode.DISK_FAILED
+
+
+class DownloadEvicted(Struct):
+    """The partial file of a download that no client waited for was evicted."""
+
+    version_id: VersionId
 
 
 class ReplicaDropped(Struct):
@@ -572,6 +580,7 @@ DiskEvent: TypeAlias = (
     | FilePublished
     | PublishFailed
     | WriteFailed
+    | DownloadEvicted
     | ReplicaDropped
     | ReplicasLost
     | CopyWanted

@@ -202,6 +202,10 @@ class NodeState:
         """All file versions that are wanted and not complete."""
         return self._fetching.values()
 
+    def running_downloads(self) -> list[Fetching]:
+        """The downloads that are not cancelled."""
+        return [fetching for fetching in self._fetching.values() if not fetching.is_cancelled]
+
     def is_ending(self, version_id: VersionId) -> bool:
         """Whether a download has ended, but its I/O has not."""
         return self._downloads.pending_io.is_ending(version_id)

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from weakref import WeakValueDictionary
 
 from swarmcache.base.ids import VersionId
+from swarmcache.base.units import rounded_size
 from swarmcache.base.views import behind_view
 from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
@@ -75,26 +76,24 @@ class CacheHandler:
         cancel_on_disconnect(connection)
         limiter = self._verify_limiter if isinstance(request, Verify) else self._limiter
         access = ReadAccess(self._context, connection)
-        unfinished = self._unfinished_for(request)
+        is_forced = isinstance(request, Rm) and request.force
+        unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=is_forced)
         self._requests[uid] += 1
         try:
             async with limiter.admit(uid):
                 async for path in self._paths(request, connection.user, access):
-                    found = await _remove_unfinished(connection, unfinished, path)
+                    found = False
+                    if isinstance(request, Rm) and _removes_unfinished(request):
+                        found = await _remove_unfinished(connection, unfinished, path)
                     found |= await self._apply(connection, request, path, access)
+                    if isinstance(request, Ls):
+                        await _note_unfinished(connection, unfinished, path)
+
                     # After ``verify``, a corrupt file is already being fetched again.
                     if request.paths and not (found and isinstance(request, Verify)):
                         connection.send(*self._not_cached(path, connection.user, found=found))
         finally:
             self._requests[uid] -= 1
-
-    def _unfinished_for(self, request: AboutCache) -> UnfinishedFiles | None:
-        """The unfinished files, if the request removes them. A client's own clean-up does not."""
-        if not isinstance(request, Rm):
-            return None
-        if request.spare_held or request.denied or isinstance(request.inodes, list):
-            return None
-        return UnfinishedFiles(self._context, self._transfers, even_pinned=request.force)
 
     async def _paths(
         self, request: AboutCache, user: User, access: ReadAccess
@@ -225,15 +224,32 @@ def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
     return [""] * len(items)
 
 
+def _removes_unfinished(request: Rm) -> bool:
+    """Whether a request also removes unfinished files. A client's own clean-up does not."""
+    return not (request.spare_held or request.denied or isinstance(request.inodes, list))
+
+
+def _owner(connection: LocalConnection) -> str | None:
+    """The user whose unfinished files a client may see and remove; None for all users."""
+    return None if is_admin(connection.user) else connection.user.name
+
+
+async def _note_unfinished(
+    connection: LocalConnection, unfinished: UnfinishedFiles, path: bytes
+) -> None:
+    """Name the partial files at or below a path in notes, which ``ls`` prints on stderr."""
+    for partial in await unfinished.listed_at(behind_view(path), _owner(connection)):
+        note = f"an unfinished download takes {rounded_size(partial.reserved_bytes)}"
+        note += " ('swarmcache rm' frees it)"
+        connection.send(Outcome(partial.version.path, True, note, partial.reserved_bytes))
+        await connection.drained()
+
+
 async def _remove_unfinished(
-    connection: LocalConnection, unfinished: UnfinishedFiles | None, path: bytes
+    connection: LocalConnection, unfinished: UnfinishedFiles, path: bytes
 ) -> bool:
     """Remove the client's unfinished files at or below a path; True if there was any."""
-    if unfinished is None:
-        return False
-
-    user = None if is_admin(connection.user) else connection.user.name
-    removed = await unfinished.remove_at(behind_view(path), user)
+    removed = await unfinished.remove_at(behind_view(path), _owner(connection))
     for file in removed:
         connection.send(Outcome(file.path, True, size_bytes=file.size_bytes))
     return bool(removed)

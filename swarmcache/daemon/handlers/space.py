@@ -60,10 +60,10 @@ def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[byte
         if record.user == user and (above := paths.intersection(with_ancestors(record.root))):
             held[min(above)] += protected.get(record.directory_id, 0)
 
-    idle = directory.downloads.idle_bytes()
-    for version in (listed.version for listed in directory.partials.listed()):
-        if version.version_id not in idle and not paths.isdisjoint(with_ancestors(version.path)):
-            held[version.path] += directory.account.partials.get(version.version_id, 0)
+    for partial in directory.partials.listed():
+        version = partial.version
+        if not paths.isdisjoint(with_ancestors(version.path)):
+            held[version.path] += partial.reserved_bytes - evictor.spare_bytes(version.version_id)
 
     for path in paths:
         replicas = directory.index.find_all(list(directory.index.versions_of(path)))

@@ -145,7 +145,7 @@ class StatusHandler:
         }
 
     def _downloads(self, owner: str | None) -> list[doc.Download]:
-        return [self._download(each, owner) for each in self._context.state.downloads()]
+        return [self._download(each, owner) for each in self._context.state.running_downloads()]
 
     def _download(self, fetching: Fetching, owner: str | None) -> doc.Download:
         """Describe a download. Its path is shown only if ``owner`` is None or its user."""
@@ -170,7 +170,7 @@ class StatusHandler:
     ) -> doc.DirectoryDownload:
         """Sum up a directory's progress: its packs, and its finished and running large files."""
         state, packs, arrived = self._context.state, directory.request.progress, directory.arrived
-        parts = list(filter(directory.includes, state.downloads()))
+        parts = list(filter(directory.includes, state.running_downloads()))
         large = [
             self._download(part, None) for part in parts if not is_of_a_directory(part.version)
         ]

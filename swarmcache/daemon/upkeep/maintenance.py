@@ -12,7 +12,7 @@ from itertools import islice
 from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
-from swarmcache.core.node.events import DiskMeasured, ReplicasLost, WriteFailed
+from swarmcache.core.node.events import DiskMeasured, DownloadEvicted, ReplicasLost, WriteFailed
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.disk_health import DiskWatch
@@ -72,7 +72,11 @@ class Maintenance:
         def on_lost(reason: str, partials: list[Partial]) -> None:
             loop.call_soon_threadsafe(self._disk_lost, reason, partials)
 
+        def on_evicted(partial: Partial) -> None:
+            loop.call_soon_threadsafe(self._download_evicted, partial)
+
         self._cache.on_lost = on_lost
+        self._cache.tell_of_evicted_downloads(on_evicted)
         self._cache.tell_before_evicting(self._report_evictions)
         for directory in self._cache.all_directories:
             spawn(self._watch.watch(directory))
@@ -107,6 +111,11 @@ class Maintenance:
 
         self._context.loop.call_soon_threadsafe(report)
         return reported
+
+    def _download_evicted(self, partial: Partial) -> None:
+        version_id = partial.version.version_id
+        if self._transfers.partial(version_id) is partial:
+            self._submit(DownloadEvicted(version_id))
 
     def _disk_lost(self, reason: str, partials: Sequence[Partial]) -> None:
         """Restart the downloads that were writing to that disk."""

@@ -34,6 +34,8 @@ from swarmcache.records.manifest_files import decode_header, encode_header
 _RECORD = struct.Struct(f"<I{DIGEST_BYTES}s")
 JOURNAL_MAGIC = b"swcJrnl1"
 READ_SIZE_BYTES = 1 << 20  # BLAKE3 is at full speed from 128 KiB on; this stays in the L2 cache
+# How long eviction waits for a partial file's lock. Its holder may be waiting for that eviction.
+BUSY_MAX_S = 1.0
 
 
 def encode_record(chunk: int, digest: Digest) -> bytes:
@@ -132,6 +134,7 @@ class Partial:
         self._journal_fd = journal_fd
         self._journal_end = journal_end
         self._listed = claims
+        self._may_be_intact = len(claims) == layout.chunk_count
         self._digests: dict[int, Digest] = {}
         # Two threads take this lock for every piece, so it must stay cheap. A condition with its
         # own lock, plus each writer retaining ``file``, made a 256 MiB file in memory 10 % slower.
@@ -148,6 +151,11 @@ class Partial:
     @property
     def complete(self) -> bool:
         return len(self._digests) == self.layout.chunk_count
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it is complete, or is a copy whose check has found no corrupt chunk so far."""
+        return self._may_be_intact or self.complete
 
     @property
     def data_bytes(self) -> int | None:
@@ -177,6 +185,7 @@ class Partial:
                     self._end_use()
                 self.checked_bytes += self.layout.length_bytes(chunk)
                 if digest is None or digest not in digests:
+                    self._may_be_intact = False
                     if not hidden:
                         self.users += self._owner.hide(self)
                         hidden = True
@@ -279,6 +288,17 @@ class Partial:
                 finally:
                     self._digests.clear()
                     self._end()
+
+    def discard_unless_busy(self) -> bool:
+        """``discard`` for eviction. False if the file has ended, or another thread keeps it."""
+        if not self._lock.acquire(timeout=BUSY_MAX_S):
+            return False
+        try:
+            was_open = self._open
+            self.discard()
+            return was_open
+        finally:
+            self._lock.release()
 
     def close(self) -> None:
         """Close the file, keeping it and its space for ``Cache.begin``. Raises DiskHangs."""

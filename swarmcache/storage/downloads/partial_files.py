@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -48,7 +47,6 @@ from swarmcache.storage.space import (
     allocated_bytes,
 )
 
-PARTIAL_AGE_MAX_S = 24 * 3600.0
 JOURNAL_SUFFIX = ".chunks"
 HEADER_MAX_BYTES = 64 * 1024  # far more than a journal's header with the longest path
 
@@ -58,6 +56,8 @@ class ListedPartial:
     """A partial file. ``requester``: the user who is charged for it; unknown after a restart."""
 
     version: FileVersion
+    chunk_size_bytes: int
+    reserved_bytes: int
     requester: str | None
     written_s: float
 
@@ -66,7 +66,7 @@ class PartialFiles:
     """All partial files of a cache directory, open or left by an earlier run. Thread-safe."""
 
     def __init__(self, fd: int, account: SpaceAccount, tree: UserTree, gate: DiskGate) -> None:
-        """Account for the files of earlier runs and remove those too old to resume.
+        """Account for the files of earlier runs and remove those that cannot be resumed.
 
         The caller keeps ownership of ``fd``. Raises LocalError.
         """
@@ -93,10 +93,13 @@ class PartialFiles:
         """The partial files with a valid journal, open or not. Raises LocalError."""
         found = []
         with disk_errors("scan the partial files"):
-            for version_id in list(self.account.partials):
-                if (version := self._version_in_journal(version_id.hex())) is not None:
-                    requester = self.account.requesters.get(version_id)
-                    found.append(ListedPartial(version, requester, self.written_s(version_id)))
+            for version_id, reserved_bytes in list(self.account.partials.items()):
+                if (header := self._journal_header(version_id.hex())) is None:
+                    continue
+                version, layout = header
+                requester = self.account.requesters.get(version_id)
+                sizes = (layout.chunk_size_bytes, reserved_bytes)
+                found.append(ListedPartial(version, *sizes, requester, self.written_s(version_id)))
         return found
 
     def remove_if_closed(self, version_id: VersionId) -> bool:
@@ -261,17 +264,17 @@ class PartialFiles:
         if status.st_nlink == 1:
             return []  # the usual case: it has never been a replica
 
-        version = self._version_in_journal(name)
-        return self._tree.unlink_all(version.path, Stamp.of(status).inode) if version else []
+        header = self._journal_header(name)
+        return self._tree.unlink_all(header[0].path, Stamp.of(status).inode) if header else []
 
-    def _version_in_journal(self, name: str) -> FileVersion | None:
+    def _journal_header(self, name: str) -> tuple[FileVersion, ChunkLayout] | None:
         try:
             fd = os.open(name + JOURNAL_SUFFIX, OPEN_READ, dir_fd=self.fd)
         except FileNotFoundError:
             return None
         with os.fdopen(fd, "rb") as file:
             decoded = decode_header(JOURNAL_MAGIC, file.read(HEADER_MAX_BYTES))
-        return decoded[0] if decoded else None
+        return decoded[:2] if decoded else None
 
     def written_s(self, version_id: VersionId) -> float:
         """When a partial file or its journal was last written."""
@@ -285,24 +288,17 @@ class PartialFiles:
             raise DiskFailed("the disk of this cache directory is lost")
 
     def _scan(self) -> None:
-        """Account for each recent file that has a journal, and delete everything else."""
+        """Account for each file that has a journal, and delete everything else."""
         names = set(os.listdir(self.fd))
-        oldest_s = time.time() - PARTIAL_AGE_MAX_S
         kept: set[str] = set()
         for name in names:
             if VERSION_ID_NAME.fullmatch(name) and name + JOURNAL_SUFFIX in names:
                 pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
-                if max(status.st_mtime for status in pair) >= oldest_s:
-                    version_id = VersionId(bytes.fromhex(name))
-                    self.account.partials[version_id] = sum(map(allocated_bytes, pair))
-                    kept |= {name, name + JOURNAL_SUFFIX}
+                version_id = VersionId(bytes.fromhex(name))
+                self.account.partials[version_id] = sum(map(allocated_bytes, pair))
+                kept |= {name, name + JOURNAL_SUFFIX}
 
-        # The links go first, because only a file and its journal together lead to them.
-        unwanted = names - kept
-        for name in filter(VERSION_ID_NAME.fullmatch, unwanted):
-            self.hide(name)
-
-        for name in unwanted:
+        for name in names - kept:
             unlink_if_there(name, self.fd)
 
     def _stat(self, name: str) -> os.stat_result:

@@ -1,4 +1,4 @@
-"""Eviction in one cache directory: removes the copies that ``victims.Search`` finds.
+"""Eviction in one cache directory: removes the victims that ``victims.Search`` finds.
 
 All victims are chosen and checked for use first; nothing is removed unless they free enough. They
 are then removed a few at a time: opens are blocked by a kernel lease, the daemon stops serving
@@ -36,6 +36,7 @@ from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
+from swarmcache.storage.eviction.idle_partials import IdlePartials
 from swarmcache.storage.eviction.victims import Kept, Search
 from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.index.rows import Replica
@@ -73,6 +74,7 @@ class Evictor:
         self._account = store.partials.account
         self._registry = registry
         self.directories = DirectoryEviction(registry)
+        self._partials = IdlePartials(store)
         self._additions = Additions(registry)
         self._index = store.index
         self._uses = store.uses
@@ -133,12 +135,14 @@ class Evictor:
         return self._search().young_excess(self._account.shares(demand, 0, Measure.DISK_BYTES))
 
     def spare_bytes(self, version_id: VersionId | None = None) -> int:
-        """The evictable bytes of the whole disk, or of one replica. Slow. Raises LocalError.
+        """The evictable bytes of the whole disk, or of one file version. Slow. Raises LocalError.
 
         An upper bound, because open files are not checked for.
         """
         newest_s = self.newest_s()
         if version_id is not None:
+            if (partial := self._partials.find(version_id)) is not None:
+                return partial.reserved_bytes
             return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
 
         # Held replicas stay although they are old, and unpacked packs go although they are young.
@@ -159,9 +163,14 @@ class Evictor:
         return 0 if protected else replica.stored_bytes
 
     def _unprotected(self) -> tuple[int, int]:
-        """The size and number of the old, unpinned copies. Large files may count twice. Slow."""
+        """The size and number of the old, unpinned copies and the idle partial files. Slow.
+
+        Large files may count twice.
+        """
         newest_s = self.newest_s()
         _, _, size_bytes, count = self._index.kept(newest_s)
+        for partial in self._partials.oldest_first():
+            size_bytes, count = size_bytes + partial.reserved_bytes, count + 1
         for left in (trash_bin.left for trash_bin in self._registry.trash.bins()):
             size_bytes, count = size_bytes + left.size_bytes, count + copies_for(left.inodes)
         for summary in self.directories.summaries():
@@ -200,7 +209,8 @@ class Evictor:
         self._registry.charges.settle()
         over_bytes = max(0, account.over_user_limit(demand))
         if over_bytes:
-            victims += self._search(None, Measure.CHARGED_BYTES).for_limit(over_bytes, demand.user)
+            goal = _Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
+            victims += self._choose(self._search(None, goal.measure), over_bytes, goal, ())
 
         missing_bytes, bytes_measure = account.missing_bytes(demand)
         shortfalls = [(missing_bytes - over_bytes, bytes_measure), account.missing_files(demand)]
@@ -250,12 +260,14 @@ class Evictor:
             total += measure.of(stored_bytes)
         return packs
 
-    def lower_charge(self, user: str, wanted_bytes: int, outdated: Sequence[VersionId]) -> None:
-        """``make_room`` among the idle copies of one user, who is at the limit.
+    def lower_charge(
+        self, demand: Demand, wanted_bytes: int, outdated: Sequence[VersionId]
+    ) -> None:
+        """``make_room`` among the idle copies of the user of a demand, who is at the limit.
 
         Of a replica that others have too, only the user's link goes.
         """
-        goal = _Goal(Measure.CHARGED_BYTES, limited=user)
+        goal = _Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
         with self._pass_lock:
             try:
                 self._make_room(wanted_bytes, goal)
@@ -356,7 +368,7 @@ class Evictor:
             self.hooks.evictions.replica_evicted(replica, max(replica.last_used_s, used_s))
 
     def drop_unused(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
-        """Remove replicas last used by ``since_s``, regardless of free space.
+        """Remove the copies and partial files last used by ``since_s``, regardless of free space.
 
         Examines at most ``files_max``; returns the numbers removed and examined. Those in use are
         marked as used at ``now_s``. Slow. Raises LocalError.
@@ -367,6 +379,10 @@ class Evictor:
         dropped = examined = 0
         old = [DirectoryId(copy.copy_id) for copy in search.directories()]
         dropped += len(self.take_directories_away(old, since_s))
+        for partial in self._partials.oldest_first():
+            if partial.last_used_s <= since_s:
+                dropped += self._partials.evict(partial.version_id) is not None
+
         candidates = (VersionId(copy.copy_id) for copy in search.replicas())
         for batch in batches(islice(candidates, files_max), FILES_MAX):
             examined += len(batch)
@@ -494,11 +510,15 @@ class Evictor:
     def _evict_victims(
         self, ids: Sequence[CopyId], newest_s: float, goal: _Goal, *, own_only: bool
     ) -> int:
-        """Evict the chosen directories, then the chosen replicas, and return the amount freed.
+        """Evict the chosen partial files, directories and replicas, and return the amount freed.
 
-        Those used after ``newest_s`` stay. ``own_only``: see ``_evict_directory``.
+        Copies used after ``newest_s`` stay. ``own_only``: see ``_evict_directory``.
         """
         freed = 0
+        for version_id in as_version_ids(ids):
+            if (freed_bytes := self._partials.evict(version_id)) is not None:
+                freed += goal.measure.of(freed_bytes)
+
         directory_ids = set(filter(self._registry.get, map(DirectoryId, ids)))
         for directory_id in directory_ids:
             freed += self._evict_directory(directory_id, newest_s, goal, own_only=own_only)
@@ -512,6 +532,11 @@ class Evictor:
         self, search: Search, wanted: int, goal: _Goal, skip: Collection[CopyId]
     ) -> list[Candidate]:
         """Choose victims that are not in use. Raises NoSpace if there are not enough."""
+        if goal.demand is not None:
+            skip = {*skip, goal.demand.version.version_id}  # the chunks that it resumes
+            if not goal.demand.is_awaited:  # or two such downloads would evict each other
+                skip.update(list(self._store.partials.open))
+
         if goal.limited:
             return search.for_limit(wanted, goal.limited, skip)
         shares = self._account.shares(goal.demand, wanted, goal.measure)

@@ -235,6 +235,11 @@ class ReplicaStore:
             self._damaged[version_id] = None
         self.drop_if_there(version_id)
 
+    def report_damaged(self, damaged: Damaged) -> None:
+        """Have ``take_damaged`` report a partial file that was a copy."""
+        with self._damaged_lock:
+            self._damaged[damaged.version.version_id] = damaged
+
     def take_damaged(self) -> dict[VersionId, Damaged | None]:
         """The copies quarantined or lost since the last call and not yet repaired, by version id.
         The value is None if nothing could be salvaged."""

@@ -446,14 +446,12 @@ def test_a_journal_with_another_chunk_size_is_discarded(root: Path) -> None:
     cache.close()
 
 
-def test_old_or_unmatched_files_are_removed_from_partial(root: Path) -> None:
+def test_unmatched_files_are_removed_from_partial(root: Path) -> None:
     open_cache(root).close()
     partial = root / ".swarmcache" / "partial"
-    for name, age_s in (("ab" * 32, 25 * 3600), ("cd" * 32, 23 * 3600)):
-        for suffix in ("", ".chunks"):
-            (partial / (name + suffix)).write_bytes(bytes(8192))
-            at_s = os.stat(partial).st_mtime - age_s
-            os.utime(partial / (name + suffix), (at_s, at_s))
+    for name in ("cd" * 32, "cd" * 32 + ".chunks"):
+        (partial / name).write_bytes(bytes(8192))
+        os.utime(partial / name, (0, 0))  # its age is a matter for eviction
     for name in ("ef" * 32, "01" * 32 + ".chunks", "23" * 32 + ".manifest", "45" * 32 + ".link"):
         (partial / name).write_bytes(b"left over")
 
@@ -889,6 +887,7 @@ def test_a_failed_begin_leaves_nothing_new(
     partial = cache.begin(resumed, CHUNK_BYTES)
     write(partial, data, 1)
     partial.close()
+    cache.hold(resumed.version_id)  # or the full disk would evict it
     used_bytes = cache.status().used_bytes
 
     def broken(fd: int, size_bytes: int) -> None:

@@ -338,9 +338,13 @@ class Download:
         """The announcements to send now. At an infinite time, all that are left."""
         return self._announcements.take_due(self._chunks.held, self.pace.request_s, now_s)
 
+    def announce_at_s(self) -> float:
+        """When ``announcements`` may have something new without any event; infinite if never."""
+        return self._announcements.wake_at_s()
+
     def wake_at_s(self, now_s: float) -> float | None:
         """When ``requests`` or ``announcements`` may have something new without any event."""
-        at_s = min(self._announcements.wake_at_s(), self.endgame.wake_at_s(now_s))
+        at_s = min(self.announce_at_s(), self.endgame.wake_at_s(now_s))
         if self._rack.partners:
             self._rack.coming(now_s)
             at_s = min(at_s, self._rack.wake_at_s() or math.inf)

@@ -352,13 +352,12 @@ class Plan:
         """The version and the reserved bytes of the partial files on all disks, by real path."""
         found: dict[bytes, list[tuple[FileVersion, int]]] = {}
         for disk in self._disks:
-            partials = disk.replicas.partials
             with disk.gate.visit():
-                versions = [listed.version for listed in partials.listed()]
+                partials = disk.replicas.partials.listed()
 
-            for version in versions:
-                reserved_bytes = partials.account.partials.get(version.version_id, 0)
-                found.setdefault(version.path, []).append((version, reserved_bytes))
+            for partial in partials:
+                version = partial.version
+                found.setdefault(version.path, []).append((version, partial.reserved_bytes))
         return found
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:

@@ -3,11 +3,11 @@
 import pytest
 
 from swarmcache.core.node import events as ev
-from swarmcache.core.node.cancellations import HAND_OVER_S
-from swarmcache.protocol.control import HeldBy, Join, Leave
+from swarmcache.core.node.cancellations import CANCELLED_OPEN_S
+from swarmcache.protocol.control import HeldBy, Join, Lease, Leave, Missing
 from tests.unit.core.node.test_batches import REQUEST, BatchBench
 from tests.unit.core.node.test_groups import ALL, FILES, GROUP
-from tests.unit.core.node.test_state import CHUNK_BYTES, LOWER, Bench, of, sent, version
+from tests.unit.core.node.test_state import CHUNK_BYTES, LOWER, Bench, have, of, sent, version
 
 FILE = version()
 ID = FILE.version_id
@@ -37,29 +37,75 @@ def grouped():
     return bench
 
 
-def test_a_cancelled_download_stops_reading_and_keeps_its_chunks(bench):
-    bench.lease(FILE, 5, 0, 3)
+def test_a_cancelled_download_takes_no_lease_and_later_keeps_its_chunks(bench):
+    (join,) = sent(Join, bench.apply(CANCEL))
 
-    assert sent(Leave, bench.apply(CANCEL))
+    assert not join.can_read
+    assert not of(ev.ReadRange, bench.from_tracker(Lease(5, ID, 0, 3, bench.now_s + 2.5)))
+    assert not sent(Leave, bench.wait_with_replies(bench.now_s + CANCELLED_OPEN_S - 1))
+    assert ev.DropPartial(ID, keep=True) in bench.wait_with_replies(bench.now_s + 1)
 
-    assert not bench.state.leases.may_read(5, bench.now_s)
-    assert ev.DropPartial(ID, keep=True) in bench.apply(ev.RangeReadFailed(ID, 5, "stopped"))
+
+def test_a_cancelled_download_asks_neither_partners_nor_the_tracker_for_chunks(bench):
+    bench.meet(LOWER, FILE)
+    bench.apply(CANCEL)
+
+    effects = bench.from_peer(LOWER, have(FILE, 0, 1))
+    effects += bench.wait_with_replies(bench.now_s + 10)
+
+    assert not of(ev.FetchChunk, effects)
+    assert not sent(Missing, effects)
+    assert of(ev.FetchChunk, bench.apply(wanted("ada")))
 
 
 @pytest.mark.parametrize("user", ["ada", "bob"])
-def test_a_download_ends_with_its_last_request(bench, user):
+def test_a_download_is_cancelled_with_its_last_request(bench, user):
     bench.apply(wanted(user), CANCEL)
-    assert bench.state.downloads()
+    assert bench.state.running_downloads()
 
     bench.apply(ev.RequestCancelled(2, user))
-    assert not bench.state.downloads()
+    assert not bench.state.running_downloads()
 
 
 @pytest.mark.parametrize("stays", [True, False])
 def test_a_download_continues_for_a_request_that_timed_out_unless_it_was_a_probe(bench, stays):
     bench.apply(wanted("ada", leaves_reference=stays), ev.RequestGone(2), CANCEL)
 
-    assert bool(bench.state.downloads()) == stays
+    assert bool(bench.state.running_downloads()) == stays
+
+
+@pytest.mark.parametrize("checks_copy", [True, False])
+def test_only_the_check_of_a_whole_copy_outlasts_a_cancellation(checks_copy):
+    bench = Bench()
+    bench.want(FILE)
+    bench.apply(ev.SpaceReserved(ID, CHUNK_BYTES, checks_copy=checks_copy), CANCEL)
+
+    for step in range(int(CANCELLED_OPEN_S) // 5 + 2):
+        bench.apply(ev.DiskProgressed(ID, ev.DiskWork.CHECKING, step))
+        bench.wait_with_replies(bench.now_s + 5)
+
+    assert bool(bench.state.downloads()) == checks_copy
+
+
+def test_a_repair_revives_a_cancelled_download_for_its_peers(bench):
+    bench.apply(CANCEL, ev.CopyWanted(FILE, "nfs", "ada", CHUNK_BYTES))
+
+    (fetching,) = bench.state.running_downloads()
+    assert not fetching.can_read
+
+
+def test_an_evicted_download_ends(bench):
+    effects = bench.apply(CANCEL, ev.DownloadEvicted(ID))
+
+    assert sent(Leave, effects)
+    assert not bench.state.downloads()
+
+
+def test_an_evicted_download_starts_again_for_a_request_that_came_meanwhile(bench):
+    effects = bench.apply(CANCEL, wanted("bob"), ev.DownloadEvicted(ID))
+
+    assert of(ev.ReserveSpace, effects)
+    assert not of(ev.AnswerOriginal, effects)
 
 
 def test_a_user_cannot_end_a_repair():
@@ -69,7 +115,7 @@ def test_a_user_cannot_end_a_repair():
 
     bench.apply(CANCEL, ev.DownloadRemoved(ID, "ada"))
 
-    assert bench.state.downloads()
+    assert bench.state.running_downloads()
 
 
 def test_a_complete_file_is_published_all_the_same(bench):
@@ -81,24 +127,14 @@ def test_a_complete_file_is_published_all_the_same(bench):
     assert bench.state.downloads()
 
 
-def test_a_cancelled_download_serves_its_partners_for_a_while_without_reading(bench):
-    bench.meet(LOWER, FILE)
-
-    (join,) = sent(Join, bench.apply(CANCEL))
-
-    assert not join.can_read
-    assert not sent(Leave, bench.wait_with_replies(bench.now_s + HAND_OVER_S - 1))
-    assert ev.DropPartial(ID, keep=True) in bench.wait_with_replies(bench.now_s + 1)
-
-
-def test_a_new_request_revives_a_cancelled_download(bench):
-    bench.meet(LOWER, FILE)
+def test_a_new_request_revives_a_cancelled_download_without_a_check(bench):
     bench.apply(CANCEL)
 
-    (join,) = sent(Join, bench.apply(wanted("ada")))
+    effects = bench.apply(wanted("ada"))
 
-    assert join.can_read
-    assert not sent(Leave, bench.wait_with_replies(bench.now_s + HAND_OVER_S + 1))
+    assert sent(Join, effects)[0].can_read
+    assert not of(ev.ReserveSpace, effects)
+    assert not sent(Leave, bench.wait_with_replies(bench.now_s + CANCELLED_OPEN_S + 1))
 
 
 def test_a_cancelled_group_leaves_only_the_files_that_others_want(grouped):

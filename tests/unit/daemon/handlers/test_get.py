@@ -240,7 +240,9 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
         Fetching(version, "nfs", {user: None}, 1 << 20, True, stall_s=5.0, progress_at_s=0.0)
         for version, user in zip(versions, users, strict=True)
     ]
-    state = SimpleNamespace(downloads=lambda: fetching, session=SimpleNamespace(connected=True))
+    state = SimpleNamespace(
+        running_downloads=lambda: fetching, session=SimpleNamespace(connected=True)
+    )
     asking.context.state = state
     asking.handler.node_status = lambda: {
         "downloads": asking.handler._downloads(None),

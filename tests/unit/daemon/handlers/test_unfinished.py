@@ -54,3 +54,10 @@ async def test_chunks_that_are_recent_or_pinned_stay(unfinished, cache):
 
     cache.pin(FILE.version_id, 1000)
     assert not await unfinished.remove_at(b"/nfs", None)
+
+
+@pytest.mark.parametrize(("user", "is_listed"), [("ada", True), (None, True), ("bob", False)])
+async def test_chunks_are_listed_for_their_user_or_an_admin(unfinished, user, is_listed):
+    listed = await unfinished.listed_at(b"/nfs", user)
+
+    assert [partial.version for partial in listed] == [FILE] * is_listed

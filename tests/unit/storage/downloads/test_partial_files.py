@@ -1,4 +1,4 @@
-"""The scan of ``partial/`` when a cache directory is opened."""
+"""The removal of partial files."""
 
 from contextlib import closing
 from pathlib import Path
@@ -16,26 +16,23 @@ from tests.support.disk_helpers import (
 
 
 def test_the_links_to_a_former_replica_are_removed_before_its_files(root, monkeypatch):
-    files = [a_file(2 * CHUNK_BYTES, path) for path in (b"/nfs/a", b"/nfs/b")]
+    version, data = a_file(2 * CHUNK_BYTES)
     with closing(open_cache(root)) as cache:
-        links = [Path(publish(cache, *file)[ME.uid]) for file in files]
-        for version, _ in files:
-            object_of(root, version).touch()
-            cache.begin(version, CHUNK_BYTES).close()
-    assert all(map(Path.exists, links))
+        link = Path(publish(cache, version, data)[ME.uid])
+        object_of(root, version).touch()
+        cache.begin(version, CHUNK_BYTES).close()
+    assert link.exists()
 
     unlink = partial_files.unlink_if_there
 
-    def unlink_after_the_links(name, fd):
-        assert not any(map(Path.exists, links))
+    def unlink_after_the_link(name, fd):
+        assert not link.exists()
         unlink(name, fd)
 
-    monkeypatch.setattr(partial_files, "unlink_if_there", unlink_after_the_links)
-    monkeypatch.setattr(partial_files, "PARTIAL_AGE_MAX_S", -3600.0)
-    open_cache(root).close()
-    monkeypatch.undo()
-
     with closing(open_cache(root)) as cache:
+        monkeypatch.setattr(partial_files, "unlink_if_there", unlink_after_the_link)
+        assert cache.partials.remove_if_closed(version.version_id)
+        monkeypatch.undo()
+
         assert left_in_partial(root) == []
-        for version, data in files:
-            assert Path(publish(cache, version, data)[ME.uid]).read_bytes() == data
+        assert Path(publish(cache, version, data)[ME.uid]).read_bytes() == data

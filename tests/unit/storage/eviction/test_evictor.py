@@ -390,28 +390,6 @@ def test_concurrent_downloads_keep_the_space_that_they_freed(root: Path) -> None
     cache.close()
 
 
-def test_abandoned_partial_files_are_evicted_first(
-    three: tuple[CacheDir, list[FileVersion]], root: Path
-) -> None:
-    cache, versions = three
-    begin(cache)  # the oldest goes
-    left, new = numbered(10)[0], numbered(11)[0]
-    cache.begin(left, CHUNK_BYTES).close()
-    # evicts another file: this partial file is too recent
-    begin_new = cache.begin(new, CHUNK_BYTES)
-    begin_new.discard()
-    assert here(cache, versions) == [False, False, True]
-    assert len(left_in_partial(root)) == 2
-
-    old_s = time.time() - 2 * HOUR_S
-    for name in left_in_partial(root):
-        os.utime(root / ".swarmcache" / "partial" / name, (old_s, old_s))
-    begin(cache, 2)
-
-    assert left_in_partial(root) == []
-    assert here(cache, versions) == [False, False, True]
-
-
 def test_a_download_with_a_waiting_client_displaces_one_without(root: Path) -> None:
     cache = small_cache(root, 2)
     waited_for, new = numbered(0)[0], numbered(1)[0]

@@ -205,6 +205,7 @@ def test_the_limit_counts_pins_and_downloads_and_names_its_setting(node: Node) -
     node.open(20, limit=2)
     node.get(ANN, 0)
     node.cache.pin(file(0)[0].version_id, ANN.uid)
+    node.cache.hold(file(1)[0].version_id)  # a client waits for it
     node.cache.begin(file(1)[0], CHUNK_BYTES, "ann")
     small = [a_file(100, b"/nfs/small/%d" % number)[0] for number in range(2)]
 
