@@ -21,12 +21,13 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
 from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.call_hold import CallHold
 from swarmcache.client.calls.names import absolute, mount_points_of
 from swarmcache.client.calls.threads import (
     CLEANUP_S,
@@ -37,7 +38,7 @@ from swarmcache.client.calls.threads import (
     deadline_s,
     time_left_s,
 )
-from swarmcache.client.daemon_client import AnyPath, names_of
+from swarmcache.client.daemon_client import AnyPath, all_answers, names_of
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
@@ -122,17 +123,19 @@ class Client:
             loop.call_soon_threadsafe(on_progress, progress)  # type: ignore[arg-type]
 
         def get_blocking(part: Request) -> list[Answer]:
-            get = partial(self._blocking.get_many, max_stale_s=max_stale_s, writable=writable)
-            return get(part.paths, part.left_s(), part.on_progress)
+            part = part.replace(end_s=deadline_s(part.left_s()))  # it gets its own time of grace
+            return all_answers(part, max_stale_s, writable)
 
         forward = report if on_progress else None
         request = Request(self._blocking.connections, names_of(paths), timeout_s, forward)
-        if not tries_files_first(request):
-            answers = await _in_thread(lambda _: get_blocking(request), request.end_s)
-        elif needs_lanes(request):
-            answers = await self._get_by_mount(request, get_blocking, Lane())
-        else:
-            answers = await self._get_files_first(request, get_blocking)
+        with CallHold(request.connections) if len(request.paths) > 1 else nullcontext() as hold:
+            request.hold = hold
+            if not tries_files_first(request):
+                answers = await _in_thread(lambda _: get_blocking(request), request.end_s)
+            elif needs_lanes(request):
+                answers = await self._get_by_mount(request, get_blocking, Lane())
+            else:
+                answers = await self._get_files_first(request, get_blocking)
         return [answer.check() for answer in answers] if strict else answers
 
     @asynccontextmanager

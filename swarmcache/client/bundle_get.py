@@ -10,12 +10,14 @@ For ``--all-or-nothing``, see ``all_or_nothing.py``.
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from functools import partial
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
+from swarmcache.client.call_hold import CallHold
 from swarmcache.client.calls.threads import GRACE_S, enter_directories_of, side_by_side
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
@@ -84,12 +86,11 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
             enter_directories_of(item.members)
             item.lines = side_by_side(_resolved, item.lines)
 
-    if request.all_or_nothing:
-        results = _get_all_or_nothing(request, items, stage)
-    else:
-        results = _get_members(request, items, stage)
-    for item, found in results:
-        yield _answer(request.connections, item, found) if isinstance(item, Bundle) else found[0]
+    get = _get_all_or_nothing if request.all_or_nothing else _get_members
+    connections = request.connections
+    with nullcontext(request.hold) if request.hold else CallHold(connections) as hold:
+        for item, found in get(request.replace(hold=hold), items, stage):
+            yield _answer(connections, item, found) if isinstance(item, Bundle) else found[0]
 
 
 def _get_members(request: Request, items: list[_Item], stage: Stage) -> Iterator[_Result]:
@@ -134,6 +135,9 @@ def _get_all_or_nothing(request: Request, items: list[_Item], stage: Stage) -> I
             given_up += found
         else:
             returned += found
+
+    if given_up and request.hold is not None:  # the rollback spares copies that are held
+        request.hold.end()
     rollback.run(given_up, returned)
     return iter(results)
 
@@ -169,7 +173,7 @@ def _read(connections: Connections, path: bytes, bundle: bool | None) -> _Item:
 def _unless_evicted(answer: Answer) -> Answer:
     """Fall back to the original path if a later member of the bundle has evicted the copy.
 
-    That takes a bundle as large as the cache, and a download longer than ``cache.min_age``.
+    The call's hold prevents that, but a daemon up to 0.10.0 takes none, and a restart ends it.
     """
     if not answer.cached or os.path.exists(answer.path):
         return answer

@@ -21,7 +21,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.request import Request, SiblingCheck, get_files, in_time
+from swarmcache.client.request import Request, SiblingCheck, get_files, holding, in_time
 from swarmcache.client.route import get_answers
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -114,17 +114,8 @@ class Client:
         Several times faster than repeated calls of ``get``. ``timeout_s`` covers the whole call.
         """
         request = Request(self.connections, names_of(paths), timeout_s, on_progress)
-        request.at_once = True
-        if max_stale_s is not None or writable:
-            with IMPORTING:
-                from swarmcache.client.directory_options import DirectoryOptions
-
-            request.options = DirectoryOptions(max_stale_s, writable)
-        answers = list(get_answers(request))
-        for name, answer in zip(request.paths, answers, strict=True):
-            if strict or (is_hub_name(name) and not answer.usable):
-                answer.check()
-        return answers
+        answers = all_answers(request, max_stale_s, writable)
+        return [answer.check() for answer in answers] if strict else answers
 
     def get_all(
         self,
@@ -144,7 +135,8 @@ class Client:
             return SiblingCheck(request).run(get_files(request, trees))
 
         def answers() -> Iterator[Answer]:  # the time runs from the first ``next``
-            yield from in_time(Request(self.connections, names, timeout_s, on_progress), stage)
+            request = Request(self.connections, names, timeout_s, on_progress)
+            yield from holding(request, lambda held: in_time(held, stage))
 
         return answers()
 
@@ -191,6 +183,24 @@ class Client:
         Raises DaemonUnavailable, DaemonRefused, BadMessage.
         """
         return self.connections.status()
+
+
+def all_answers(
+    request: Request, max_stale_s: float | None, writable: Iterable[str | bytes]
+) -> list[Answer]:
+    """Run the request of a ``get_many``. Raises SourceUnreadable for an unresolved Hub name."""
+    request = request.replace(at_once=True)
+    if max_stale_s is not None or writable:
+        with IMPORTING:
+            from swarmcache.client.directory_options import DirectoryOptions
+
+        request.options = DirectoryOptions(max_stale_s, writable)
+
+    answers = list(get_answers(request))
+    for name, answer in zip(request.paths, answers, strict=True):
+        if is_hub_name(name) and not answer.usable:
+            answer.check()
+    return answers
 
 
 def names_of(paths: Iterable[AnyPath]) -> list[bytes]:

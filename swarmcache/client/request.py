@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from swarmcache.client.answers import OnProgress
+    from swarmcache.client.call_hold import CallHold
     from swarmcache.client.connection.local_socket import Connections
     from swarmcache.client.directory_options import DirectoryOptions
     from swarmcache.client.surroundings import Follower
@@ -43,6 +44,7 @@ class Request:
     all_or_nothing = False  # for each bundle
     real_paths = False  # list members that are links under their targets' names, as ``cf`` does
     at_once = False  # the caller has no use for an answer before it has all
+    hold: CallHold | None = None  # keeps the copies until the call returns
     spare_s = 0.0  # a stage that hangs is abandoned so much earlier
 
     def __init__(
@@ -93,9 +95,9 @@ class Request:
         self, trees: Mapping[bytes, bytes] | None = None, stream: bool = False
     ) -> Exchanges:
         """Prepare the conversations with the daemon that request each path as a file."""
-        return Exchanges(
-            self.connections, self.paths, self.left_s(), self.on_progress, trees, stream=stream
-        )
+        hold = None if stream else self.hold
+        arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
+        return Exchanges(*arguments, stream=stream, hold=hold)
 
 
 class SiblingCheck:
@@ -145,6 +147,23 @@ class SiblingCheck:
 
         self._current = self._current or {answer.copy_path for answer in self._selected}
         Siblings(self._request.connections, new, self._current, self._request.end_s).check()
+
+
+def holding(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage, and keep its copies from being evicted until the last answer has been taken.
+
+    A single path needs no hold, since its call fetches nothing after it.
+    """
+    if request.hold is not None or len(request.paths) < 2:
+        return stage(request)
+    with IMPORTING:
+        from swarmcache.client.call_hold import CallHold
+
+    def answers() -> Iterator[Answer]:
+        with CallHold(request.connections) as hold:
+            yield from stage(request.replace(hold=hold))
+
+    return answers()
 
 
 def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:

@@ -6,6 +6,8 @@
 4. *Route* each path, as in the table.
 5. *Check* the siblings of each new copy of a file, before its path is handed out.
 
+A call for several paths, or for a bundle, holds its copies until it returns (``call_hold.py``).
+
 A file's size does not choose the route, only how it travels on it:
 
 =========  =========================  ======================================================
@@ -36,7 +38,7 @@ from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.calls.names import is_hub_name, may_be_bundle
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import NoFile, directories_among
-from swarmcache.client.request import Request, SiblingCheck, get_files, in_time, originals
+from swarmcache.client.request import Request, SiblingCheck, get_files, holding, in_time, originals
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -50,6 +52,10 @@ DIRECTORIES_IN_FLIGHT = 8  # each has its own threads and pack buffers
 
 def get_answers(request: Request) -> Iterator[Answer]:
     """Cache the paths, and yield one answer for each, in order."""
+    return holding(request, _resolve)
+
+
+def _resolve(request: Request) -> Iterator[Answer]:
     if not any(map(is_hub_name, request.paths)):
         return _divide(request)
     with IMPORTING:

@@ -22,6 +22,7 @@ from swarmcache.core.node.state import NodeState
 from swarmcache.core.site_list.path_state import Confirmation
 from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
+from swarmcache.daemon.local.call_holds import CallHolds
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.outcomes import Outcomes, is_counted
 from swarmcache.daemon.local.source_waits import SourceWaits
@@ -117,10 +118,12 @@ class Context:
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)
     outcomes: Outcomes = field(init=False)
     packs: PackMemory = field(init=False)
+    call_holds: CallHolds = field(init=False)
 
     def __post_init__(self) -> None:
         self.outcomes = Outcomes(self.submit_from_thread)
         self.packs = PackMemory(self.cache, self.submit)
+        self.call_holds = CallHolds(self.cache)
 
     def count_hits(
         self, connection: LocalConnection, request: Get | LookUp | Open, count: int, size_bytes: int

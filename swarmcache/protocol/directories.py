@@ -17,7 +17,7 @@ import struct
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from swarmcache.errors import ReasonCode, SourceChanged
 
@@ -68,6 +68,8 @@ class Open(Message):
     Those daemons also ignore a ``quota``.
     ``shares_memory``: the client understands ``InboxMade``.
     ``trusts_site_list``: the setting ``site.max_stale`` applies.
+    ``call``: as in ``local.Get``, for the connection that has sent ``GetTree``. Daemons up to
+    0.10.0 ignore it.
     """
 
     clock_s: float
@@ -84,6 +86,7 @@ class Open(Message):
     for_job: bool = False  # with ``listing``: it counts in the statistics like a ``get``
     shares_memory: bool = False
     trusts_site_list: bool = False
+    call: Count | UnsetType = UNSET
 
 
 class Alive(Message):

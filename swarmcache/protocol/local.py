@@ -69,6 +69,10 @@ class Get(Request, tag="get"):
 
     ``cancellable``: closing the connection cancels the download, unless ``wait_s`` has passed or
     ``Detach`` came first. Daemons up to 0.9.0 refuse it.
+
+    ``call``: a random number that all requests of one call share. The copy is held until a
+    ``Release`` with that number arrives, or until all connections whose latest call it is have
+    closed. Daemons up to 0.10.0 refuse it.
     """
 
     path: Path
@@ -78,6 +82,7 @@ class Get(Request, tag="get"):
     tree: Path | None = None
     stream: bool | msgspec.UnsetType = msgspec.UNSET
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
+    call: Count | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_probe(self) -> bool:
@@ -94,7 +99,8 @@ class LookUp(Request, tag="look_up"):
 
     ``fetch``: first fetch the tiny files that peers have, for at most ``wait_s``. ``tree``: as for
     ``Get``. ``group``: also fetch what can be grouped, from peers or the file server, and send
-    ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it. ``cancellable``: as for ``Get``.
+    ``Progress`` lines meanwhile. Daemons up to 0.3.0 refuse it. ``cancellable``, ``call``: as for
+    ``Get``.
     """
 
     count: Annotated[int, Meta(ge=1, le=LOOK_UP_MAX)]
@@ -103,6 +109,7 @@ class LookUp(Request, tag="look_up"):
     tree: Path | None = None
     group: bool | msgspec.UnsetType = msgspec.UNSET
     cancellable: bool | msgspec.UnsetType = msgspec.UNSET
+    call: Count | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def descriptor_count(self) -> int:
@@ -121,7 +128,7 @@ class GetTree(Request, tag="get_tree"):
 
 
 class Release(Request, tag="release"):
-    """End one hold of this connection. It has no reply, so releasing never blocks."""
+    """End one hold of this connection, or that of a ``call``. It has no reply and never blocks."""
 
     hold: int
 

@@ -26,6 +26,7 @@ from swarmcache.protocol.local import (
     GetTree,
     LookUp,
     Original,
+    Release,
     decode_request,
     encode_answer,
 )
@@ -64,6 +65,7 @@ class ScriptedDaemon:
         self.knows_groups = True  # which 0.3.0 does not
         self.look_ups: list[LookUp] = []
         self._answer = answer
+        self._calls = set()  # the numbers that requests have carried
         self._open: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._listener = socket.socket(socket.AF_UNIX)
@@ -136,6 +138,10 @@ class ScriptedDaemon:
     ) -> bool:
         request = decode_request(line)
         if isinstance(request, CheckMounts | Detach):
+            return True
+        if isinstance(request, Get | LookUp):
+            self._calls.add(request.call)
+        if isinstance(request, Release) and request.hold in self._calls:
             return True
         if isinstance(request, FellBack):
             self.fallbacks.update(request.counts)

@@ -242,6 +242,7 @@ class Connections:
     because the inherited connections are its parent's. ``knows_groups``: the daemon has not refused
     a lookup with ``group``. ``cancellable``: requests say so; see ``Get``. It is cleared for
     downloads that are to outlive this process, and once the daemon has refused it.
+    ``knows_calls``: the daemon has not refused a request with the number of a ``CallHold``.
     ``detachers``: if it is a set, it has a function that detaches each running call.
     """
 
@@ -249,6 +250,7 @@ class Connections:
         self._socket_path = socket_path
         self._config_file = config_file
         self.knows_groups = True
+        self.knows_calls = True
         self.cancellable = True
         self.detachers: set[Callable[[], None]] | None = None
         self._idle: list[Connection] = []

@@ -47,7 +47,8 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
         began_ns = time.time_ns() - CLOCK_TICK_MAX_NS
         try:
             root = Root(top)
-            done, data = Session(request.connections, root, names).run(opening, progress)
+            session = Session(request.connections, root, names, request.hold)
+            done, data = session.run(opening, progress)
             if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
                 continue
             options.note_answer(done)

@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -53,6 +53,7 @@ from swarmcache.protocol.directories import (
 )
 
 if TYPE_CHECKING:
+    from swarmcache.client.call_hold import CallHold
     from swarmcache.client.directories.agent import Agent
 
 # The daemon's event loop wakes once per buffer. The kernel grants up to ``net.core.wmem_max``.
@@ -81,13 +82,24 @@ class DirectoryProgress(Progress):
 
 
 class Session:
-    """One attempt to cache a directory, or the files of ``selection`` below it."""
+    """One attempt to cache a directory, or the files of ``selection`` below it.
 
-    def __init__(self, connections: Connections, root: Root, selection: Sequence[bytes]) -> None:
+    ``hold``: keeps the copy until the whole call returns.
+    """
+
+    def __init__(
+        self,
+        connections: Connections,
+        root: Root,
+        selection: Sequence[bytes],
+        hold: CallHold | None = None,
+    ) -> None:
         self.new_elsewhere: list[Answer] = []  # see ``Agent``
         self._connections = connections
         self._root = root
         self._selection = selection
+        self._hold = hold
+        self._call = None if hold is None else hold.number
         self._arrival = select.poll()
         self._sending = threading.Lock()
         self._agent: Agent | None = None
@@ -116,7 +128,8 @@ class Session:
             self._socket.settimeout(SILENCE_MAX_S)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             with theirs:
-                self._send(msgspec.structs.replace(request, shares_memory=True))
+                call = msgspec.UNSET if self._call is None else self._call
+                self._send(msgspec.structs.replace(request, shares_memory=True, call=call))
                 if not self._open(theirs.fileno()):
                     return KNOWS_ONLY_FILES, b""
             return self._serve()
@@ -141,11 +154,17 @@ class Session:
         busy_until_s = min(now_s() + BUSY_MAX_S, self._end_s - GRACE_S)
         while True:
             connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
-            with closing(connection):
-                try:
-                    line = connection.receive_line(REPLY_MAX_BYTES, self._silence_s())
-                except RequestUnread as error:
-                    raise DaemonLost(str(error)) from error
+            is_kept = False
+            try:
+                line = connection.receive_line(REPLY_MAX_BYTES, self._silence_s())
+                if line == _ACCEPTED and self._hold is not None and self._call is not None:
+                    is_kept = self._hold.keep(connection)
+            except RequestUnread as error:
+                raise DaemonLost(str(error)) from error
+            finally:
+                if not is_kept:
+                    connection.close()
+
             if line == _ACCEPTED or (refusal := parse_answer(line)).get("busy") is not True:
                 return line == _ACCEPTED
             if now_s() >= busy_until_s:

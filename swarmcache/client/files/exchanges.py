@@ -59,6 +59,8 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
+    from swarmcache.client.call_hold import CallHold
+
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of tiny files
 ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
@@ -143,14 +145,17 @@ class Exchanges:
         trees: Mapping[bytes, bytes] | None = None,
         *,
         stream: bool = False,
+        hold: CallHold | None = None,
     ) -> None:
         """Queue the paths, without opening any.
 
         ``trees``: for each file that is requested as part of a directory, that directory.
         ``stream``: no job gets the paths, so ``cache.min_age`` need not keep the copies.
+        ``hold``: keeps the copies until the whole call returns.
         """
         self._connections = connections
         self._stream = stream
+        self._hold = hold
         self._trees = trees or {}
         self._names = current_names()
         self.links = self._names.links
@@ -391,6 +396,7 @@ class Exchanges:
         """Send a batch of open files to the daemon."""
         look_up.group = self._connections.knows_groups and not self._stream
         look_up.cancellable = self._connections.cancellable
+        look_up.call = None if self._hold is None else self._hold.number
         tree = self._trees.get(look_up.files[0].asked)
         line = look_up_line(
             len(look_up.files),
@@ -398,6 +404,7 @@ class Exchanges:
             tree,
             group=look_up.group,
             cancellable=look_up.cancellable,
+            call=look_up.call,
         )
         fds = [exchange.source.fd for exchange in look_up.files]
         try:
@@ -425,7 +432,10 @@ class Exchanges:
             return
         except DaemonRefused:
             self._forget(look_up).close()
-            if look_up.cancellable:  # a daemon up to 0.9.0
+            if look_up.call is not None:  # a daemon up to 0.10.0
+                self._connections.knows_calls = False
+                self._look_up(look_up)
+            elif look_up.cancellable:  # a daemon up to 0.9.0
                 self._connections.cancellable = False
                 self._look_up(look_up)
             elif look_up.group:  # a daemon up to 0.3.0
@@ -443,7 +453,7 @@ class Exchanges:
             self._report(progress)
         if found is not None:
             self._busy_since_s = None
-            self._connections.give_back(self._forget(look_up))
+            self._give_back(look_up)
             self._take_found(look_up.files, found)
 
     def _shrink(self, refused: list[Exchange]) -> None:
@@ -510,6 +520,7 @@ class Exchanges:
             self._give_up([exchange], self._fault)
             return
         exchange.cancellable = self._connections.cancellable
+        exchange.call = None if self._hold is None else self._hold.number
         tree = self._trees.get(exchange.asked)
         line = get_line(
             exchange.source.real_path,
@@ -517,6 +528,7 @@ class Exchanges:
             tree,
             stream=self._stream,
             cancellable=exchange.cancellable,
+            call=exchange.call,
         )
         try:
             exchange.connection, exchange.reused = self._connections.send(line, exchange.source.fd)
@@ -541,6 +553,8 @@ class Exchanges:
         elif self._in_flight or self._look_ups:
             self._missed.append(exchange)
             self._exhausted = True
+        elif self._hold is not None and self._hold.free_connection():
+            self._missed.append(exchange)
         else:
             self._fall_back(exchange, str(error), error.reason_code)
 
@@ -550,7 +564,7 @@ class Exchanges:
         exchange.attempts -= 1
         if self._connections.has_idle or self._unanswered():  # one is idle, or will be
             self._exhausted = not self._connections.has_idle
-        else:
+        elif self._hold is None or not self._hold.free_connection():
             now_s = time.monotonic()
             self._busy_since_s = self._busy_since_s or now_s
             if now_s >= self._busy_since_s + BUSY_MAX_S or self._wait_s() == 0:
@@ -558,6 +572,18 @@ class Exchanges:
                 return
             self._resume_at_s = now_s + BUSY_PAUSE_S
         self._missed.append(exchange)
+
+    def _ask_older_daemon(self, exchange: Exchange, refusal: DaemonRefused) -> None:
+        """Repeat a refused request without its newest field, or fall back if it has none."""
+        if exchange.call is not None:  # a daemon up to 0.10.0
+            self._connections.knows_calls = False
+        elif exchange.cancellable:  # a daemon up to 0.9.0
+            self._connections.cancellable = False
+        else:
+            self._fall_back(exchange, str(refusal), ReasonCode.OVERLOADED)
+            return
+        exchange.attempts -= 1
+        self._ask(exchange)
 
     def _give_up(self, exchanges: list[Exchange], fault: DaemonUnavailable) -> None:
         """Fall back for these files, and for all that are not requested yet."""
@@ -584,12 +610,7 @@ class Exchanges:
                 self._give_up([exchange], error)
         except DaemonRefused as error:
             self._forget(exchange).close()
-            if exchange.cancellable:  # a daemon up to 0.9.0
-                self._connections.cancellable = False
-                exchange.attempts -= 1
-                self._ask(exchange)
-            else:
-                self._fall_back(exchange, str(error), ReasonCode.OVERLOADED)
+            self._ask_older_daemon(exchange, error)
         except (BadMessage, KeyError, TypeError, ValueError) as error:
             self._forget(exchange).close()
             reason = f"the daemon sent an invalid reply: {error}"
@@ -601,7 +622,7 @@ class Exchanges:
                 exchange.progress = progress
                 self._report(progress)
             if answer is not None:
-                self._connections.give_back(self._forget(exchange))
+                self._give_back(exchange)
                 self._finish(exchange, answer, retry)
 
     def _finish(self, exchange: Exchange, answer: Answer, retry: bool) -> None:
@@ -678,6 +699,13 @@ class Exchanges:
         if answer.cached and is_new:
             answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
+
+    def _give_back(self, answered: Exchange | LookUp) -> None:
+        """Pass the connection of an answered request to the call's hold, or else to the pool."""
+        connection = self._forget(answered)
+        hold = None if answered.call is None else self._hold
+        if hold is None or not hold.keep(connection):
+            self._connections.give_back(connection)
 
     def _forget(self, each: Exchange | LookUp) -> Connection:
         """Detach and return the connection of a finished request."""

@@ -25,12 +25,15 @@ class Exchange:
 
     ``reused``: the request went over a pooled connection, and the daemon has not replied yet.
 
+    ``call``: the number of the ``CallHold`` that the request has carried, if any.
+
     ``silent_at_s``: when the daemon counts as hung, unless it sends something before.
     """
 
     __slots__ = (
         "asked",
         "attempts",
+        "call",
         "cancellable",
         "connection",
         "index",
@@ -45,6 +48,7 @@ class Exchange:
         self.asked = asked
         self.source = source
         self.attempts = 0
+        self.call: int | None = None
         self.cancellable = False
         self.connection: Connection | None = None
         self.progress: Progress | None = None
@@ -108,12 +112,13 @@ class LookUp:
     ``group``: the daemon may fetch the missing files as one group.
     """
 
-    __slots__ = ("cancellable", "connection", "files", "group", "silent_at_s")
+    __slots__ = ("call", "cancellable", "connection", "files", "group", "silent_at_s")
 
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
         self.connection: Connection | None = None
         self.group = False
+        self.call: int | None = None
         self.cancellable = False
         self.silent_at_s = 0.0
 
@@ -166,6 +171,7 @@ def get_line(
     progress: bool = True,
     stream: bool = False,
     cancellable: bool = False,
+    call: int | None = None,
 ) -> bytes:
     """Encode a ``Get`` request."""
     more = _wait(wait_s)
@@ -177,6 +183,8 @@ def get_line(
         more += b',"stream":true'
     if cancellable:
         more += b',"cancellable":true'
+    if call is not None:
+        more += b',"call":%d' % call
     if progress:
         more += b',"progress":true'
     path = b2a_base64(real_path, newline=False)
@@ -190,6 +198,7 @@ def look_up_line(
     *,
     group: bool = False,
     cancellable: bool = False,
+    call: int | None = None,
 ) -> bytes:
     """Encode a ``LookUp`` request that also fetches missing files."""
     more = _wait(wait_s) + (b',"group":true' if group else b"")
@@ -197,6 +206,8 @@ def look_up_line(
         more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
     if cancellable:
         more += b',"cancellable":true'
+    if call is not None:
+        more += b',"call":%d' % call
     return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
 
 

@@ -134,12 +134,25 @@ def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:
     from swarmcache.client.archives.variants import SHARED, Writable
 
     writable = request.options.writable if request.options else []
-    for asked in request.paths:
-        variant = Writable(writable) if writable else SHARED
-        try:
-            yield extract_archive(request.replace(paths=[asked]), limit_bytes, variant)
-        except (NotCached, SourceUnreadable) as error:
-            yield Answer(asked, asked, usable=False, reason=str(error))
+    holder = None  # keeps each extraction while the later archives are unpacked
+    if len(request.paths) > 1:
+        from swarmcache.client.holds import Holder
+
+        holder = Holder(request.connections)
+
+    try:
+        for number, asked in enumerate(request.paths, 1):
+            variant = Writable(writable) if writable else SHARED
+            try:
+                answer = extract_archive(request.replace(paths=[asked]), limit_bytes, variant)
+            except (NotCached, SourceUnreadable) as error:
+                answer = Answer(asked, asked, usable=False, reason=str(error))
+            if holder is not None and answer.cached and number < len(request.paths):
+                holder.take_unit(answer, request.left_s())
+            yield answer
+    finally:
+        if holder is not None:
+            holder.close()
 
 
 def _print_answer(answer: Answer, end: bytes) -> None:

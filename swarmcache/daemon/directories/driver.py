@@ -38,6 +38,7 @@ from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.permits import PermitSearch
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
+from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
 from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
@@ -100,6 +101,7 @@ class Subject:
 
     ``credentials``: those of its client. A prefetch from another node has none.
     ``is_counted``: its downloads are requests in the statistics.
+    ``call``: keeps the finished copy until the client's call returns.
     """
 
     source: DirectorySource
@@ -110,6 +112,7 @@ class Subject:
     stable_inodes: bool = False
     credentials: Credentials | None = None
     is_counted: bool = True
+    call: CallHold | None = None
 
 
 class RequestDriver:
@@ -435,6 +438,9 @@ class RequestDriver:
     def _ready(self, copy: FinishedCopy, source: DirectorySource) -> ev.CopyReady:
         """Record the result of the request, with the copy's snapshot if that is wanted."""
         self.copy = copy
+        # Not earlier: an update would take the hold for a job that uses the old files.
+        if self._subject.call is not None:
+            self._subject.call.add([copy.directory_id])
         if self._subject.listing:
             stored = self._store.snapshot_of(source, self._user)
             if stored is None:

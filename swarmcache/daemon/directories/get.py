@@ -14,6 +14,7 @@ from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOT
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
+from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_response
 from swarmcache.daemon.sources.examiner import SourceDirectory
@@ -33,6 +34,7 @@ class DirectoryGet:
         connection: LocalConnection,
         directory: SourceDirectory,
         ration: Ration | None = None,
+        call: CallHold | None = None,
     ) -> None:
         self._context = shared.context
         self._channel = channel
@@ -53,6 +55,7 @@ class DirectoryGet:
             stable_inodes=directory.stable_inodes,
             credentials=connection.credentials,
             is_counted=connection.is_counted,
+            call=call,
         )
 
         received_s = now_s()

@@ -18,6 +18,7 @@ from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories
 from swarmcache.daemon.directories.get import DirectoryGet
 from swarmcache.daemon.directories.unneeded import Unneeded
+from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit
 from swarmcache.disk import Cache, User
@@ -92,6 +93,7 @@ class DirectoryHandler:
         Every error becomes a ``Fallback``.
         """
         user = connection.user
+        call = self._context.call_holds.join(connection, opened.call)
         try:
             file.retain()
             examining = self._context.threads.examine.submit(
@@ -113,14 +115,14 @@ class DirectoryHandler:
 
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
-                return self._answer_in_cache(opened, root, connection), b""
+                return self._answer_in_cache(opened, root, connection, call), b""
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
 
             async with self._unneeded.left_out(opened, user, directory) as needed:
                 ration = await self._unneeded.ration_of(opened, user, root)
-                get = DirectoryGet(self._shared, channel, opened, connection, needed, ration)
+                get = DirectoryGet(self._shared, channel, opened, connection, needed, ration, call)
                 return await get.run()
         except SwarmcacheError as error:
             return Fallback(str(error), reason_code=error.reason_code), b""
@@ -129,7 +131,7 @@ class DirectoryHandler:
             return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
 
     def _answer_in_cache(
-        self, opened: Open, path: bytes, connection: LocalConnection
+        self, opened: Open, path: bytes, connection: LocalConnection, call: CallHold | None
     ) -> Done | Fallback:
         """Answer for a directory of the cache itself. It is its own copy, and stays as it is."""
         cache, user = self._context.cache, connection.user
@@ -140,6 +142,8 @@ class DirectoryHandler:
 
         found = directory_around(cache, path, user)
         if found is not None:
+            if call is not None:
+                call.add([found[1].record.directory_id])
             found[0].note_used(found[1])
         # Without ``per_file``, a client would expect a snapshot, or one hold for all files.
         if found is None or opened.listing or opened.selection:

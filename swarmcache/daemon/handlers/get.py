@@ -34,6 +34,7 @@ from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.directory import directory_around
 from swarmcache.daemon.handlers.status import progress_of, waiting_for
+from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit, file_server, late, no_response
 from swarmcache.daemon.sources.adoption import adopted_version
@@ -84,6 +85,7 @@ class Miss:
 
     source: SourceFile
     replaces: bool  # the user has a copy of another version
+    call: CallHold | None
 
 
 class GetHandler:
@@ -99,6 +101,7 @@ class GetHandler:
     def release(self, connection: LocalConnection, request: Release, _: list[int]) -> None:
         """End one of the client's holds."""
         self.holds.release(connection, request.hold)
+        self.context.call_holds.release(connection, request.hold)
 
     def hold_directory(
         self, connection: LocalConnection, request: HoldDirectory, _: list[int]
@@ -117,7 +120,8 @@ class GetHandler:
     def handle(self, connection: LocalConnection, get: Get, fds: list[int]) -> None:
         """Start a ``get``: examine its descriptor in a thread, under a timeout."""
         (fd,) = fds
-        examine = partial(self._examine, connection, get, fd)
+        call = self.context.call_holds.join(connection, get.call)
+        examine = partial(self._examine, connection, get, fd, call)
         then = partial(self._examined, connection, get, fd)
         mount = self.context.examiner.mount_of(fd)
         limit_s, failure = examine_limit(get.wait_s)
@@ -129,13 +133,15 @@ class GetHandler:
         except NoThread as error:
             _fall_back(connection, fd, error)
 
-    def _examine(self, connection: LocalConnection, get: Get, fd: int) -> Hit | Miss:
+    def _examine(
+        self, connection: LocalConnection, get: Get, fd: int, call: CallHold | None
+    ) -> Hit | Miss:
         """Identify the source and look for the user's copy. Runs in a thread."""
         user, streamed = connection.user, get.stream is True
         source = self._source(connection, fd)
         if streamed:
             self._cache.stream(source.version.version_id)
-        path = self._look_up(source, user, streamed)[1] if get.hold is None else None
+        path = self._look_up(source, user, streamed, call)[1] if get.hold is None else None
 
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
         if not stored and not is_current(fd, source.version, connection.credentials):
@@ -143,7 +149,7 @@ class GetHandler:
             source = self._source(connection, fd)
             if streamed:
                 self._cache.stream(source.version.version_id)
-            path = self._look_up(source, user, streamed)[1] if get.hold is None else None
+            path = self._look_up(source, user, streamed, call)[1] if get.hold is None else None
         if path is not None:
             return Hit(path, source.version.size_bytes)
 
@@ -151,7 +157,8 @@ class GetHandler:
             self._cache.keep_together(get.tree, source.version.path)
         pages = self._cache.entries(source.version.path, user)
         linked = any(entry.links for page in pages for entry in page)
-        return Miss(source, linked or self._cache.trees.has_other_version(source.version, user))
+        replaces = linked or self._cache.trees.has_other_version(source.version, user)
+        return Miss(source, replaces, call)
 
     def _source(self, connection: LocalConnection, fd: int) -> SourceFile:
         """Identify the file behind a descriptor. A cached copy stands for its source."""
@@ -162,14 +169,18 @@ class GetHandler:
         return source
 
     def _look_up(
-        self, source: SourceFile, user: User, streamed: bool = False
+        self, source: SourceFile, user: User, streamed: bool, call: CallHold | None
     ) -> tuple[FileVersion, str | None]:
         """The version under which the source is stored, and the user's copy. Runs in a thread."""
         cache, examiner = self._cache, self.context.examiner
+        if call is not None:
+            call.add([source.version.version_id])
         path = cache.lookup(source.version, user, source.seen_s, streamed=streamed)
         if path is None and (old := adopted_version(cache, examiner, source.version)):
             if streamed:
                 cache.stream(old.version_id)
+            if call is not None:
+                call.add([old.version_id])
             return old, cache.lookup(old, user, source.seen_s, streamed=streamed)
         return source.version, path
 
@@ -210,7 +221,7 @@ class GetHandler:
         try:
             threads = self.context.threads.examine
             stored, path = await threads.run(
-                user.uid, None, self._look_up, miss.source, user, get.stream is True
+                user.uid, None, self._look_up, miss.source, user, get.stream is True, miss.call
             )
             if path is not None and get.hold is not None:
                 held = self.holds.add(connection, get.hold, stored.version_id)
@@ -267,6 +278,7 @@ class WaitingGet:
         self._file = connection.share(fd)
         self._source = miss.source  # after a reread, the version of that reread
         self._replaces = miss.replaces
+        self._call = miss.call
         self._joined = (
             context.state.batched_files.awaited(miss.source.version.version_id) is not None
         )
@@ -390,6 +402,8 @@ class WaitingGet:
         elif not self._ended():
             hold, holds = self._get.hold, self._handler.holds
             held = hold is not None and holds.add(self._connection, hold, version.version_id)
+            if self._call is not None:
+                self._call.add([version.version_id])  # after a reread, it is another version
             self._context.directory_downloads.count(version.path, *origins)
             self._end(Cached(os.fsencode(path), False, *origins, held, self._replaces))
 

@@ -71,6 +71,7 @@ class Lookup:
         self._connection = connection
         self._request = request
         self._fds = fds
+        self._call = context.call_holds.join(connection, request.call)
         self._closer: int | None = None  # the thread that may block to close ``fds``
         # One reference count for all of ``fds``.
         self._files = ClientFile(-1, lambda _: self._close(), connection.credentials)
@@ -175,6 +176,8 @@ class Lookup:
 
     def _find(self, versions: Mapping[int, FileVersion], seen_s: float) -> dict[int, bytes]:
         """The user's copies of files whose sources were examined after ``seen_s``."""
+        if self._call is not None:
+            self._call.add([version.version_id for version in versions.values()])
         paths = self._cache.lookup_many(list(versions.values()), self._connection.user, seen_s)
         found = zip(versions, paths, strict=True)
         return {index: os.fsencode(path) for index, path in found if path is not None}

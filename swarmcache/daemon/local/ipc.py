@@ -57,7 +57,8 @@ CLIENTS_MAX = 4096
 ACCEPTS_MAX = 1024
 CLIENTS_PER_USER_MAX = 1024
 # A client call uses up to 16 connections (REQUESTS_MAX in exchanges.py), so 64 calls reach the
-# limit above. A further process still gets one connection, which is enough for any call.
+# limit above. A further process still gets one connection, which is enough for any call, and one
+# more while the first only keeps the hold of its call.
 PROCESSES_PER_USER_MAX = 2048
 DESCRIPTORS_MAX = max(LOOK_UP_MAX, LOCATIONS_FILES_MAX)  # per request
 CLOSE_RETRY_S = 1.0
@@ -104,6 +105,7 @@ class LocalConnection:
         self.request: AnyRequest | None = None  # in progress; see dispatch.py
         self.request_began_s = 0.0
         self.lines_heard = 0  # grows while the client runs, if it sends a pulse
+        self.carries_call = False  # it keeps the hold of a call alive; see call_holds.py
         self.is_open = True
         self.client_left = False  # the client closed the connection, not the daemon
         self._detached: AnyRequest | None = None
@@ -496,9 +498,12 @@ class LocalServer:
         own = os.getuid()
         if own != 0 and uid not in (0, own):
             return Failed(f"this daemon serves the user with uid {own} only")
-        pids = [connection.pid for connection in self.connections if connection.user.uid == uid]
-        most = PROCESSES_PER_USER_MAX if pids.count(pid) == 1 else CLIENTS_PER_USER_MAX
-        if len(pids) > most or len(self.connections) > CLIENTS_MAX:
+        of_user = [connection for connection in self.connections if connection.user.uid == uid]
+        of_process = [connection for connection in of_user if connection.pid == pid]
+        only_holds = any(each.carries_call and each.request is None for each in of_process)
+        is_first = len(of_process) == (2 if only_holds else 1)
+        most = PROCESSES_PER_USER_MAX if is_first else CLIENTS_PER_USER_MAX
+        if len(of_user) > most or len(self.connections) > CLIENTS_MAX:
             return Failed("too many requests at once", busy=True)
         if self.closer.pending(uid) > DESCRIPTORS_MAX + 1:  # one of them is being closed
             return Failed("close() hangs on files that you passed earlier: check your mounts")

@@ -822,8 +822,9 @@ def test_a_daemon_that_refuses_groups_is_asked_without_them_from_then_on(
             for _ in range(2):
                 assert all(answer.cached for answer in client.get_all(numbered[:2]))
 
-    assert [each.cancellable is True for each in daemon.look_ups] == [True, False, False, False]
-    assert [each.group is True for each in daemon.look_ups] == [True, True, False, False]
+    assert [isinstance(each.call, int) for each in daemon.look_ups] == [True] + [False] * 4
+    assert [each.cancellable is True for each in daemon.look_ups] == [True] * 2 + [False] * 3
+    assert [each.group is True for each in daemon.look_ups] == [True] * 3 + [False] * 2
 
 
 class Stopped:

@@ -1,0 +1,193 @@
+"""A call keeps what it has fetched until it returns, in a cache that is too small for all of it."""
+
+import asyncio
+import os
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from swarmcache import aio
+from swarmcache.api import Client
+from swarmcache.client import route
+from swarmcache.client.files import exchanges
+from testbed.box import wait_until
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+TIGHT = """
+[cache]
+max_usage = "18MiB"  # of which 8 MiB are headroom
+min_free = "1MiB"
+min_age = "0s"
+"""
+
+
+@pytest.fixture(scope="module")
+def daemon(tmp_path_factory):
+    with LocalDaemons(tmp_path_factory.mktemp("holds")) as local:
+        local.start_tracker()
+        yield local.start_daemon(settings=TIGHT)
+
+
+@pytest.fixture
+def node(daemon, tmp_path):
+    yield daemon
+    daemon.wait_until_idle()
+    daemon.run("rm", tmp_path)
+
+
+@pytest.fixture
+def client(node):
+    with Client(node.socket) as client:
+        yield client
+
+
+def make_file(path, size_bytes=3 * MIB):
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(os.urandom(size_bytes))
+    return path
+
+
+def make_directory(path):
+    make_file(path / "small", 1000)
+    return make_file(path / "large").parent
+
+
+def make_files(directory, count):
+    return [make_file(directory / f"file-{number}") for number in range(count)]
+
+
+def make_mixture(directory):
+    directories = [make_directory(directory / f"directory-{number}") for number in range(2)]
+    return [directories[0], *make_files(directory, 4), directories[1]]
+
+
+def cached_beforehand(node, sources):
+    """Cache the first two, so that only the call's hold keeps the others from evicting them."""
+    node.get(*sources[:2])
+    node.wait_until_idle()
+    return sources
+
+
+def assert_all_exist_and_some_fell_back(node, paths):
+    assert [path for path in paths if not os.path.exists(path)] == []
+    copies = [path for path in paths if Path(path).is_relative_to(node.cache_dir)]
+    assert 2 <= len(copies) < len(paths)
+
+
+def held(node):
+    return [file["path"] for file in node.listed() if file["in_use"]]
+
+
+def test_a_list_does_not_evict_its_own_files(node, tmp_path):
+    sources = cached_beforehand(node, make_files(tmp_path, 5))
+
+    done = node.run("get", *sources)
+
+    assert_all_exist_and_some_fell_back(node, done.stdout.decode().split())
+
+
+def test_a_bundle_keeps_its_first_members(node, tmp_path):
+    sources = cached_beforehand(node, make_files(tmp_path, 5))
+    bundle = tmp_path / "all.bundle"
+    bundle.write_text("".join(f"{source}\n" for source in sources))
+
+    done = node.run("get", bundle)
+
+    paths = Path(done.stdout.decode().strip()).read_text().split()
+    assert_all_exist_and_some_fell_back(node, paths)
+    assert all(Path(path).is_relative_to(node.cache_dir) for path in paths[:2])
+
+
+@pytest.mark.parametrize("timeout_s", [None, 60])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_files_and_directories_do_not_evict_each_other(node, client, tmp_path, is_async, timeout_s):
+    sources = cached_beforehand(node, make_mixture(tmp_path))
+
+    async def get_many():
+        async with aio.Client(node.socket) as asynchronous:
+            return await asynchronous.get_many(sources, timeout_s)
+
+    answers = asyncio.run(get_many()) if is_async else client.get_many(sources, timeout_s)
+
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_a_later_directory_does_not_evict_an_earlier_one(node, client, tmp_path, monkeypatch):
+    monkeypatch.setattr(route, "DIRECTORIES_IN_FLIGHT", 1)
+    sources = [make_directory(tmp_path / f"directory-{number}") for number in range(5)]
+
+    answers = client.get_many(cached_beforehand(node, sources))
+
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_large_files_do_not_evict_the_selection_of_their_list(node, client, tmp_path, monkeypatch):
+    monkeypatch.setattr(route, "SELECTION_FILES_MIN", 4)
+    small = [make_file(tmp_path / f"small-{number}", MIB // 2) for number in range(4)]
+
+    answers = client.get_many([*small, *make_files(tmp_path, 3)])
+
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_a_small_file_keeps_the_directory_that_it_is_served_from(node, client, tmp_path):
+    directory = make_directory(tmp_path / "directory")
+    client.get(directory, strict=True)
+    node.wait_until_idle()
+
+    answers = client.get_many([directory / "small", *make_files(tmp_path, 3)])
+
+    assert answers[0].hit
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_files_that_are_requested_singly_are_kept_too(node, client, tmp_path, monkeypatch):
+    monkeypatch.setattr(exchanges, "FEW_FILES", 1)
+    monkeypatch.setattr(exchanges, "REQUESTS_MAX", 1)
+
+    answers = client.get_many(cached_beforehand(node, make_files(tmp_path, 5)))
+
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_a_later_archive_does_not_evict_an_earlier_extraction(node, tmp_path):
+    archives = [tmp_path / f"archive-{number}.tar.gz" for number in range(4)]
+    content = tmp_path / "content"
+    content.write_bytes(b"x" * 3 * MIB)
+    for archive in archives:
+        with tarfile.open(archive, "w:gz") as tar:
+            tar.add(content, "content")
+
+    printed = node.run("get", "--extract", *archives).stdout.split()
+
+    assert 2 <= len(printed) < len(archives)
+    assert all(map(os.path.isdir, printed))
+
+
+def test_the_copies_can_be_evicted_once_the_call_has_returned(node, client, tmp_path):
+    sources = make_files(tmp_path, 6)
+    client.get_many(sources[:3], strict=True)
+    node.wait_until_idle()
+
+    assert all(answer.cached for answer in client.get_many(sources[3:]))
+
+
+def test_the_hold_of_a_killed_client_ends(node, tmp_path):
+    sources = [make_file(tmp_path / name, 1000) for name in ("first", "second")]
+    many = [*sources] * 400  # their paths overfill the pipe, so the call cannot return
+    command = [*COMMAND, "get", f"--socket={node.socket}", *many]
+    node.get(*sources)
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE, pipesize=4096, env={}) as job:
+        try:
+            job.stdout.read(1)
+            assert len(held(node)) == 2
+        finally:
+            job.kill()
+
+    wait_until(lambda: not held(node), PATIENCE_S, "the end of the hold")

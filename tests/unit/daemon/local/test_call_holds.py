@@ -1,0 +1,125 @@
+"""When the hold of a call begins and ends, and how a client asks a daemon that knows none."""
+
+import pytest
+
+from swarmcache.client.daemon_client import Client
+from swarmcache.daemon.local import call_holds
+from swarmcache.daemon.local.call_holds import CallHolds
+from swarmcache.disk import Cache, User
+from swarmcache.protocol.local import Failed
+from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon, caching_in
+
+FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
+CALL = 7
+
+
+class Connection:
+    def __init__(self, uid=1000):
+        self.user = User(uid, str(uid))
+        self.is_open = True
+        self.on_closed = {}
+
+    def close(self):
+        self.is_open = False
+        for callback in self.on_closed.values():
+            callback()
+
+
+@pytest.fixture
+def whole(cache):
+    return Cache([cache])
+
+
+@pytest.fixture
+def holds(whole):
+    return CallHolds(whole)
+
+
+def test_a_hold_lasts_until_the_last_connection_of_its_call_closes(holds, whole):
+    one, other = Connection(), Connection()
+    holds.join(one, CALL).add([FIRST])
+    holds.join(other, CALL).add([FIRST, SECOND])
+
+    other.close()
+    assert whole.held(FIRST) and whole.held(SECOND)
+
+    one.close()
+    assert not whole.held(FIRST) and not whole.held(SECOND)
+
+
+def test_a_release_ends_the_hold_for_all_connections_and_for_late_lookups(holds, whole):
+    one, other = Connection(), Connection()
+    holds.join(one, CALL).add([FIRST])
+    hold = holds.join(other, CALL)
+
+    holds.release(one, CALL)
+    hold.add([SECOND])
+
+    assert not whole.held(FIRST) and not whole.held(SECOND)
+
+
+def test_another_user_cannot_release_a_hold(holds, whole):
+    holds.join(Connection(), CALL).add([FIRST])
+
+    holds.release(Connection(uid=1001), CALL)
+
+    assert whole.held(FIRST)
+
+
+def test_a_connection_keeps_only_its_latest_call_alive(holds, whole):
+    connection = Connection()
+    holds.join(connection, CALL).add([FIRST])
+
+    holds.join(connection, CALL + 1).add([SECOND])
+
+    assert not whole.held(FIRST) and whole.held(SECOND)
+
+
+def test_the_limit_is_for_all_running_calls_of_one_user(holds, whole, monkeypatch):
+    monkeypatch.setattr(call_holds, "COPIES_PER_USER_MAX", 1)
+    first = Connection()
+    holds.join(first, CALL).add([FIRST])
+    second_hold = holds.join(Connection(), CALL + 1)
+
+    second_hold.add([SECOND])
+    holds.join(Connection(uid=1001), CALL).add([THIRD])
+    assert not whole.held(SECOND) and whole.held(THIRD)
+
+    first.close()
+    second_hold.add([SECOND])
+    assert whole.held(SECOND)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_min_age_begins_when_a_long_call_returns(holds, cache, returns):
+    connection = Connection()
+    hold = holds.join(connection, CALL)
+    hold.add([FIRST])
+    hold.began_s -= 3600
+
+    if returns:
+        holds.release(connection, CALL)
+    connection.close()
+
+    assert cache.evictor.is_protected(FIRST) == returns
+
+
+def test_a_daemon_that_refuses_the_call_is_asked_without_it_from_then_on(tmp_path):
+    sources = [tmp_path / "one", tmp_path / "two"]
+    for source in sources:
+        source.write_text("content")
+    refused = []
+
+    def answer(asked):
+        if isinstance(asked.request.call, int):
+            refused.append(asked)
+            return [Failed("not a request"), HANG_UP]
+        return caching_in(tmp_path / "cache")(asked)
+
+    with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
+        assert all(each.cached for each in client.get_many(sources))
+        refusals = len(refused)
+        assert all(each.cached for each in client.get_many(sources))
+
+    assert 0 < refusals == len(refused)
+    assert all(each.request.cancellable is True for each in daemon.asked)
