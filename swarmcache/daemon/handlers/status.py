@@ -92,7 +92,7 @@ class StatusHandler:
         """The user whose download paths a client may see: None for all users, "" for none."""
         if is_admin(connection.user):
             return None
-        users = {download.user for download in self._context.state.downloads()}
+        users = {download.user for download in self._context.state.running_downloads()}
         users |= {download.user for download in self._context.directory_downloads.distinct()}
         return connection.user.name if connection.user.name in users else ""
 
