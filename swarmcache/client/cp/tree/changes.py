@@ -69,7 +69,7 @@ def check_sources(
             yield ledger.fail(leaf.source, leaf.target, OVERWRITTEN, leaf.unit)
 
     directories = _describe_directories(ledger, present.keys())
-    late = {paths.real_target for paths in present} - listed
+    late = {paths.real_target for paths, status in present.items() if status} - listed
     return late_entries.decide(files, directories, late)
 
 

@@ -16,6 +16,7 @@ from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh, names_checkpoint
 from swarmcache.client.cp.target import real_place
+from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache, is_cache_dir
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
 
@@ -73,6 +74,8 @@ def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     if not entry.is_directory:
         return entry
 
+    if is_cache(paths.real_source):
+        return entry._replace(skip_note=LEFT_OUT)
     if paths.real_source == paths.real_target and is_other_link(source, target):
         return entry._replace(skip_note=LINKED)
     if os.path.commonpath([paths.real_target, paths.real_source]) == paths.real_source:
@@ -140,6 +143,12 @@ def _walk(top: Entry) -> Iterator[Entry]:
         except OSError as error:
             yield directory._replace(error=reason_of(error))
             continue
+
+        directory_names = [name for name, is_subdirectory in names if is_subdirectory]
+        of_cache = cache_entries(directory.paths.real_source, directory_names)
+        if is_cache_dir(len(names), of_cache):
+            yield directory._replace(skip_note=LEFT_OUT)
+            continue
         yield directory
 
         subdirectories = []
@@ -150,7 +159,9 @@ def _walk(top: Entry) -> Iterator[Entry]:
 
             suggests = directory.suggests_checkpoint or names_checkpoint(name)
             entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory, suggests)
-            if is_subdirectory:
+            if name in of_cache:
+                yield entry._replace(skip_note=LEFT_OUT)
+            elif is_subdirectory:
                 subdirectories.append(entry)
             else:
                 yield entry
