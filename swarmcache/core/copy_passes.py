@@ -30,7 +30,7 @@ class Fate(Enum):
     UNREPLACED = auto()  # removed, and a possible successor has not arrived either
     UNFINISHED = auto()
     WAITING = auto()  # for an unfinished entry, or for the successor of a removed one
-    AS_LISTED = auto()  # it has arrived, but may be a checkpoint that lacks its later files
+    AS_LISTED = auto()  # it has arrived, but may be a save that lacks its later files
 
 
 class Passes:
@@ -47,6 +47,8 @@ class Passes:
         self._count = 0
         self._fates: dict[bytes, Fate] = {}
         self._left_out: Set[bytes] = frozenset()  # by the current pass
+        self._incomplete: Set[bytes] = frozenset()  # directories that it cannot complete
+        self._busy: Set[bytes] = frozenset()  # the saves that had not ended before it
         self._checkpoints_ns: dict[bytes, int] = {}  # the mtimes of that pass's checkpoint files
         self._successor_from_ns: float | None = None  # its oldest mtime, while one is awaited
         self._lacks_successor = False
@@ -65,6 +67,7 @@ class Passes:
     def judge(self, verdict: Verdict) -> None:
         """Record what a pass leaves out, before it publishes the rest."""
         self._left_out = verdict.left_out
+        self._incomplete = verdict.incomplete | self._busy
         self.saves = verdict.saves
         self._checkpoints_ns = {
             path: file.mtime_ns for path, file in verdict.data.items() if file.suggests_checkpoint
@@ -93,9 +96,10 @@ class Passes:
 
         settled = set(published)
         if not has_failed:  # an existing directory needs no rename
-            examined = self.owed | self._with(Fate.AS_LISTED)
+            examined = self.owed | (self._with(Fate.AS_LISTED) - self._incomplete)
             settled |= {path for path in examined if not is_within(path, self._left_out)}
         self._fates = {path: fate for path, fate in self._fates.items() if path not in settled}
+        self._set(self.saves & self._incomplete & published, Fate.AS_LISTED)
 
     def _look_for_successor(self, published: Set[bytes], *, has_failed: bool) -> None:
         from_ns = self._successor_from_ns
@@ -114,11 +118,14 @@ class Passes:
         """How often to wait for ``saves``, for a second each and with the slot idle."""
         return PAUSES_MAX if self.owed else PAUSES_MAX_UNOWED
 
-    def is_worth_a_pass(self, busy: Set[bytes]) -> bool:
-        """Whether to make the pass that is due, if these of the ``saves`` have not ended."""
+    def end_wait(self, busy: Set[bytes]) -> bool:
+        """Record which ``saves`` have not ended, and return whether to make the next pass."""
+        self._busy = busy
         if self.owed:
             return busy.isdisjoint(self._with(Fate.UNFINISHED))
-        return not busy
+
+        has_any_ended = bool(self.saves - busy)
+        return has_any_ended or not busy
 
     def fates(self) -> dict[bytes, Fate]:
         """What to report. A removed directory stands for its content."""

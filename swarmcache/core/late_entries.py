@@ -65,6 +65,7 @@ class Verdict(NamedTuple):
     unfinished: Set[bytes] = frozenset()  # data that a further pass must copy
     waiting: Set[bytes] = frozenset()  # must not arrive before that data, or its successor
     saves: Set[bytes] = frozenset()  # should have stopped changing before a further pass
+    incomplete: Set[bytes] = frozenset()  # directories that lack one of their own entries
     data: Mapping[bytes, File] = {}  # the listed files that are neither markers nor logs
 
     @property
@@ -113,12 +114,13 @@ def decide(
         waiting |= _moved_markers(kept, directories, removed)
 
     changed = {path for path, file in kept.items() if file.change is Change.REWRITTEN}
-    saves = overwritten | _possible_saves(directories, late | changed)
+    saves = overwritten | _possible_saves(directories, late, changed)
     saves |= {path for path in checkpoints if directories[path].suggests_checkpoint}
     saves |= {path for path in outdated if _is_half_saved(kept[path])}
 
+    incomplete = set(map(parent_of, late | unfinished))
     data = {path: file for path, file in files.items() if _is_data(file)}
-    return Verdict(removed, unfinished, waiting - unfinished, saves, data)
+    return Verdict(removed, unfinished, waiting - unfinished, saves, incomplete, data)
 
 
 def is_within(path: bytes, tops: Set[bytes]) -> bool:
@@ -212,13 +214,19 @@ def _unfinished_checkpoints(
     return result
 
 
-def _possible_saves(directories: Mapping[bytes, Directory], changed: Set[bytes]) -> set[bytes]:
-    """The new directories that have changed, and may hold either one checkpoint or several.
+def _possible_saves(
+    directories: Mapping[bytes, Directory], late: Set[bytes], rewritten: Set[bytes]
+) -> set[bytes]:
+    """The new directories that have changed, and may hold either one save or several.
 
     They are published as listed, which is right for several, and a further pass completes them.
+    A late entry counts under any name, since a solver names a save after its time, as in ``0.2``.
     """
-    new = {path for path, each in directories.items() if each.is_new and each.suggests_checkpoint}
-    candidates = new.intersection(map(parent_of, changed))
+    new = {path for path, each in directories.items() if each.is_new}
+    suggestive = {path for path in new if directories[path].suggests_checkpoint}
+
+    candidates = new.intersection(map(parent_of, late))
+    candidates |= suggestive.intersection(map(parent_of, rewritten))
     return {path for path in candidates if not directories[path].has_checkpoints}
 
 

@@ -149,10 +149,11 @@ class Sync:
     job has written after the start. By then, what was finished at the start must have arrived.
     """
 
-    def __init__(self, top, seed, stack):
+    def __init__(self, top, seed, stack, name):
         self._chance = chance = random.Random(seed)
-        self._source, self._target = top / "out", top / "results"
-        self._source.mkdir()
+        self._source, self._target = top / "local" / name, top / "server" / name
+        self._source.mkdir(parents=True)
+        self._target.parent.mkdir()
         if chance.random() < 0.6:
             self._target.mkdir()
 
@@ -283,10 +284,13 @@ class Sync:
                 yield f"a withheld checkpoint is not reported: {name}"
 
 
-def sync_beside_job(top, seed):
-    """Return the exit code of a seed's copy, and the rules that it has broken."""
+def sync_beside_job(top, seed, name="out"):
+    """Return the exit code of a seed's copy, and the rules that it has broken.
+
+    ``name``: that of the run, at the source and at the destination.
+    """
     with ExitStack() as stack:
-        sync = Sync(top, seed, stack)
+        sync = Sync(top, seed, stack, name)
         code = sync.copy()
         return code, list(sync.broken_rules(code))
 

@@ -23,12 +23,6 @@ PAUSE_MAX_S = 1.0  # between two writes of a save, as when it fetches the next t
 GROWN = "its source is still growing, and was copied as a log, up to the length that it had"
 # Binary formats that only grow: those of training metrics and of trajectories.
 _LOG_NAME = re.compile(rb"tfevents|\.(log|wandb|dcd|edr|trr|xtc)$")
-_CHECKPOINT_PATH = re.compile(
-    rb"checkpoint|ckpt|model|optim|weights|shard|(step|epoch|iter|rank)[-_=]?\d"
-    rb"|\.(pt|pth|safetensors|distcp|chk|cpt)\b",
-    re.IGNORECASE,
-)
-_ONE_CHECKPOINT = re.compile(rb"(checkpoint|ckpt|step|epoch|iter)[-_=]?\d", re.IGNORECASE)
 _MARKER_NAME = re.compile(rb"index|latest|manifest|meta", re.IGNORECASE)
 _BINARY = re.compile(rb"[\x00-\x06]")  # terminal output has later control characters
 _SAMPLE_BYTES = 8192  # binary formats have such bytes in their header, and raw numbers soon after
@@ -46,16 +40,6 @@ def is_log(path: bytes) -> bool:
             return not _BINARY.search(os.pread(source.fd, _SAMPLE_BYTES, 0))
     except (OSError, SourceUnreadable):
         return False
-
-
-def names_checkpoint(path: bytes) -> bool:
-    """Whether a relative path says that its file is part of a checkpoint."""
-    return _CHECKPOINT_PATH.search(path) is not None
-
-
-def names_one_checkpoint(name: bytes) -> bool:
-    """Whether a name is that of a single checkpoint, and not of a place for several."""
-    return _ONE_CHECKPOINT.search(name) is not None
 
 
 def may_be_marker(path: bytes, status: os.stat_result) -> bool:

@@ -32,6 +32,7 @@ SEEDS = [
     for seed in range(FIRST_SEED, END_SEED)
 ]
 DATA = bytes(SHARD_BYTES)
+RUN_NAMES = ["bert_epoch3", "model_a", "backwardFacingStep2D"]
 
 
 @pytest.fixture(autouse=True)
@@ -56,9 +57,13 @@ def target(request, tmp_path):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_copy_beside_a_generated_job_keeps_the_rules(tmp_path, seed):
-    _, broken_rules = sync_beside_job(tmp_path, seed)
+    name = RUN_NAMES[seed % len(RUN_NAMES)]
 
+    code, broken_rules = sync_beside_job(tmp_path / "plain", seed)
     assert broken_rules == []
+
+    assert sync_beside_job(tmp_path / "named", seed, name) == (code, [])
+    assert visible(tmp_path / "named/server" / name) == visible(tmp_path / "plain/server/out")
 
 
 def add_files(directory, name):
@@ -305,6 +310,8 @@ def test_an_empty_file_that_is_touched_holds_back_nothing(out, target):
     for name in ("a", "heartbeat"):
         (out / name).touch()
     before = visible(out)
+    if not target.exists():  # a new directory is completed
+        before["late"] = b""
 
     def go_on():
         os.utime(out / "heartbeat", (1, 1))
@@ -313,3 +320,115 @@ def test_an_empty_file_that_is_touched_holds_back_nothing(out, target):
     outcomes = cp(f"{out}/.", target, on_progress=once_at(b"/a", go_on))
 
     assert (errors(outcomes), visible(target)) == ({}, before)
+
+
+def at_each_copy_of(suffix, action):
+    """A progress callback that runs ``action(number)`` whenever such a file's copy begins."""
+    seen = set()
+
+    def on_progress(progress):
+        if progress.source.endswith(suffix) and progress.index not in seen:
+            seen.add(progress.index)
+            action(len(seen))
+
+    return on_progress
+
+
+@pytest.mark.parametrize("name", ["out", *RUN_NAMES])
+@pytest.mark.parametrize("checkpoint", ["checkpoint-500/model.pt", "last.ckpt"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_busy_run_of_any_name_delivers_its_checkpoint(out, target, name, checkpoint, is_nested):
+    (run := out / name).mkdir()
+    (run / checkpoint).parent.mkdir(exist_ok=True)
+    (run / "samples").mkdir()
+    for file in (checkpoint, "metrics.json"):
+        (run / file).write_bytes(DATA)
+    if target.exists():
+        (target / name / checkpoint).parent.mkdir(parents=True)
+        (target / name / checkpoint).write_text("from an earlier sync")
+    else:
+        target.mkdir()
+
+    def go_on(number):
+        replace(run / "metrics.json", DATA + bytes(number))
+        (run / f"samples/{number}.png").write_bytes(DATA)
+
+    on_progress = at_each_copy_of(checkpoint.encode(), go_on)
+    outcomes = cp(f"{out}/." if is_nested else run, target, on_progress=on_progress)
+
+    assert errors(outcomes) == {}
+    assert (target / name / checkpoint).read_bytes() == DATA
+
+
+@pytest.mark.parametrize(
+    ("name", "inner"), [("checkpoint-500", "global_step500"), ("bert_epoch3", "samples")]
+)
+def test_a_directory_that_is_withheld_for_its_name_has_a_way_round(out, tmp_path, name, inner):
+    (out / name / inner).mkdir(parents=True)
+    (out / name / "weights").write_bytes(DATA)
+    (copy := tmp_path / "copy").mkdir()
+    numbers = itertools.count()
+
+    def add_file(_):
+        (out / name / inner / str(next(numbers))).touch()
+
+    message = errors(cp(out / name, copy, on_progress=add_file))[name]
+    assert "its name" in message and "cp -r SRC/* DST" in message
+    assert os.listdir(copy) == []
+
+    assert errors(cp(*(out / name).iterdir(), copy, on_progress=add_file)) == {}
+    assert (copy / "weights").read_bytes() == DATA
+
+
+@pytest.fixture
+def solving(out):
+    """A solver's time directory whose save has begun, beside an older one."""
+    for name in ("0.1", "0.2"):
+        (out / name).mkdir()
+        (out / name / "U").write_bytes(DATA)
+    return out / "0.2"
+
+
+def incomplete(outcomes):
+    noted = (each for each in outcomes if any("may be incomplete" in note for note in each.notes))
+    return [os.path.basename(each.destination).decode() for each in noted]
+
+
+def test_a_time_directory_is_completed_beside_one_that_never_rests(out, solving, target, pauses):
+    (out / "samples").mkdir()
+    writes = add_files(out / "samples", "{}.png")
+    pauses.append(lambda: next(writes))
+
+    def finish():
+        (solving / "p").write_bytes(DATA)
+        next(writes)
+
+    outcomes = cp(f"{out}/.", target, on_progress=once_at(b"0.1/U", finish))
+
+    assert (errors(outcomes), incomplete(outcomes)) == ({}, ["samples"])
+    assert visible(target / "0.2") == visible(solving)
+
+
+def test_a_save_that_goes_on_in_the_further_pass_gets_a_note(out, solving, target):
+    callbacks = [
+        once_at(b"0.1/U", lambda: (solving / "p").write_bytes(DATA)),
+        once_at(b"0.2/p", lambda: (solving / "phi").write_bytes(DATA)),
+    ]
+
+    outcomes = cp(f"{out}/.", target, on_progress=lambda at: [each(at) for each in callbacks])
+
+    assert (errors(outcomes), incomplete(outcomes)) == ({}, ["0.2"])
+
+
+def test_a_later_save_that_the_further_pass_divides_gets_a_note(out, solving, tmp_path):
+    (target := tmp_path / "results").mkdir()
+
+    def begin_next():
+        (solving / "p").write_bytes(DATA)
+        (out / "0.3").mkdir()
+        (out / "0.3/U").write_bytes(DATA)
+
+    callbacks = [once_at(b"0.1/U", begin_next), once_at(b"0.3/U", (out / "0.3/p").touch)]
+    outcomes = cp(f"{out}/.", target, on_progress=lambda at: [each(at) for each in callbacks])
+
+    assert (errors(outcomes), incomplete(outcomes)) == ({}, ["0.3"])

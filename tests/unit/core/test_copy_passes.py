@@ -89,7 +89,7 @@ def test_a_failed_pass_settles_only_what_it_has_published():
 def test_only_a_save_of_the_start_that_goes_on_keeps_owed_entries_from_their_pass():
     passes = run(Passes(), unfinished={A}, saves={A, B})
 
-    assert passes.is_worth_a_pass({B}) and not passes.is_worth_a_pass({A})
+    assert passes.end_wait({B}) and not passes.end_wait({A})
 
 
 @pytest.mark.parametrize("owed", [A, B])
@@ -104,3 +104,17 @@ def test_a_second_pass_settles_all_that_it_has_copied():
     assert passes.fates() == {A: Fate.AS_LISTED, B: Fate.AS_LISTED, LATE: Fate.REMOVED}
 
     assert run(passes, published={LATE}).fates() == {}
+
+
+@pytest.mark.parametrize(("busy", "is_due"), [(set(), True), ({B}, True), ({A, B}, False)])
+def test_one_save_that_has_ended_is_worth_a_pass(busy, is_due):
+    assert run(Passes(), saves={A, B}).end_wait(busy) == is_due
+
+
+def test_each_save_that_a_further_pass_leaves_incomplete_is_reported():
+    passes = run(Passes(), saves={A, B})
+    passes.end_wait({B})
+
+    run(passes, saves={LATE, b"/whole"}, incomplete={A, LATE}, published={LATE, b"/whole"})
+
+    assert passes.fates() == dict.fromkeys([A, B, LATE], Fate.AS_LISTED)

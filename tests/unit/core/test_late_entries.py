@@ -38,7 +38,7 @@ def judge(tree, late=""):
     verdict = decide(files, directories, {f"/r/{name}".encode() for name in late.split()})
     return {
         kind: " ".join(sorted(path.decode().removeprefix("/r/") for path in paths))
-        for kind, paths in verdict._replace(data={})._asdict().items()
+        for kind, paths in verdict._replace(data={}, incomplete=())._asdict().items()
         if paths
     }
 
@@ -65,7 +65,7 @@ def test_no_later_version_stands_in_for_a_marker_or_checkpoint(file, at_first, o
 @pytest.mark.parametrize(
     ("directory", "expected"),
     [
-        (Directory(), {}),
+        (Directory(), {"saves": "d"}),
         (SUGGESTIVE, {"saves": "d"}),
         (SUGGESTIVE._replace(has_checkpoints=True), {}),
         (CHECKPOINT, {"unfinished": "d", "saves": "d"}),
@@ -257,3 +257,11 @@ def test_a_further_pass_waits_for_every_half_saved_file():
     verdict = judge({"model.pt": HALF_SAVED, "optimizer.pt": HALF_SAVED})
 
     assert verdict["saves"] == "model.pt optimizer.pt"
+
+
+def test_a_directory_is_incomplete_if_an_entry_of_its_own_is_late_or_unfinished():
+    assert decide({b"/a/x": REPLACED}, {}, {b"/b/c/x"}).incomplete == {b"/a", b"/b/c"}
+
+
+def test_a_replaced_file_is_no_save_in_a_directory_with_a_neutral_name():
+    assert judge({"d": Directory(), "d/status": marker(REWRITTEN)}) == {}

@@ -7,7 +7,7 @@ directory, or a file or link in an existing one.
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Iterator, Set
+from collections.abc import Generator, Iterator, Mapping, Set
 from contextlib import suppress
 
 from swarmcache.base.clock import now_s
@@ -19,7 +19,6 @@ from swarmcache.client.cp.source_changes import (
     GROWN,
     MARKER_MAX_BYTES,
     change_of,
-    names_one_checkpoint,
     outwait_pause,
     wait_for_writers,
 )
@@ -28,6 +27,7 @@ from swarmcache.client.cp.tree.ledger import GROWING, Directory, Leaf, Ledger, w
 from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
 from swarmcache.client.files.source import lexists
 from swarmcache.core import finished_results, late_entries
+from swarmcache.core.checkpoint_names import names_one_checkpoint
 from swarmcache.core.late_entries import Change, Verdict, outermost
 
 OVERWRITTEN = "it was overwritten during the copy"
@@ -38,12 +38,12 @@ def check_sources(
 ) -> Generator[CopyOutcome, None, Verdict]:
     """List the sources again, yield the failures that this shows, and return what to leave out."""
     wait_for_writers((file.outcome.source, file.source_status) for file in ledger.written())
-    present = {entry.paths: entry.status for entry in list_entries(tops) if not entry.is_gone}
+    present = {entry.paths: entry for entry in list_entries(tops) if not entry.is_gone}
 
     files = {}
     overwritten = []
     for path, leaf in ledger.leaves.items():
-        status = present.get(leaf.entry.paths)
+        status = present[leaf.entry.paths].status if leaf.entry.paths in present else None
         read = leaf.written.source_status if leaf.written else leaf.status
         change = change_of(leaf.source, read, status)
 
@@ -68,8 +68,8 @@ def check_sources(
         for leaf in overwritten:
             yield ledger.fail(leaf.source, leaf.target, OVERWRITTEN, leaf.unit)
 
-    directories = _describe_directories(ledger, present.keys())
-    late = {paths.real_target for paths, status in present.items() if status} - listed
+    directories = _describe_directories(ledger, present)
+    late = {paths.real_target for paths, each in present.items() if not each.skip_note} - listed
     return late_entries.decide(files, directories, late)
 
 
@@ -83,20 +83,21 @@ def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
 
 
 def _describe_directories(
-    ledger: Ledger, present: Set[Paths]
+    ledger: Ledger, present: Mapping[Paths, Entry]
 ) -> dict[bytes, late_entries.Directory]:
-    def is_checkpoint(path: bytes) -> bool:
-        return names_one_checkpoint(os.path.basename(path))
+    def is_checkpoint(listed: Entry) -> bool:
+        """A run can be told from a checkpoint as soon as it has saved its first."""
+        return listed.is_checkpoint and present.get(listed.paths, listed).is_checkpoint
 
     targets = {paths.real_target for paths in present}.union(ledger.leaves, ledger.directories)
-    holders = set(map(os.path.dirname, filter(is_checkpoint, targets)))
+    holders = {parent for parent, name in map(os.path.split, targets) if names_one_checkpoint(name)}
     return {
         path: late_entries.Directory(
             is_new=directory.unit is not None,
             is_removed=directory.entry.paths not in present,
             is_named=directory.entry.parent is None,
             suggests_checkpoint=directory.entry.suggests_checkpoint,
-            is_checkpoint=is_checkpoint(path) or is_checkpoint(directory.entry.paths.real_source),
+            is_checkpoint=is_checkpoint(directory.entry),
             has_checkpoints=path in holders,
         )
         for path, directory in ledger.directories.items()

@@ -35,8 +35,12 @@ MESSAGES = {
     Fate.UNREPLACED: "its source was removed during the copy, and nothing newer could be copied",
     Fate.UNFINISHED: "withheld, because it is still being written",
     Fate.WAITING: "withheld, because it may belong to data that has not arrived",
-    Fate.AS_LISTED: "what the job has saved there during the copy is left to the next one",
+    Fate.AS_LISTED: "{name!r} may be incomplete: its later files are left to the next copy",
 }
+NAMED_LIKE_CHECKPOINT = (
+    "withheld, because it is still being written, and its name makes it one checkpoint; if it is"
+    " none, copy its entries into an existing directory: swarmcache cp -r SRC/* DST"
+)
 
 
 class TreeCopy:
@@ -182,18 +186,24 @@ class TreeCopy:
         """Give the saves in progress time to end, and return whether to make the next pass."""
         saves = [self._entries[path] for path in self._passes.saves]
         busy = wait_for_saves(saves, self._passes.pauses_max, self._run.end_s)
-        return self._passes.is_worth_a_pass(busy)
+        return self._passes.end_wait(busy)
 
     def _left_out(self) -> Iterator[CopyOutcome]:
         """An outcome for each entry of the start that has not arrived because of the job."""
         errors = self._passes.errors()
         for path, fate in self._passes.fates().items():
-            source, target, _, _ = self._entries[path].paths
+            entry = self._entries[path]
+            source, target, _, _ = entry.paths
+            if fate is Fate.UNFINISHED and entry.is_checkpoint:
+                message = NAMED_LIKE_CHECKPOINT
+            else:  # the command prints equal notes only once, so some have the name in them
+                message = MESSAGES[fate].format(name=os.fsdecode(os.path.basename(path)))
+
             is_all_lost = fate is Fate.REMOVED and self._ledger.pairs == [(source, target)]
             if is_all_lost or path in errors:
-                yield CopyOutcome(source, target, error=MESSAGES[fate])
+                yield CopyOutcome(source, target, error=message)
             else:
-                yield CopyOutcome(source, target, notes=[MESSAGES[fate]])
+                yield CopyOutcome(source, target, notes=[message])
 
     def _register(self, file: Written, position: Position) -> CopyOutcome:
         if self._run.register:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import os
+from collections import defaultdict
 from collections.abc import Container, Iterator
 from functools import partial
 from itertools import chain
@@ -14,11 +15,12 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import for_each
-from swarmcache.client.cp.source_changes import is_fresh, names_checkpoint
+from swarmcache.client.cp.source_changes import is_fresh
 from swarmcache.client.cp.target import real_place
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache, is_cache_dir
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
+from swarmcache.core.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
 
 INTO_ITSELF = "a directory cannot be copied into itself"
 CAPTURES_MAX = 1024  # the newest, in 4 MiB at most; another that changes costs a further pass
@@ -52,7 +54,8 @@ class Entry(NamedTuple):
     paths: Paths
     parent: Paths | None
     is_directory: bool
-    suggests_checkpoint: bool  # by the names from those that the user gave down to its own
+    suggests_checkpoint: bool = False  # by the names from those that the user gave down to its own
+    is_checkpoint: bool = False  # a directory that is a single one, by its name
     status: os.stat_result | None = None
     error: str = ""
     skip_note: str = ""
@@ -69,8 +72,7 @@ def named_entries(pairs: list[tuple[bytes, bytes]], destination: bytes) -> list[
 def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     source, target = pair
     paths = Paths(source, target, real_path_of(source), real_path_of(target))
-    names = map(os.path.basename, (paths.real_source, paths.real_target))
-    entry = Entry(paths, None, is_directory(source), any(map(names_checkpoint, names)))
+    entry = Entry(paths, None, is_directory(source))
     if not entry.is_directory:
         return entry
 
@@ -111,9 +113,37 @@ def list_consistently(tops: list[Entry]) -> list[Entry]:
 
 def list_entries(tops: list[Entry], known: Container[Paths] = ()) -> list[Entry]:
     """Some entries and all below them but the ``known``, with each directory before its content."""
-    walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))
+    walked = chain.from_iterable(for_each(lambda top: _interpret_names(list(_walk(top))), tops))
     entries = side_by_side(_examine, (entry for entry in walked if entry.paths not in known))
     return [entry for entry in entries if entry.parent is None or not entry.is_gone]
+
+
+def _interpret_names(walked: list[Entry]) -> list[Entry]:
+    """Add what the names say about checkpoints to the entries of one walk."""
+    contents: defaultdict[Paths | None, Contents] = defaultdict(Contents)
+    for entry in reversed(walked):
+        contents[entry.parent].add_name(os.path.basename(entry.paths.real_source))
+        if entry.is_directory:
+            contents[entry.parent].add_all(contents[entry.paths])
+
+    suggestive: set[Paths] = set()  # directories
+    result = []
+    for entry in walked:
+        names = set(map(os.path.basename, (entry.paths.real_source, entry.paths.real_target)))
+        if entry.is_directory:
+            meaning = meaning_of(names, contents[entry.paths], is_named=entry.parent is None)
+        elif any(map(names_checkpoint, names)):
+            meaning = Meaning.CHECKPOINT_DATA
+        else:
+            meaning = Meaning.NOTHING
+
+        suggests = meaning is not Meaning.NOTHING or entry.parent in suggestive
+        if suggests and entry.is_directory:
+            suggestive.add(entry.paths)
+
+        is_checkpoint = meaning is Meaning.ONE_CHECKPOINT
+        result.append(entry._replace(suggests_checkpoint=suggests, is_checkpoint=is_checkpoint))
+    return result
 
 
 def _examine(entry: Entry) -> Entry:
@@ -157,8 +187,7 @@ def _walk(top: Entry) -> Iterator[Entry]:
             if is_transient(name):
                 continue
 
-            suggests = directory.suggests_checkpoint or names_checkpoint(name)
-            entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory, suggests)
+            entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory)
             if name in of_cache:
                 yield entry._replace(skip_note=LEFT_OUT)
             elif is_subdirectory:
