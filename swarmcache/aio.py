@@ -192,9 +192,10 @@ class Client:
         *,
         register: bool = True,
         timeout_s: float | None = None,
+        update: bool = False,
     ) -> str:
         """See ``swarmcache.Client.cp``. Cancellation takes effect after the current write."""
-        copy = partial(self._blocking.cp, source, destination, register=register)
+        copy = partial(self._blocking.cp, source, destination, register=register, update=update)
         return await _in_thread(lambda left_s: copy(timeout_s=left_s), deadline_s(timeout_s))
 
     async def env(

@@ -47,10 +47,12 @@ class Client(client.Client):
         *,
         register: bool = True,
         timeout_s: float | None = None,
+        update: bool = False,
     ) -> str:
         """Copy a file or directory to a file server, as ``cp -r`` does; return its new path.
 
         ``destination`` is that path, or a directory that receives the source under its own name.
+        ``update``: skip each file whose destination has the same size and is not older.
         ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer,
         also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
         CopyFailed, in which case no file has been replaced, unless the message names a special file
@@ -69,6 +71,7 @@ class Client(client.Client):
             os.fsencode(destination),
             bundle=False,
             recursive=True,
+            update=update,
             register=register,
             timeout_s=timeout_s,
             on_progress=on_progress,
@@ -257,9 +260,10 @@ def cp(
     *,
     register: bool = True,
     timeout_s: float | None = None,
+    update: bool = False,
 ) -> str:
     """Copy a file or directory to a file server; see ``Client.cp``. Raises CopyFailed."""
-    return _client.cp(source, destination, register=register, timeout_s=timeout_s)
+    return _client.cp(source, destination, register=register, timeout_s=timeout_s, update=update)
 
 
 def locate(paths: AnyPath | Iterable[AnyPath], limit: int | None = None) -> list[FileLocations]:

@@ -71,6 +71,8 @@ CP: Options = {
     **_BUNDLE,
     "-r": ("recursive", True),
     "--recursive": ("recursive", True),
+    "-u": ("update", True),
+    "--update": ("update", True),
     "--register": ("register", True),
     "--no-register": ("register", False),
 }

@@ -149,7 +149,7 @@ class Sync:
     job has written after the start. By then, what was finished at the start must have arrived.
     """
 
-    def __init__(self, top, seed, stack, name):
+    def __init__(self, top, seed, stack, name, update):
         self._chance = chance = random.Random(seed)
         self._source, self._target = top / "local" / name, top / "server" / name
         self._source.mkdir(parents=True)
@@ -158,7 +158,11 @@ class Sync:
             self._target.mkdir()
 
         self._job = job = Job(self._source, chance, stack)
-        job.advance(chance.randint(8, 45))
+        steps = chance.randint(8, 45)
+        if update:
+            self._sync_earlier(steps)
+        else:
+            job.advance(steps)
         job.saves_max = len(job.begun) + chance.choice([0, 1, 2, 1000])
         self._at_start = set(self._source.rglob("*"))
         self._finished = [name for name in job.saved if (self._source / name).exists()]
@@ -174,6 +178,16 @@ class Sync:
         self._outcomes = []
         self._paused = None  # the saves that were unchanged when the copy first published
         self._run = Run(Client(b"/nonexistent/daemon.sock"), None, register=False)
+        self._run.update = update
+
+    def _sync_earlier(self, steps):
+        """Advance the job, and leave the destination as a sync between two saves would."""
+        job = self._job
+        while not (self._target / "latest").exists():
+            job.advance(1)
+            if job.marked:
+                shutil.copytree(self._source, self._target, symlinks=True, dirs_exist_ok=True)
+        job.advance(steps - 8)
 
     def copy(self):
         """Run the copy, and return its exit code."""
@@ -284,13 +298,14 @@ class Sync:
                 yield f"a withheld checkpoint is not reported: {name}"
 
 
-def sync_beside_job(top, seed, name="out"):
+def sync_beside_job(top, seed, name="out", *, update=False):
     """Return the exit code of a seed's copy, and the rules that it has broken.
 
-    ``name``: that of the run, at the source and at the destination.
+    ``name``: that of the run, at the source and at the destination. ``update``: the copy has
+    ``--update``, and follows an earlier one.
     """
     with ExitStack() as stack:
-        sync = Sync(top, seed, stack, name)
+        sync = Sync(top, seed, stack, name, update)
         code = sync.copy()
         return code, list(sync.broken_rules(code))
 

@@ -37,6 +37,7 @@ def copy_files(
     *,
     bundle: bool | None = None,
     recursive: bool = False,
+    update: bool = False,
     register: bool = True,
     timeout_s: float | None = None,
     on_progress: Callable[[CopyProgress], None] | None = None,
@@ -48,13 +49,14 @@ def copy_files(
     bundle's members are copied into a directory; ``bundle`` says whether the sources are bundles,
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each file
     and each failure; a destination that is an unfinished copy of the only source is completed.
-    ``register``: make the copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets
-    the path that each source will have, in another thread.
+    ``update``: skip a file whose destination has its size and is not older. ``register``: make the
+    copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets the path that each
+    source will have, in another thread.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.
     """
     named = list(sources)
-    run = Run(client, timeout_s, register=register)
+    run = Run(client, timeout_s, register=register, update=update)
     run.abandoned = partial(_not_begun, named, destination)
     copy = partial(
         _copy_all, run, named, destination, on_target, bundle=bundle, recursive=recursive

@@ -15,6 +15,7 @@ from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
+from swarmcache.client.cp.updates import is_up_to_date, status_of
 
 
 class ListCopy:
@@ -67,7 +68,10 @@ class ListCopy:
             copy.outcome.error = TAKEN
             return copy.outcome
 
-        copy.copy()
+        if self._run.update and _is_skipped(source, target):
+            copy.outcome.size_bytes = size_bytes
+        else:
+            copy.copy()
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""
             copy.outcome.note(LINKED)
@@ -88,6 +92,11 @@ class ListCopy:
                 source, _ = self._pairs[index]
                 outcomes.append(CopyOutcome(source, self._destination, error=reason))
         return outcomes
+
+
+def _is_skipped(source: bytes, target: bytes) -> bool:
+    status = status_of(source, follow=True)
+    return status is not None and is_up_to_date(status, status_of(target, follow=True))
 
 
 def _size_of(source: bytes) -> int:

@@ -37,6 +37,7 @@ class Written:
 
     ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.
     ``source_status``: that of the source when it was read. ``replaces``: ``path`` has another file.
+    ``digest``: None if ``--update`` has skipped the file.
     """
 
     outcome: CopyOutcome
@@ -44,13 +45,14 @@ class Written:
     staged: bytes
     status: os.stat_result
     source_status: os.stat_result
-    digest: Digest
+    digest: Digest | None
     replaces: bool = False
 
 
 def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in its outcome."""
     outcome, digest = written.outcome, written.digest
+    assert digest is not None
     if outcome.size_bytes > TINY_FILE_MAX_BYTES:
         run.release_slot()  # building a replica is slow and needs no slot
     if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:

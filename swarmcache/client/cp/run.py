@@ -78,14 +78,18 @@ class Run:
 
     ``end_s``: their deadline. ``fault``: why the daemon is no longer contacted, so that a hung
     daemon costs one timeout in all. ``register``: the copies become replicas.
+    ``update``: files whose destination is up to date are skipped.
     ``abandoned(reason)``: returns the remaining outcomes if the work in progress hangs. The
     caller's thread calls it. ``queueing``: held by the one copy that waits for the slot and reports
     so.
     """
 
-    def __init__(self, client: Client, timeout_s: float | None, *, register: bool) -> None:
+    def __init__(
+        self, client: Client, timeout_s: float | None, *, register: bool, update: bool = False
+    ) -> None:
         self.client = client
         self.register = register
+        self.update = update
         self.abandoned: Callable[[str], list[CopyOutcome]] = lambda _: []
         self.on_progress: Callable[[CopyProgress], None] = _show_nothing
         self.timeout_s = math.inf if timeout_s is None else timeout_s

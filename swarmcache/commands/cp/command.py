@@ -25,6 +25,15 @@ def cp(
     recursive: Annotated[
         bool, typer.Option("--recursive", "-r", help="Copy directories recursively.")
     ] = False,
+    update: Annotated[
+        bool,
+        typer.Option(
+            "--update",
+            "-u",
+            help="Skip a file whose destination has the same size and is not older."
+            " Use it for periodic syncs.",
+        ),
+    ] = False,
     bundle: BundleOption = None,
     register: Annotated[
         bool,
@@ -42,7 +51,8 @@ def cp(
 
     DST is a file, or a directory that receives each SRC under its own name. If SRC is a bundle, a
     *.bundle file with one path per line, the files that it lists are copied. With -r, SRC may be a
-    directory; symbolic links in it stay links.
+    directory; symbolic links in it stay links, and swarmcache's own cache is left out. A link
+    never replaces the file that it leads to.
 
     Each file is copied atomically: it is written to a temporary file next to DST, synced, checked
     and renamed into place, with the mode and modification time of SRC. The destination file is also

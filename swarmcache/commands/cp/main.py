@@ -30,6 +30,7 @@ def prepare_cp(
     paths: list[str],
     *,
     recursive: bool = False,
+    update: bool = False,
     bundle: bool | None = None,
     register: bool = True,
     timeout: float | None = None,
@@ -53,6 +54,7 @@ def prepare_cp(
         destination,
         bundle=bundle,
         recursive=recursive,
+        update=update,
         register=register,
         timeout_s=timeout,
     )

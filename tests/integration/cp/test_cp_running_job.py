@@ -66,6 +66,13 @@ def test_a_copy_beside_a_generated_job_keeps_the_rules(tmp_path, seed):
     assert visible(tmp_path / "named/server" / name) == visible(tmp_path / "plain/server/out")
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_update_beside_a_generated_job_keeps_the_rules(tmp_path, seed):
+    _, broken_rules = sync_beside_job(tmp_path, seed, update=True)
+
+    assert broken_rules == []
+
+
 def add_files(directory, name):
     """Yield after each write of a job that never pauses, and always has a file half written."""
     for number in itertools.count():
@@ -361,16 +368,17 @@ def test_a_busy_run_of_any_name_delivers_its_checkpoint(out, target, name, check
 
 
 @pytest.mark.parametrize(
-    ("name", "inner"), [("checkpoint-500", "global_step500"), ("bert_epoch3", "samples")]
+    ("name", "inner"), [("checkpoint-500", "global_step500"), ("bert_epoch3", "logs")]
 )
 def test_a_directory_that_is_withheld_for_its_name_has_a_way_round(out, tmp_path, name, inner):
     (out / name / inner).mkdir(parents=True)
+    (out / name / "samples").mkdir()
     (out / name / "weights").write_bytes(DATA)
     (copy := tmp_path / "copy").mkdir()
     numbers = itertools.count()
 
     def add_file(_):
-        (out / name / inner / str(next(numbers))).touch()
+        (out / name / "samples" / str(next(numbers))).touch()
 
     message = errors(cp(out / name, copy, on_progress=add_file))[name]
     assert "its name" in message and "cp -r SRC/* DST" in message

@@ -14,6 +14,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
+from swarmcache.client.cp.checkpoint_names import names_one_checkpoint
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.source_changes import (
     GROWN,
@@ -27,7 +28,6 @@ from swarmcache.client.cp.tree.ledger import GROWING, Directory, Leaf, Ledger, w
 from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
 from swarmcache.client.files.source import lexists
 from swarmcache.core import finished_results, late_entries
-from swarmcache.core.checkpoint_names import names_one_checkpoint
 from swarmcache.core.late_entries import Change, Verdict, outermost
 
 OVERWRITTEN = "it was overwritten during the copy"

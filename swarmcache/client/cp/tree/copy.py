@@ -23,7 +23,7 @@ from swarmcache.client.cp.tree.changes import (
     withhold_unfinished,
 )
 from swarmcache.client.cp.tree.ledger import Ledger
-from swarmcache.client.cp.tree.listing import Entry, list_consistently, named_entries
+from swarmcache.client.cp.tree.listing import Entry, find_targets, list_consistently, named_entries
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
 from swarmcache.client.cp.tree.unfinished import mark_unfinished, unmark
@@ -54,7 +54,8 @@ class TreeCopy:
         self._ledger = Ledger(list(dict.fromkeys(pairs)), destination)  # of the current pass
         self._first_ledger = self._ledger
         self._passes = Passes()
-        self._entries: dict[bytes, Entry] = {}  # by real target, as are the next two
+        self._entries: dict[bytes, Entry] = {}  # by real target, as are the next three
+        self._targets: dict[bytes, os.stat_result] = {}  # for --update, as found at the start
         self._delivered: dict[bytes, os.stat_result] = {}  # the versions of the sources
         self._published: dict[bytes, Written] = {}
         self._staging = Staging()
@@ -75,6 +76,9 @@ class TreeCopy:
         run.abandoned = self._abandoned
 
         tops = named_entries(ledger.pairs, ledger.destination)
+        if run.update:  # before the listing, which a slow file server must not draw out
+            self._targets = find_targets(tops)
+
         yield from self._pass(tops)
         while self._passes.goes_on and self._await_saves():
             self._ledger = Ledger(ledger.pairs, ledger.destination)
@@ -142,12 +146,14 @@ class TreeCopy:
     def _stage(self, tops: list[Entry]) -> Generator[CopyOutcome, None, None]:
         """List and stage the sources, and take out what must not be published yet."""
         ledger, passes = self._ledger, self._passes
-        entries = list_consistently(tops)
+        entries = list_consistently(tops, self._targets)
         listed = {entry.paths.real_target: entry for entry in entries if not entry.is_gone}
         self._entries.update(listed)
         passes.begin(listed.keys())
 
-        stager = Stager(self._run, ledger, self._staging, passes.from_start, passes.owed)
+        stager = Stager(
+            self._run, ledger, self._staging, passes.from_start, passes.owed, self._targets
+        )
         yield from stager.stage([entry for entry in entries if not self._has_arrived(entry)])
 
         late = (listed[path] for path in listed.keys() - passes.from_start)
@@ -174,6 +180,7 @@ class TreeCopy:
         ledger = self._ledger
         for path, leaf in ledger.leaves.items():
             if leaf.unit.published:
+                self._targets.pop(path, None)
                 self._delivered[path] = leaf.written.source_status if leaf.written else leaf.status
                 if leaf.written:
                     self._published[path] = leaf.written
@@ -206,7 +213,7 @@ class TreeCopy:
                 yield CopyOutcome(source, target, notes=[message])
 
     def _register(self, file: Written, position: Position) -> CopyOutcome:
-        if self._run.register:
+        if self._run.register and file.digest:
             position.admit(file.outcome.size_bytes)
             offer_published(self._run, file)
         return file.outcome

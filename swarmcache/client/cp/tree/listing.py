@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import os
 from collections import defaultdict
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
@@ -13,14 +13,15 @@ from typing import NamedTuple
 from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
+from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
 from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
 from swarmcache.client.cp.target import real_place
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache, is_cache_dir
+from swarmcache.client.cp.updates import is_up_to_date, status_of
 from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
-from swarmcache.core.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
 
 INTO_ITSELF = "a directory cannot be copied into itself"
 CAPTURES_MAX = 1024  # the newest, in 4 MiB at most; another that changes costs a further pass
@@ -87,15 +88,32 @@ def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     return entry._replace(paths=paths._replace(real_target=real_target))
 
 
-def list_consistently(tops: list[Entry]) -> list[Entry]:
+def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
+    """The status of each existing target of the files among some entries, by its real path."""
+
+    def examine(entry: Entry) -> os.stat_result | None:
+        return status_of(entry.paths.target, follow=entry.parent is None)
+
+    walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))
+    files = [entry for entry in walked if not entry.is_directory]
+    found = zip(files, side_by_side(examine, files), strict=True)
+    return {entry.paths.real_target: status for entry, status in found if status}
+
+
+def list_consistently(tops: list[Entry], targets: Mapping[bytes, os.stat_result]) -> list[Entry]:
     """A listing that has all that was written before any of its files, and captures small ones.
 
     A walk takes time, so it can see a marker and overlook its data. A second walk adds that data.
+    A file that is up to date among the ``targets`` is not opened.
     """
     first = {entry.paths: entry for entry in list_entries(tops)}
     statuses = {paths: entry.status for paths, entry in first.items() if entry.status}
 
-    small = (paths for paths, status in statuses.items() if can_capture(status))
+    small = (
+        paths
+        for paths, status in statuses.items()
+        if can_capture(status) and not is_up_to_date(status, targets.get(paths.real_target))
+    )
     newest = heapq.nlargest(CAPTURES_MAX, small, key=lambda paths: statuses[paths].st_ctime_ns)
     captures = for_each(lambda paths: capture(paths.source, statuses[paths]), newest)
     for paths, captured in zip(newest, captures, strict=True):

@@ -13,7 +13,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Mapping, Set
 from contextlib import closing, suppress
 from functools import partial
 
@@ -36,9 +36,10 @@ from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
 from swarmcache.client.cp.tree.listing import Entry, Paths
+from swarmcache.client.cp.updates import is_up_to_date, status_of
 from swarmcache.client.files.source import is_directory, lexists
 from swarmcache.core.finished_results import parents
-from swarmcache.core.late_entries import File, is_within, may_copy
+from swarmcache.core.late_entries import Change, File, is_within, may_copy
 from swarmcache.errors import CopyFailed
 
 
@@ -47,16 +48,24 @@ class Stager:
 
     Methods yield the failures, and a note for each entry that needs no copy.
     ``from_start``: the real targets of the first pass. ``owed``: those that have yet to arrive.
+    ``targets``: for ``--update``, the status of those that exist.
     """
 
     def __init__(
-        self, run: Run, ledger: Ledger, staging: Staging, from_start: Set[bytes], owed: Set[bytes]
+        self,
+        run: Run,
+        ledger: Ledger,
+        staging: Staging,
+        from_start: Set[bytes],
+        owed: Set[bytes],
+        targets: Mapping[bytes, os.stat_result],
     ) -> None:
         self._run = run
         self._ledger = ledger
         self._staging = staging
         self._from_start = from_start
         self._owed = owed
+        self._targets = targets
         self._entered: dict[Paths, Directory] = {}
         self._cancelled: list[bytes] = []  # the real targets of leaves
         self._linked: set[bytes] = set()  # likewise, of those that are links to their targets
@@ -232,6 +241,20 @@ class Stager:
             return copy.stage_at(leaf.path)
         return copy.stage(leaf.path, self._staging.path_for)
 
+    def _skipped(self, leaf: Leaf) -> Written | None:
+        """The record of a file that ``--update`` skips. The later steps treat it as identical."""
+        there = self._targets.get(leaf.entry.paths.real_target)
+        if there is None or leaf.unit.is_directory or not is_up_to_date(leaf.status, there):
+            return None
+
+        # The job may have written the file between its listing and that of a marker for it.
+        present = status_of(leaf.source, follow=leaf.unit.is_named)
+        if change_of(leaf.source, leaf.status, present) not in (Change.NONE, Change.REMOVED):
+            return None
+
+        outcome = CopyOutcome(leaf.source, leaf.target, leaf.status.st_size)
+        return Written(outcome, leaf.target, b"", there, leaf.status, digest=None)
+
     def _stage_file(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
         number = next(self._run.file_numbers)
@@ -239,7 +262,7 @@ class Stager:
 
         position.admit(leaf.status.st_size)
         copy = new_copy(follow=unit.is_named, accepts=partial(self._accepts, leaf))
-        written = self._write(leaf, copy)
+        written = self._skipped(leaf) or self._write(leaf, copy)
         if copy.source_moved_on and leaf.entry.capture:
             copy = new_copy(follow=unit.is_named, capture=leaf.entry.capture)
             written = self._write(leaf, copy)

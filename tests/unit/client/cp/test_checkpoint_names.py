@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.core.checkpoint_names import Contents, Meaning, meaning_of
+from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of
 
 NOTHING, DATA, ONE = Meaning
 
