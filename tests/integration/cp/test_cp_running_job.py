@@ -26,7 +26,7 @@ from tests.integration.cp.test_cp_checkpoints import (
 from tests.support.running_job import sync_beside_job
 
 FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:120").split(":"))
-QUICK_SEEDS = 12
+QUICK_SEEDS = 6
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed >= QUICK_SEEDS else [])
     for seed in range(FIRST_SEED, END_SEED)
