@@ -20,6 +20,7 @@ from swarmcache.config import Config
 from swarmcache.core.node.events import NodeEvent
 from swarmcache.core.node.state import NodeState
 from swarmcache.core.site_list.path_state import Confirmation
+from swarmcache.core.size_classes import SIZE_CLASSES
 from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
 from swarmcache.daemon.local.call_holds import CallHolds
@@ -62,7 +63,8 @@ class Threads:
         limits = (THREADS_PER_OWNER, THREADS_PER_PLACE)
         self.read = BulkheadPool("read", *limits)  # leased ranges of source files
         self.examine = BulkheadPool("examine", *limits)  # file descriptors of clients
-        self.copy = BulkheadPool("copy", 1, 1)  # replicas for ``cp``, one per user at a time
+        # Replicas for ``cp``: one per user and size class at a time.
+        self.copy = BulkheadPool("copy", SIZE_CLASSES, 1)
         # Per user and per directory. Each unpacking thread keeps a file worker busy.
         per_directory = max(worker_count(), 2)
         self.directories = BulkheadPool("directories", 4 * per_directory, per_directory)

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from swarmcache.core.directories.grants import TICK_S
 
-# At a time on one node, which bounds the snapshots that its daemon receives for one user.
-SCANS_PER_USER_MAX = 4
+# The snapshots that a daemon receives from one user's scans at a time. The scans themselves need no
+# such limit, which would make a small one wait for large ones.
+SNAPSHOTS_RECEIVED_PER_USER_MAX = 4
 # A request gives up on a directory that has changed after so many scans.
 SCANS_PER_REQUEST_MAX = 5
 # Operations that a client keeps in flight. On a local disk more threads only contend for the GIL.

@@ -15,7 +15,7 @@ import math
 import socket
 import struct
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -56,12 +56,14 @@ class _Pending:
 
     ``segment``: the encoded segment if the task is a ``ReadPack``, whose end ``Grants`` decides.
     ``place``: that of its pack in the inbox. Without a reply it stays taken until ``close``.
+    ``receivers``: limits how many such replies are received at once.
     """
 
     payload_max_bytes: int
     ended: asyncio.Future[Exception | None]
     segment: bytes | None = None
     place: Place | None = None
+    receivers: asyncio.Semaphore | None = None
     result: tuple[Reply, memoryview] | None = None
 
     def end(self, error: Exception | None) -> None:
@@ -157,12 +159,20 @@ class Channel:
         return next(self._numbers)
 
     async def run(
-        self, task: Task, payload: bytes = b"", reply_max_bytes: int = 0
+        self,
+        task: Task,
+        payload: bytes = b"",
+        reply_max_bytes: int = 0,
+        receivers: asyncio.Semaphore | None = None,
     ) -> tuple[Reply, memoryview]:
-        """Have the client carry out a task. Raises SourceChanged, SourceFailed."""
+        """Have the client carry out a task. Raises SourceChanged, SourceFailed.
+
+        ``receivers`` is held while the reply is received.
+        """
         if self._ended:
             raise client_left()
         pending = self._pending[task.task] = _Pending(reply_max_bytes, self._loop.create_future())
+        pending.receivers = receivers
         self._send(task, payload)
         return await _result(pending)
 
@@ -250,11 +260,12 @@ class Channel:
         if payload_bytes > pending.payload_max_bytes:
             raise BadMessage("the client sent more data than was requested")
         allocate = private_buffer if pending.segment is None else own_buffer
-        payload = allocate(payload_bytes)
-        for start in range(0, payload_bytes, RECEIVE_BYTES):
-            await self._fill(payload[start : start + RECEIVE_BYTES])
-            self._submit(grants.ClientHeard())
-            await asyncio.sleep(0)
+        async with pending.receivers or nullcontext():
+            payload = allocate(payload_bytes)
+            for start in range(0, payload_bytes, RECEIVE_BYTES):
+                await self._fill(payload[start : start + RECEIVE_BYTES])
+                self._submit(grants.ClientHeard())
+                await asyncio.sleep(0)
 
         pending.result = reply, payload
         self._submit(grants.ClientReplied(reply.task))

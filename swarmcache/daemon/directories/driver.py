@@ -10,7 +10,7 @@ import logging
 import os
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -24,13 +24,15 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal, Phase
-from swarmcache.core.directories.scan_limits import SCANS_PER_USER_MAX
+from swarmcache.core.directories.revision import Revised
+from swarmcache.core.directories.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
 from swarmcache.core.directories.snapshot import (
     SNAPSHOT_MAX_BYTES,
     DirectorySource,
     Snapshot,
     encode_segment,
 )
+from swarmcache.core.size_classes import size_class
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.directories.channel import Channel
@@ -60,9 +62,9 @@ from swarmcache.storage.directories.store import Build, FinishedCopy
 
 log = logging.getLogger(__name__)
 
-# Concurrent builds; each has its snapshot in memory.
-# A job often has a venv, its base Python and a dataset.
-BUILDS_PER_USER_MAX = 3
+# One user's concurrent builds of directories in one size class. Each has its snapshot and some
+# packs in memory. A job often has a venv, its base Python and a dataset.
+BUILDS_PER_CLASS_MAX = 3
 
 Result = TypeVar("Result")
 
@@ -70,8 +72,8 @@ Result = TypeVar("Result")
 class Directories:
     """What the directory requests of one daemon share.
 
-    ``copies`` has a lock for each uid and root. ``scans`` and ``builds`` limit how many of these
-    each uid runs at once.
+    ``copies`` has a lock for each uid and root. The semaphores bound a user's memory:
+    ``receivers`` of scans by uid, and ``loads`` of snapshots and ``builds`` by uid and size class.
     """
 
     def __init__(
@@ -87,11 +89,12 @@ class Directories:
         self.pack_groups = pack_groups
         self.budget = PackBudget()
         self.copies: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
-        self.scans = _per_user(SCANS_PER_USER_MAX)
-        self.builds = _per_user(BUILDS_PER_USER_MAX)
+        self.receivers = _semaphores(SNAPSHOTS_RECEIVED_PER_USER_MAX)
+        self.loads = _semaphores(BUILDS_PER_CLASS_MAX)
+        self.builds = _semaphores(BUILDS_PER_CLASS_MAX)
 
 
-def _per_user(count: int) -> dict[int, asyncio.Semaphore]:
+def _semaphores(count: int) -> dict[Hashable, asyncio.Semaphore]:
     return defaultdict(lambda: asyncio.Semaphore(count))
 
 
@@ -281,23 +284,23 @@ class RequestDriver:
 
     async def _scan(self, effect: ev.ScanSource) -> ev.SnapshotFound:
         """Have the client scan the source directory."""
-        async with self._shared.scans[self._user.uid]:
-            began_s, client = now_s(), self._client
-            task = Scan(
-                client.next_task(),
-                client.threads,
-                effect.use_slot,
-                effect.careful,
-                sorted(LOCAL_FILE_SYSTEMS),
-                shared=not self._source.home,
-                stable_inodes=self._subject.stable_inodes,
-                unneeded=list(self._source.unneeded),
-            )
-            self._submit(ev.ScanBegun())
-            _, data = await client.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES)
-            if not data:
-                raise BadMessage("the client sent an empty snapshot")
-            return await self._in_thread(_found, data, began_s)
+        began_s, client = now_s(), self._client
+        task = Scan(
+            client.next_task(),
+            client.threads,
+            effect.use_slot,
+            effect.careful,
+            sorted(LOCAL_FILE_SYSTEMS),
+            shared=not self._source.home,
+            stable_inodes=self._subject.stable_inodes,
+            unneeded=list(self._source.unneeded),
+        )
+        self._submit(ev.ScanBegun())
+        receivers = self._shared.receivers[self._user.uid]
+        _, data = await client.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES, receivers=receivers)
+        if not data:
+            raise BadMessage("the client sent an empty snapshot")
+        return await self._in_thread(_found, data, began_s)
 
     def _hold_snapshot(self, scanned: ev.Scanned) -> FileVersion:
         """Hold a snapshot's replica until ``Release``, and return its version.
@@ -319,20 +322,39 @@ class RequestDriver:
         return ev.SnapshotPublished(named)
 
     async def _load(self, effect: ev.LoadSnapshot) -> ev.SnapshotLoaded:
-        """Fetch the snapshot if necessary, decode it, and look for site copies with its files."""
-        scanned, for_copy = effect.scanned, self.machine.goal.copy
-        if for_copy:
-            await self._held.enter_async_context(self._shared.builds[self._user.uid])
-        version, server = self._hold_snapshot(scanned), self._subject.file_server
-        data = scanned.data or await self._shared.snapshots.get(
-            version, server, self._user.name, is_counted=self._subject.is_counted
-        )
-        revised = await self._in_thread(effect.revision.apply, data, scanned.digest)
-        if not for_copy:
-            self._listing = data
-        elif self._subject.credentials is not None:
+        """Load the snapshot. For a copy, also look for site copies with its files."""
+        if not self.machine.goal.copy:
+            revised = await self._decode(effect)
+            self._listing = revised.scanned.data
+            return ev.SnapshotLoaded(revised, needs_permit=False)
+
+        revised = await self._decode_for_build(effect)
+        if self._subject.credentials is not None:
             self._permit = await self._search_site_copies(revised.snapshot)
         return ev.SnapshotLoaded(revised, needs_permit=self._permit is not None)
+
+    async def _decode_for_build(self, effect: ev.LoadSnapshot) -> Revised:
+        """Decode the snapshot, and wait until the user may build another directory of its size."""
+        revised = await self._decode(effect)
+        size = size_class(revised.snapshot.size_bytes, revised.snapshot.entry_count)
+        builds = self._shared.builds[self._user.uid, size]
+        if not builds.locked():
+            await self._held.enter_async_context(builds)
+            return revised
+
+        del revised  # any number of requests may wait, so they must not keep it in memory
+        await self._held.enter_async_context(builds)
+        return await self._decode(effect)
+
+    async def _decode(self, effect: ev.LoadSnapshot) -> Revised:
+        """Fetch the snapshot if necessary, and decode it."""
+        scanned, server = effect.scanned, self._subject.file_server
+        version = self._hold_snapshot(scanned)
+        async with self._shared.loads[self._user.uid, size_class(scanned.size_bytes)]:
+            data = scanned.data or await self._shared.snapshots.get(
+                version, server, self._user.name, is_counted=self._subject.is_counted
+            )
+            return await self._in_thread(effect.revision.apply, data, scanned.digest)
 
     # --- the permit -----------------------------------------------------------------------------
 

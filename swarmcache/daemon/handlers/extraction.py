@@ -18,7 +18,7 @@ from msgspec import UNSET
 
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.ipc import LocalConnection
-from swarmcache.errors import LocalError, UsageError
+from swarmcache.errors import LocalError, NoSpace, UsageError
 from swarmcache.protocol.local import (
     CommitExtraction,
     ExtractionAt,
@@ -34,7 +34,7 @@ Result = TypeVar("Result")
 _Key = tuple[int, bytes]  # a uid and the name of an archive
 
 
-@dataclass
+@dataclass(eq=False)
 class _Session:
     """A directory that a client is filling."""
 
@@ -54,8 +54,9 @@ class ExtractionHandler:
         self._extractions = Extractions(context.cache.trees)
         self._sessions: dict[LocalConnection, _Session] = {}
         self._awaited: dict[_Key, _Session] = {}  # the session for which other clients wait
+        self._ending: list[_Session] = []  # their directories may still take room
         self._locks: WeakValueDictionary[_Key, asyncio.Lock] = WeakValueDictionary()
-        self._user_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._call_locks: WeakValueDictionary[LocalConnection, asyncio.Lock] = WeakValueDictionary()
 
     async def open(
         self, connection: LocalConnection, request: OpenExtraction, _: list[int]
@@ -85,7 +86,7 @@ class ExtractionHandler:
     ) -> ExtractionAt:
         """Create the directory and its session, which ends if the client disconnects."""
         arguments = (connection.user, request.name, request.size_bytes, 1, request.source or b"")
-        build = await self._run(connection, self._extractions.begin, *arguments)
+        build = await self._reserve(connection, self._extractions.begin, *arguments)
         session = _Session(connection, key, build, request.size_bytes)
         self._sessions[connection] = self._awaited[key] = session
         if connection.is_open:
@@ -120,7 +121,7 @@ class ExtractionHandler:
         session = self._session(connection)
         more_bytes = max(0, request.size_bytes - session.size_bytes)
         more_inodes = max(0, request.inodes - session.inodes)
-        await self._run(connection, session.build.grow, more_bytes, more_inodes)
+        await self._reserve(connection, session.build.grow, more_bytes, more_inodes)
         session.size_bytes += more_bytes
         session.inodes += more_inodes
         return [ExtractionAt(session.build.path)]
@@ -148,20 +149,40 @@ class ExtractionHandler:
     async def _end(self, connection: LocalConnection) -> None:
         """Remove the directory unless it is committed, and let the next client in."""
         if (session := self._sessions.pop(connection, None)) is not None:
+            self._ending.append(session)
             try:
                 with suppress(LocalError):  # what is left is removed at the next start
                     await self._run(connection, session.build.abort)
             finally:
                 if self._awaited.get(session.key) is session:
                     del self._awaited[session.key]
+                self._ending.remove(session)
                 session.ended.set()
+
+    async def _reserve(
+        self, connection: LocalConnection, function: Callable[..., Result], *args: object
+    ) -> Result:
+        """``_run`` for a call that needs room, which the removal of an abandoned one may free."""
+        uid = connection.user.uid
+        ending = [session for session in self._ending if session.connection.user.uid == uid]
+        try:
+            return await self._run(connection, function, *args)
+        except NoSpace:
+            if not ending:
+                raise
+
+        for session in ending:
+            await session.ended.wait()
+        return await self._run(connection, function, *args)
 
     async def _run(
         self, connection: LocalConnection, function: Callable[..., Result], *args: object
     ) -> Result:
-        """Call the store, one call per user at a time and in order.
+        """Call the store, one call of a client at a time, so that an abort follows the others.
 
-        So an abort follows the call in progress, and a user's large removals take only one thread.
+        A commit or removal of a large tree takes long. So the calls run in the user's own threads,
+        where they delay neither other users nor that user's other extractions.
         """
-        async with self._user_locks.setdefault(connection.user.uid, asyncio.Lock()):
-            return await self._context.on_disk(function, *args)
+        async with self._call_locks.setdefault(connection, asyncio.Lock()):
+            threads = self._context.threads.directories
+            return await threads.run(connection.user.uid, connection, function, *args)

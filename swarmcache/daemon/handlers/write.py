@@ -43,6 +43,7 @@ from swarmcache.core.node.events import (
 )
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.core.node.writes import PIECE_S
+from swarmcache.core.size_classes import size_class
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, Credentials, acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -88,6 +89,10 @@ class Offer:
     copy: ClientFile
     digest: Digest
 
+    @property
+    def size_class(self) -> int:
+        return size_class(self.version.size_bytes)
+
 
 class WriteHandler:
     """Handles ``WriteSlot``, ``SlotHeard`` and ``OfferReplica``."""
@@ -98,7 +103,8 @@ class WriteHandler:
         self._submit = context.submit
         self._transfers = transfers
         self._slots: dict[LocalConnection, int] = {}  # request numbers
-        self._waits: defaultdict[int, Waits] = defaultdict(Waits)  # by uid
+        # One for each thread of ``threads.copy``: by uid and size class.
+        self._waits: defaultdict[tuple[int, int], Waits] = defaultdict(Waits)
 
     # --- slots ----------------------------------------------------------------------------------
 
@@ -194,12 +200,13 @@ class WriteHandler:
         """Create the replica if the state machine agrees. Raises LocalError."""
         threads, cache = self._context.threads, self._cache
         version_id, uid = offer.version.version_id, offer.user.uid
+        in_copy_thread = partial(threads.copy.run, uid, offer.size_class)
         if await threads.examine.run(uid, None, cache.lookup, offer.version, offer.user):
-            if await threads.copy.run(uid, None, is_replica, cache, version_id, offer.digest):
+            if await in_copy_thread(is_replica, cache, version_id, offer.digest):
                 return
             # The replica is of earlier content that has the same version id.
             self._submit(ReplicaDropped(version_id))
-            await threads.copy.run(uid, None, cache.drop, version_id)
+            await in_copy_thread(cache.drop, version_id)
 
         failure: asyncio.Future[str] = asyncio.Future()  # the reason, or "" on success
 
@@ -234,13 +241,13 @@ class WriteHandler:
         version, user = offer.version, offer.user
         version_id = version.version_id
         chunk_size_bytes = self._context.chunk_size_bytes(version.size_bytes)
-        waits = self._waits[user.uid]
+        waits = self._waits[user.uid, offer.size_class]
         copy = ReplicaCopy(self._cache, version, chunk_size_bytes, offer.digest, [user], waits)
 
         def make(file: SharedFile, copied: SharedFile) -> None:
             copy.make(file.fd, copied.fd, offer.file.client)
 
-        submit = partial(self._context.threads.copy.submit, user.uid, None)
+        submit = partial(self._context.threads.copy.submit, user.uid, offer.size_class)
         making = _keeping_open(submit, make, offer.file, offer.copy)
         try:
             with (

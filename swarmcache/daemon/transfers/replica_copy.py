@@ -28,9 +28,9 @@ from swarmcache.storage.downloads.partial import READ_SIZE_BYTES, digest_range
 
 
 class Waits:
-    """Times the blocking calls on one user's files, of which one runs at a time.
+    """Times the blocking calls on one user's files of one size class. One runs at a time.
 
-    ``done_bytes``: the work on all of that user's replicas, which queue for one thread.
+    ``done_bytes``: the work on all of those replicas, which queue for one thread.
     """
 
     def __init__(self) -> None:
