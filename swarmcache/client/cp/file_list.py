@@ -75,6 +75,7 @@ class ListCopy:
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""
             copy.outcome.note(LINKED)
+            return copy.outcome
 
         self._outcomes[target] = copy.outcome
         if not copy.outcome.error:

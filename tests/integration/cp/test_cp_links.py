@@ -205,3 +205,13 @@ def test_what_is_readable_after_the_system_cp_is_the_same_after_ours(tmp_path, s
 
     assert readable(ours).keys() == expected.keys()
     assert readable(theirs).items() <= readable(ours).items()
+
+
+@pytest.mark.parametrize("copy", [cp, cp_list])
+def test_a_link_that_is_left_alone_does_not_take_the_place_of_a_result(tmp_path, copy):
+    build(tmp_path, {"work/best": "../project/best", "project/best": "result"})
+    (tmp_path / "project/result").write_text("earlier")
+
+    outcomes = copy(tmp_path / "work/best", tmp_path / "work/result", tmp_path / "project")
+
+    assert (errors(outcomes), (tmp_path / "project/best").read_text()) == ({}, "result")

@@ -147,7 +147,11 @@ class TreeCopy:
         """List and stage the sources, and take out what must not be published yet."""
         ledger, passes = self._ledger, self._passes
         entries = list_consistently(tops, self._targets)
-        listed = {entry.paths.real_target: entry for entry in entries if not entry.is_gone}
+        listed = {
+            entry.paths.real_target: entry
+            for entry in entries
+            if not (entry.is_gone or entry.skip_note)
+        }
         self._entries.update(listed)
         passes.begin(listed.keys())
 

@@ -74,13 +74,15 @@ def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
     source, target = pair
     paths = Paths(source, target, real_path_of(source), real_path_of(target))
     entry = Entry(paths, None, is_directory(source))
+
+    is_at_target = paths.real_source == paths.real_target and os.path.exists(source)
+    if is_at_target and is_other_link(source, target):
+        return entry._replace(skip_note=LINKED)
     if not entry.is_directory:
         return entry
 
     if is_cache(paths.real_source):
         return entry._replace(skip_note=LEFT_OUT)
-    if paths.real_source == paths.real_target and is_other_link(source, target):
-        return entry._replace(skip_note=LINKED)
     if os.path.commonpath([paths.real_target, paths.real_source]) == paths.real_source:
         return entry._replace(error=INTO_ITSELF)
 
