@@ -215,3 +215,36 @@ def test_a_link_that_is_left_alone_does_not_take_the_place_of_a_result(tmp_path,
     outcomes = copy(tmp_path / "work/best", tmp_path / "work/result", tmp_path / "project")
 
     assert (errors(outcomes), (tmp_path / "project/best").read_text()) == ({}, "result")
+
+
+def test_a_link_to_another_name_of_the_destination_replaces_nothing(tmp_path):
+    file = build(tmp_path, {"work/input": "{top}/second_name"})
+    os.link(file, tmp_path / "second_name")  # as a bind mount would show it
+
+    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {}
+    assert not file.is_symlink()
+
+
+def test_a_relative_link_is_followed_from_its_source_too(tmp_path):
+    file = build(tmp_path, {})
+    (deeper := tmp_path / "work/deeper").mkdir()
+    (deeper / "input").symlink_to("../../project/input")
+
+    assert errors(cp(f"{deeper}/.", tmp_path / "project")) == {}
+    assert file.read_text() == INPUT
+
+
+def test_a_link_replaces_a_file_that_it_does_not_lead_to(tmp_path):
+    file = build(tmp_path, {"work/input": "result"})
+
+    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {}
+    assert os.readlink(file) == "result"
+
+
+def test_a_relative_link_is_followed_from_its_destination_too(tmp_path):
+    file = build(tmp_path, {})
+    (deeper := tmp_path / "work/deeper").mkdir()
+    (deeper / "input").symlink_to("../project/input")
+
+    assert errors(cp(f"{deeper}/.", tmp_path / "project")) == {}
+    assert file.read_text() == INPUT

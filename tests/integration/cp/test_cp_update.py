@@ -139,3 +139,13 @@ def test_a_marker_is_not_ahead_of_a_log_that_was_listed_as_up_to_date(out, synce
 
     assert errors(cp(f"{out}/.", synced, update=True)) == {}
     assert visible(synced) == visible(out)
+
+
+def test_only_a_regular_file_is_up_to_date_and_only_with_another(tmp_path):
+    (tmp_path / "file").write_text("four")
+    (tmp_path / "link").symlink_to("four")
+    for path in tmp_path.iterdir():
+        os.utime(path, (1, 1), follow_symlinks=False)
+    file, link = (tmp_path / "file").lstat(), (tmp_path / "link").lstat()
+
+    assert not any(is_up_to_date(*pair) for pair in [(file, None), (file, link), (link, file)])

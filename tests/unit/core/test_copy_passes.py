@@ -118,3 +118,9 @@ def test_each_save_that_a_further_pass_leaves_incomplete_is_reported():
     run(passes, saves={LATE, b"/whole"}, incomplete={A, LATE}, published={LATE, b"/whole"})
 
     assert passes.fates() == dict.fromkeys([A, B, LATE], Fate.AS_LISTED)
+
+
+def test_each_owed_entry_that_a_further_pass_finds_removed_is_no_error():
+    passes = run(run(Passes(), unfinished={A, B}), removed={A, B})
+
+    assert passes.fates() == {A: Fate.REMOVED, B: Fate.REMOVED}
