@@ -40,9 +40,11 @@ from pathlib import Path
 
 from swarmcache.base.clock import boot_id
 from swarmcache.base.ids import CopyId, VersionId
+from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
 from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import is_of_a_directory
+from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.fs.disk_calls import SharedFile, Stamp, disk_errors
 from swarmcache.fs.disk_gate import DiskGate
@@ -174,12 +176,22 @@ class CacheDir:
             )
 
     def _resume_checks(self) -> None:
-        """Resume the interrupted checks of the copies that a pin or a directory keeps."""
-        in_directories = {key for copy in self.registry.all() for key in held_replicas(copy.record)}
+        """Resume the interrupted checks of the copies that a pin or a directory keeps.
+
+        A check removes the users' links until it ends. The users who keep the copy get them back.
+        """
+        held = [(copy.record, set(held_replicas(copy.record))) for copy in self.registry.all()]
         for partial in self.partials.listed():
-            version_id = partial.version.version_id
-            if version_id in in_directories or self.index.pinned_by(version_id):
-                self.store.report_damaged(Damaged(partial.version, partial.chunk_size_bytes))
+            version = partial.version
+            pins = self.index.pinned_by(version.version_id)
+            records = [record for record, ids in held if version.version_id in ids]
+            if not (pins or records):
+                continue
+
+            users = [User(uid, user_name(uid)) for uid in pins if uid < OWNER_MIN]
+            if not is_of_a_directory(version):  # a snapshot has no links, nor has a staged copy
+                users += [record.user for record in records if not record.staged]
+            self.store.report_damaged(Damaged(version, partial.chunk_size_bytes, tuple(users)))
 
     def close(self) -> None:
         """Close the directory, keeping its content. Open chunk sources stay valid."""

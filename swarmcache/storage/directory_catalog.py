@@ -126,6 +126,19 @@ class Selected:
                 ]
             yield SmallFiles(index, record.packs[index], files)
 
+    def unlisted_bytes(self) -> int:
+        """The most that the small files of an unfinished copy take beyond those in ``pages``.
+
+        After a restart, its record does not say which files the build had written.
+        """
+        record = self.record
+        if record.is_finished or self.cached.busy:
+            return 0
+
+        sizes = record.pack_sizes
+        listed_bytes = sum(sizes[index] for index in sizes if index in record.checksums)
+        return min(sum(sizes.values()), record.stored_bytes) - listed_bytes
+
     def _is_small(self, entry: Entry) -> bool:
         """Whether an entry is a selected file that the copy stores itself, not as a replica."""
         own = entry.packed or (entry.large and self.record.is_writable(entry.name))

@@ -66,6 +66,7 @@ class Server:
         *arguments: str | Path,
         command: Sequence[str | Path] = COMMAND,
         held: socket.socket | None = None,
+        forked: bool = False,
     ) -> None:
         self._log = log
         fds = () if held is None else (held.fileno(),)
@@ -74,7 +75,7 @@ class Server:
             command = ["/bin/bash", "-c", passing, "bash", *command]
         log.write_bytes(b"")
         with open(log, "ab") as stderr:
-            if command is COMMAND:
+            if forked or command is COMMAND:
                 null = subprocess.DEVNULL
                 self.process = Forked(
                     [*command, *arguments], stdin=null, stdout=null, stderr=stderr, env={}
@@ -121,6 +122,7 @@ class LocalNode(Server):
         cache_dir: Path | None,
         command: Sequence[str | Path],
         held: socket.socket | None,
+        forked: bool = False,
     ) -> None:
         config = directory / f"config-{name}.toml"
         config.write_text(settings)
@@ -141,6 +143,7 @@ class LocalNode(Server):
             self.socket,
             command=command,
             held=held,
+            forked=forked,
         )
 
     def run(
@@ -246,15 +249,17 @@ class LocalDaemons:
         cache_dir: Path | None = None,
         command: Sequence[str | Path] = COMMAND,
         held: socket.socket | None = None,
+        *,
+        forked: bool = False,
     ) -> LocalNode:
         """Start a daemon and wait until it is connected to the tracker, if there is one.
 
         ``settings``: in TOML. ``command``: the program to run in place of ``swarmcache``. ``held``:
-        from ``hold_socket``.
+        from ``hold_socket``. ``forked``: the fork server can run ``command``.
         """
         # Nothing listens on port 1, so the tracker appears to be down.
         tracker = self.tracker.address if self.tracker is not None else "127.0.0.1:1"
-        node = LocalNode(self._directory, name, tracker, settings, cache_dir, command, held)
+        node = LocalNode(self._directory, name, tracker, settings, cache_dir, command, held, forked)
         self._stack.callback(node.kill)
         if self.tracker is not None:
             node.wait_for_tracker()

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from msgspec import UNSET, structs
 
 from swarmcache.base.ids import VersionId
+from swarmcache.base.units import rounded_size
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.stored.interface import POSTPONED, Outcomes, pinned_by, user_names
 from swarmcache.protocol.local import CachedFile, Outcome
@@ -141,7 +142,9 @@ class StoredDirectory:
             note = "" if intact else CORRUPT if record.digest else CHANGED
             yield [Outcome(path, intact, note, size, int(not intact)) for path, size in page.files]
 
-    async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+    async def describe(
+        self, *, with_users: bool, whole: bool
+    ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
         """Yield the lines of ``ls``: one for a ``whole`` directory, or else one per small file."""
         selected, record, now_s = self.selected, self.selected.record, time.time()
         line = CachedFile(
@@ -168,6 +171,11 @@ class StoredDirectory:
         async for page in self._small_files():
             line.replicas_elsewhere = await self._holders(page.pack_id)
             yield [_file(line, page, *file) for file in page.files]
+
+        if not selected.part and (unlisted_bytes := selected.unlisted_bytes()) > 0:
+            note = f"an unfinished directory takes up to {rounded_size(unlisted_bytes)}"
+            note += " ('swarmcache rm' frees it)"
+            yield [Outcome(selected.path, True, note, unlisted_bytes)]
 
     async def _holders(self, version_id: VersionId) -> int | None:
         """How many other nodes have a snapshot or pack; None if the tracker is unavailable."""

@@ -54,7 +54,9 @@ class Page(Protocol):
     @property
     def items(self) -> Sequence[Stored]: ...
 
-    def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+    def describe(
+        self, *, with_users: bool, whole: bool
+    ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
         """The lines of ``ls``. ``whole``: one for a directory, not one for each of its files."""
 
 

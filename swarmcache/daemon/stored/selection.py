@@ -74,6 +74,10 @@ class Selection:
 
         for selected in self._selected:
             pins = self._pins.get(selected.record.directory_id, set())
+            # Its guests include a large file that was checked after its request was cancelled.
+            for version_id in list(selected.record.guests):
+                self._pins.setdefault(version_id, set()).update(pins)
+
             for path, large in selected.large_files().items():
                 self._pins.setdefault(large.version_id, set()).update(pins)
                 if not (is_within(path, self._path) or is_within(large.copy, self._path)):

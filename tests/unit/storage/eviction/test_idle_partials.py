@@ -145,4 +145,7 @@ def test_the_check_of_a_pinned_copy_resumes_after_a_restart(root):
         leave(cache, 1)
 
     with closing(open_cache(root)) as cache:
-        assert list(cache.take_damaged()) == [pinned.version_id]
+        damaged = cache.take_damaged()
+
+    assert list(damaged) == [pinned.version_id]
+    assert [user.uid for user in damaged[pinned.version_id].users] == [ME.uid], "who gets a link"

@@ -1,0 +1,84 @@
+"""What a user finds after the ``get`` of a directory was interrupted in a large file."""
+
+import os
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from testbed.box import wait_until
+from testbed.fork_server import Forked
+from tests.integration.directories.test_directories import contents, put
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.tight_disk import TightDisk
+
+pytestmark = pytest.mark.slow
+
+
+class Site:
+    """A daemon, and a directory with a small and a large file."""
+
+    def __init__(self, directory, daemons):
+        self.source, self.disk, self._daemons = directory / "model", TightDisk(directory), daemons
+        put(self.source / "config", 512 << 10)
+        put(self.source / "weights", 2 << 20)
+
+        self.disk.fill(0)
+        daemons.start_tracker()
+        self.start_daemon()
+
+    def start_daemon(self):
+        settings = f'[file_servers.nfs]\npaths = ["{self.source}"]\n'
+        disk = self.disk
+        self.node = self._daemons.start_daemon(
+            "a", settings, disk.cache_dir, disk.command, forked=True
+        )
+
+    @contextmanager
+    def cancelled_in(self, file):
+        """Cancel a ``get`` while the daemon reads a file. That read ends after the block."""
+        command = [*COMMAND, "get", f"--socket={self.node.socket}", self.source]
+        with self.disk.gate(file) as is_reached:
+            with Forked(command, stdout=subprocess.DEVNULL, env={}) as get:
+                try:
+                    wait_until(is_reached, PATIENCE_S, "a read")
+                finally:
+                    get.kill()
+            yield
+
+
+@pytest.fixture
+def site(root):
+    with LocalDaemons(root.parent) as daemons:
+        yield Site(root.parent, daemons)
+
+
+def test_ls_names_an_unfinished_directory_after_a_restart(site):
+    with site.cancelled_in(site.source / "weights"):
+        site.node.kill()
+    site.start_daemon()
+
+    said = site.node.run("ls").stderr.decode()
+    assert f"'{site.source}': an unfinished directory takes up to 512.0 KiB" in said
+
+    assert site.node.run("rm", site.source).returncode == 0
+    assert not site.node.run("ls").stderr
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_a_pinned_directory_is_whole_and_pinned_after_a_cancelled_check(site, crashes):
+    copy = Path(os.fsdecode(*site.node.get(site.source)))
+    assert site.node.run("pin", site.source).returncode == 0
+    (copy / "weights").chmod(0o444)
+
+    with site.cancelled_in(copy / "weights"):
+        if crashes:
+            site.node.kill()
+    if crashes:
+        site.start_daemon()
+
+    wait_until((copy / "weights").exists, PATIENCE_S, "the end of the check")
+    assert contents(copy) == contents(site.source)
+    pins = {Path(row["path"]).name: row["pinned_by"] for row in site.node.listed()}
+    assert pins["weights"]
