@@ -1,0 +1,495 @@
+"""The rules of the disk, on a real daemon whose cache holds a fraction of what its users want.
+
+Seeded users get files, lists and directories, cancel, pin, hold, remove and copy, while the daemon
+restarts and another program fills the disk. The model knows only what is protected from eviction:
+
+1. Each path that a call returns exists when the call ends, and has the content of its source.
+2. A call does not fall back if its files fit beside the protected copies.
+3. Pinned and held copies exist, and ``ls`` shows the pins.
+4. Once the node is quiet, the cache is within its limits, or has only protected copies.
+   ``max_age`` leaves only the pinned ones.
+5. ``ls`` accounts for the space that the cache takes.
+6. A job that is submitted again reads no chunk twice, and checks none unless the daemon restarted.
+
+``DISK_SEEDS=100:400`` selects other seeds.
+"""
+
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.client.connection import cache_client
+from swarmcache.protocol.local import CachedFile, Ls
+from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from testbed.box import wait_until
+from testbed.fork_server import Forked
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.swarm_helpers import random_bytes
+from tests.support.tight_disk import CAPACITY_BYTES, TightDisk
+from tests.support.users import ANN, BEN
+
+pytestmark = pytest.mark.slow
+
+SEEDS = range(*map(int, os.environ.get("DISK_SEEDS", "0:12").split(":")))
+STEPS = 8
+# All sizes are whole units, and each limit leaves half a unit more for the cache's overhead. A unit
+# is too large for a pack, and a quarter of it is not.
+UNIT_BYTES = 1280 << 10
+SOURCES = {
+    "a": 1, "b": 1, "c": 2, "d": 2, "e": 3,
+    "model/0": 1, "model/1": 2,
+    "data/shard": 1, **{f"data/small/{name}": 0.25 for name in "abcd"},
+}  # fmt: skip
+MIN_FREE_BYTES = 10 << 20
+
+
+@pytest.fixture(scope="module")
+def sources():
+    """The top of ``SOURCES``, which every user can read."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="swarmcache-test-") as top:
+        os.chmod(top, 0o755)
+        for name, units in SOURCES.items():
+            path = Path(top, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(random_bytes(int(units * UNIT_BYTES)))
+            os.utime(path, (1e9, 1e9))
+        yield Path(top)
+
+
+def files_of(*paths):
+    return [file for path in paths for file in sorted([path, *path.rglob("*")]) if file.is_file()]
+
+
+def path_of(row):
+    return Path(os.fsdecode(row.path))
+
+
+def is_large(file):
+    return file.stat().st_size >= UNIT_BYTES
+
+
+def stored(user, *paths):
+    """What the cache stores for a user's paths. Only large files are surely shared."""
+    return {(file, "all" if is_large(file) else user) for file in files_of(*paths)}
+
+
+def units_of(stored_files):
+    return sum(file.stat().st_size for file, _ in stored_files) / UNIT_BYTES
+
+
+def require_same(copy, source):
+    for file in files_of(source):
+        found = copy / file.relative_to(source)
+        assert found.exists(), f"{found} does not exist"
+        is_same = found.read_bytes() == file.read_bytes()
+        assert is_same, f"{found} differs from its source"
+
+
+def eventually(difference):
+    """Wait until ``difference`` returns nothing."""
+    end_s = time.monotonic() + PATIENCE_S
+    while found := difference():
+        assert time.monotonic() < end_s, found
+        time.sleep(0.03)
+
+
+class Get:
+    """A running ``swarmcache get``. ``fits``: its files have had room ever since it began."""
+
+    def __init__(self, node, user, paths, fits):
+        self.user, self.paths, self.fits = user, paths, fits
+        command = [*COMMAND, "get", f"--socket={node.socket}", *paths]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        self.process = Forked(command, user=user, cwd="/", env={}, text=True, **pipes)
+
+    def result(self):
+        """The printed paths, and the messages."""
+        printed, messages = self.process.communicate(timeout=PATIENCE_S)
+        assert self.process.returncode == 0, messages
+        return list(map(Path, printed.splitlines())), messages
+
+    def cancel(self):
+        with self.process:
+            self.process.kill()
+
+
+class History:
+    """A node and its users. The public methods below ``step`` are the possible steps."""
+
+    def __init__(self, stack, directory, sources, users, seed):
+        self.stack, self.users, self.rng, self.numbers = stack, users, Random(seed), count()
+        self.paths = sorted(sources.iterdir())
+        self.results = directory / "results"
+        self.results.mkdir()
+        self.results.chmod(0o777)
+
+        self.usage_max_units = self.rng.randint(4, 7)
+        self.has_min_age = self.rng.random() < 0.4
+        self.pins = {}  # the copy, by user and source
+        self.holds = {}  # the hold, by source
+        self.maybe_given = set()  # the user and source of each path that a job may have got
+        self.running = []  # the calls that have not ended
+        self.disk = TightDisk(directory)
+        self._leave_free(self.usage_max_units + 2)
+
+        self.file_servers = f'[file_servers.nfs]\npaths = ["{sources}", "{self.results}"]\n'
+        self.directory = directory
+        self._start_daemon()
+        print(f"max_usage: {self.usage_max_units} units; min_age: {self.has_min_age}")
+
+    def _leave_free(self, units):
+        """Fill the disk so that ``min_free`` leaves the cache so many units."""
+        self.free_units = units
+        self.disk.fill(CAPACITY_BYTES - MIN_FREE_BYTES - self._limit_bytes(units))
+
+    def _limit_bytes(self, units):
+        return UNCOUNTED_MAX_BYTES + units * UNIT_BYTES + UNIT_BYTES // 2
+
+    def _start_daemon(self, *, expiring=False):
+        settings = (
+            f"{self.file_servers}[cache]\nscrub_rate = 'never'\nmin_free = {MIN_FREE_BYTES}\n"
+            f"max_usage = {self._limit_bytes(self.usage_max_units)}\n"
+            f"min_age = {3600 if self.has_min_age and not expiring else 0}\n"
+            f"max_age = {0.2 if expiring else 0}\n"
+        )
+        # The daemon gets another port. A tracker that knew it would wait for the former node.
+        shutil.rmtree(self.directory / "state", ignore_errors=True)
+        self.daemons = self.stack.enter_context(LocalDaemons(self.directory))
+        self.daemons.start_tracker(self.file_servers)
+
+        cache_dir, command = self.disk.cache_dir, self.disk.command
+        self.node = self.daemons.start_daemon("a", settings, cache_dir, command, forked=True)
+        self.client = self.stack.enter_context(Client(self.node.socket))
+        # The daemon cannot know which of these it had handed out just before it stopped.
+        self.maybe_given |= self._directories()
+
+    def _stop_daemon(self, *, kill):
+        print("  the daemon is", "killed" if kill else "stopped")
+        self.node.kill() if kill else self.node.end()
+        self.daemons.tracker.kill()
+        self.holds.clear()  # they end with the daemon
+        assert "Traceback" not in self.node.said(), self.node.said()
+
+    # --- the model ------------------------------------------------------------------------------
+
+    def _room_units(self):
+        return min(self.usage_max_units, self.free_units)
+
+    def _pinned(self):
+        return {each for user, path in self.pins for each in stored(user, path)}
+
+    def _protected(self):
+        """What may not be evicted. Unfinished downloads are in it only while a call waits."""
+        protected = self._pinned() | stored(None, *self.holds)
+        for call in self.running:
+            protected |= stored(call.user, *call.paths)
+        if self.has_min_age:
+            protected |= self._young()
+        return protected
+
+    def _young(self):
+        """All copies. A directory counts once a job may have been given it."""
+        listed = set(map(path_of, self._copies()))
+        young = stored(None, *filter(is_large, listed))
+        for user, path in self._directories() & self.maybe_given:
+            young |= stored(user, path)
+        return young
+
+    def _directories(self):
+        """The user and the source of each directory in the cache, complete or not."""
+        users = {str(user): user for user in self.users}
+        found = set()
+        for row in self._copies(directories=True):
+            if row.files is not None:
+                name = Path(os.fsdecode(row.copies[0])).relative_to(self.disk.cache_dir).parts[0]
+                found.add((users.get(name), path_of(row)))
+        return found
+
+    def _fits(self, user, paths):
+        return units_of(self._protected() | stored(user, *paths)) <= self._room_units()
+
+    def _ls(self, **options):
+        """The lines of ``ls``, for copies and for unfinished downloads."""
+        return list(cache_client.ask(self.client.connections, Ls(**options)))
+
+    def _copies(self, **options):
+        return [row for row in self._ls(**options) if isinstance(row, CachedFile)]
+
+    def settle(self):
+        """Wait until the node is quiet, and check rules 3 to 5."""
+        self.node.wait_until_idle()
+        eventually(self._difference)
+
+        for (_, path), copy in self.pins.items():
+            require_same(copy, path)
+        for path, hold in self.holds.items():
+            require_same(Path(hold.answer), path)
+        assert "Traceback" not in self.node.said(), self.node.said()
+
+    def _difference(self):
+        rows = [*self._copies(), *self._copies(directories=True)]
+        pinned = {path for _, path in self.pins}
+        pinned.update(filter(is_large, files_of(*pinned)))
+        if missing := pinned - {path_of(row) for row in rows if row.pinned_by}:
+            return f"ls shows no pinned copy of {missing}"
+
+        taken_units = self.disk.cached_bytes() / UNIT_BYTES
+        allowed_units = max(self._room_units(), units_of(self._protected()))
+        if taken_units > allowed_units + 0.5:
+            return f"the cache takes {taken_units:.2f} units instead of {allowed_units}"
+
+        # A small file has a line for each user, and their copies may be links to one file.
+        # The line of an unfinished directory has an upper bound.
+        sizes = [(path_of(row), row.size_bytes / UNIT_BYTES) for row in self._ls()]
+        least_units = sum(units for path, units in dict(sizes).items() if path.is_file())
+        most_units = sum(units for _, units in sizes)
+        if not least_units - 0.5 <= taken_units <= most_units + 0.5:
+            return f"the cache takes {taken_units:.2f} units, but ls shows {sizes}"
+        return ""
+
+    def expire(self):
+        """End with a ``max_age`` so short that only pinned copies survive."""
+        self._stop_daemon(kill=False)
+        self._start_daemon(expiring=True)
+
+        allowed_bytes = (units_of(self._pinned()) + 0.5) * UNIT_BYTES
+        eventually(lambda: self.disk.cached_bytes() > allowed_bytes and "max_age leaves files")
+        self.settle()
+
+    def _check_answers(self, user, paths, answers, messages, *, fitted):
+        """Check rules 1 and 2, and return the copies by source."""
+        for path, answer in zip(paths, answers, strict=True):
+            require_same(answer, path)
+
+        copies = {path: each for path, each in zip(paths, answers, strict=True) if each != path}
+        self.maybe_given.update((user, path) for path in copies)
+        if len(copies) < len(paths):
+            assert not (fitted and self._fits(user, paths)), f"it fits, but: {messages}"
+        return copies
+
+    # --- calls ----------------------------------------------------------------------------------
+
+    def _begin(self, user, paths):
+        print(f"  user {user} gets", *(path.name for path in paths))
+        call = Get(self.node, user, paths, self._fits(user, paths))
+        self.stack.callback(call.cancel)
+        self.running.append(call)
+        self._note_room()
+        return call
+
+    def _note_room(self):
+        for call in self.running:
+            call.fits &= self._fits(call.user, call.paths)
+
+    def _finish(self, call):
+        copies = self._check_answers(call.user, call.paths, *call.result(), fitted=call.fits)
+        self.running.remove(call)
+        return copies
+
+    def _cancel(self, call):
+        print("  the job is cancelled")
+        call.cancel()
+        self.running.remove(call)
+        # Its other directories may have been complete.
+        self.maybe_given |= {
+            (call.user, path_of(row)) for row in self._copies(directories=True) if row.verified
+        }
+
+    def _get(self, user, paths):
+        return self._finish(self._begin(user, paths))
+
+    def _some_paths(self):
+        """One to four paths that no running call has asked for."""
+        free = [path for path in self.paths if all(path not in c.paths for c in self.running)]
+        return self.rng.sample(free, min(len(free), self.rng.choice([1, 1, 1, 2, 2, 3, 4])))
+
+    @contextmanager
+    def _stopped(self, user, paths, file):
+        """Begin a call, and stop the daemon in the middle of ``file``, if it reads that."""
+        with self.disk.gate(file) as is_reached:
+            call = self._begin(user, paths)
+            wait_until(
+                lambda: is_reached() or call.process.poll() is not None, PATIENCE_S, "a read"
+            )
+            print("  it has ended" if call.process.poll() is not None else f"  stopped in {file}")
+            yield call
+
+    def _interrupt(self, user, paths, file):
+        """Stop a call in ``file``, and end it in some way, with pressure before and after."""
+        meanwhile = self.rng.choice([None, None, self.get, self.fill])
+        ending = self.rng.choice(["cancel", "cancel", "cancel", "resubmit", "crash", "finish"])
+        afterwards = self.rng.choice([None, self.get, self.get, self.fill, self.fill])
+        with self._stopped(user, paths, file) as call:
+            if call.process.poll() is not None:
+                self._finish(call)
+                return
+            if meanwhile:
+                meanwhile(self.rng.choice(self.users))
+            if ending != "finish":
+                self._cancel(call)
+            if ending == "resubmit":
+                self._begin(user, paths)
+            if ending == "crash":
+                self._stop_daemon(kill=True)
+
+        if ending == "crash":
+            self._start_daemon()
+        if self.running:
+            self._finish(*self.running)
+        elif afterwards:
+            afterwards(self.rng.choice(self.users))
+
+    # --- steps ----------------------------------------------------------------------------------
+
+    def step(self):
+        steps = [self.get, self.get_many, self.pin, self.hold, self.rm, self.cp, self.stream]
+        steps += [self.fill, self.restart, self.resume, self.interrupt_check]
+        steps += [self.get, *3 * [self.interrupt_download]]
+
+        step = self.rng.choice(steps)
+        print(step.__name__)
+        step(self.rng.choice(self.users))
+
+    def get(self, user):
+        self._get(user, self._some_paths())
+
+    def get_many(self, _):
+        paths = self._some_paths()
+        print("  of", *(path.name for path in paths))
+        fitted = self._fits(None, paths)
+        answers = self.client.get_many(paths, PATIENCE_S)
+        reasons = [answer.reason for answer in answers]
+        self._check_answers(None, paths, list(map(Path, answers)), reasons, fitted=fitted)
+
+    def stream(self, _):
+        """Read more files than fit, with room for the current and the next one."""
+        files = list(filter(Path.is_file, self.paths))
+        self.rng.shuffle(files)
+        spare_units = self._room_units() - units_of(self._protected())
+        files = [file for file in files if 2 * units_of(stored(None, file)) <= spare_units]
+        with self.client.iter_files(files, 1, PATIENCE_S, strict=True) as copies:
+            for file, copy in zip(files, copies, strict=True):
+                require_same(Path(copy), file)
+
+    def pin(self, user):
+        path = self.rng.choice(self.paths)
+        copies = self._get(user, [path])
+        if copies and self.node.run("pin", path, uid=user).returncode == 0:
+            print("  it is pinned")
+            self.pins[user, path] = copies[path]
+
+    def hold(self, _):
+        for hold in self.holds.values():
+            hold.release()
+        self.holds.clear()
+
+        path = self.rng.choice(self.paths)
+        fitted = self._fits(None, [path])
+        hold = self.client.hold(path, PATIENCE_S)
+        if self._check_answers(
+            None, [path], [Path(hold.answer)], hold.answer.reason, fitted=fitted
+        ):
+            print(f"  {path.name} is held")
+            self.holds[path] = hold
+
+    def rm(self, user):
+        """Remove some paths. Their pins go too: the daemon's user removes those of all users."""
+        paths = [path for path in self._some_paths() if path not in self.holds]
+        if paths:
+            print(f"  user {user} removes", *(path.name for path in paths))
+            self.node.run("rm", "--force", *paths, uid=user)
+        for owner, path in list(self.pins):
+            if path in paths and user in (None, owner):
+                del self.pins[owner, path]
+
+    def cp(self, user):
+        source = self.rng.choice(list(filter(Path.is_file, self.paths)))
+        result = self.results / f"result-{next(self.numbers)}"
+        done = self.node.run("cp", source, result, uid=user)
+        assert done.returncode == 0, done.stderr
+        require_same(result, source)
+
+    def fill(self, _):
+        self._leave_free(self.rng.randint(0, self.usage_max_units + 2))
+        print(f"  min_free leaves {self.free_units} units")
+        self._note_room()
+
+    def restart(self, _):
+        self._stop_daemon(kill=self.rng.random() < 0.5)
+        self._start_daemon()
+
+    def interrupt_download(self, user):
+        paths = self._some_paths()
+        self._interrupt(user, paths, self.rng.choice(list(filter(is_large, files_of(*paths)))))
+
+    def interrupt_check(self, user):
+        """Change the ctime of a copy, preferably a protected one, so that ``get`` checks it."""
+        held = {(None, path): Path(hold.answer) for path, hold in self.holds.items()}
+        if not (self.pins or held):
+            self.pin(user)
+        if not (protected := self.pins | held):
+            return
+
+        (user, path), copy = self.rng.choice(list(protected.items()))
+        file = self.rng.choice(list(filter(is_large, files_of(copy))))
+        file.chmod(file.stat().st_mode)
+        self._interrupt(user, [path], file)
+
+    def resume(self, user):
+        """Cancel a job and submit it again, perhaps after a restart of the daemon (rule 6)."""
+        path = self.rng.choice(self.paths)
+        file = self.rng.choice(list(filter(is_large, files_of(path))))
+        restarts, waits_behind = self.rng.random() < 0.3, self.rng.random() < 0.5
+        earlier = self.disk.first_reads()
+        with self._stopped(user, [path], file) as first:
+            before = self.disk.first_reads()
+            if first.process.poll() is not None or not first.fits or before[file] == earlier[file]:
+                self._cancel(first)
+                return
+
+            wait_until(lambda: self._download_of(file)["done_bytes"], PATIENCE_S, "a chunk")
+            version_id = self._download_of(file)["version_id"]
+            second = self._begin(user, [path]) if waits_behind and not restarts else None
+            self._cancel(first)
+            if restarts:
+                self._stop_daemon(kill=True)
+
+        if restarts:
+            self._start_daemon()
+        self._finish(second or self._begin(user, [path]))
+
+        read = self.disk.first_reads() - before
+        assert file not in read, "a chunk was read from the file server again"
+        was_checked = any(each.name == version_id for each in read)
+        assert restarts or not was_checked, "the chunks were checked again"
+
+    def _download_of(self, file):
+        downloads = self.node.status()["node"]["downloads"]
+        return next(each for each in downloads if each["path"] == str(file))
+
+
+def with_users(seed):
+    """Every third seed has two ordinary users, and the others have only the daemon's."""
+    if seed % 3 == 2:
+        return pytest.param(seed, [ANN, BEN], id=str(seed), marks=pytest.mark.as_root)
+    return pytest.param(seed, [None], id=str(seed))
+
+
+@pytest.mark.parametrize(("seed", "users"), list(map(with_users, SEEDS)))
+def test_limits_and_pins_hold_and_what_fits_is_cached(root, sources, seed, users):
+    with ExitStack() as stack:
+        history = History(stack, root.parent, sources, users, seed)
+        for _ in range(STEPS):
+            history.step()
+            history.settle()
+        if history.rng.random() < 0.3:
+            history.expire()
