@@ -56,12 +56,14 @@ nav:
           - Genomics and Snakemake: guides/genomics.md
           - Containers: guides/containers.md
           - Where output goes: guides/output.md
+          - Freeing space: guides/free-space.md
           - Job scripts with get: guides/scripts.md
           - Troubleshooting: guides/troubleshooting.md
       - Administration:
           - Set up permanent daemons: administration/setup.md
           - Datasets and software for all users: administration/site-copies.md
           - Disk space: administration/disk-space.md
+          - Tuning: administration/tuning.md
           - Secret and encryption: administration/encryption.md
           - Monitoring: administration/monitoring.md
           - Schedulers: administration/schedulers.md
