@@ -119,7 +119,8 @@ class PartialStore:
             refusal = error
         self._evictor.recount()
         with self._eviction_lock:
-            self.account.evicting_for = wanted = demand()
+            with self.account.lock:  # or ``excess_bytes`` could count the demand as used space
+                self.account.evicting_for = wanted = demand()
             try:
                 self._keep_user_limit(wanted)
                 self._free_space(wanted, refusal)
@@ -383,7 +384,12 @@ class PartialStore:
                 missing, measure = shortfall(demand)
                 if missing <= 0:
                     break
-                self._evict(demand, missing, measure)
+                try:
+                    self._evict(demand, missing, measure)
+                except NoSpace:
+                    if shortfall(demand)[0] > 0:  # or else another pass has freed the room
+                        raise
+
                 for pause_s in FREE_POLL_S:
                     time.sleep(pause_s)
                     if shortfall(demand)[0] <= 0:
