@@ -19,6 +19,7 @@ import os
 import shlex
 import signal
 import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Self
@@ -145,11 +146,23 @@ class ModelledCluster:
         for node in self.nodes:
             node.set_hardware(hardware)
 
-    def set_server(self, bytes_per_s: float, latency_s: float = 0.0) -> None:
-        """Change the file server's total rate, and the latency of each bulk read and write."""
+    def set_server(
+        self, bytes_per_s: float, latency_s: float = 0.0, request_bytes: int = 0
+    ) -> None:
+        """Change the file server, also during a transfer; see ``ServerRecord``.
+
+        ``bytes_per_s``: its total rate. ``latency_s``: that of each request for bulk bytes.
+        """
         record = ServerRecord.at(record_of(self.export))
         record.bytes_per_s = bytes_per_s
         record.latency_s = latency_s
+        record.request_bytes = request_bytes
+
+    @property
+    def server_queue_s(self) -> float:
+        """How long a request would now wait in the file server's queue."""
+        free_at_s: float = ServerRecord.at(record_of(self.export)).free_at_s
+        return max(free_at_s - time.monotonic(), 0.0)
 
     @property
     def read_bytes(self) -> int:

@@ -19,6 +19,8 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Self
 
+from testbed.modelled_bytes import quiet_calls
+
 GB = 10**9
 GBIT = GB // 8
 
@@ -64,11 +66,16 @@ class NodeRecord(_Shared):
 
 
 class ServerRecord(_Shared):
-    """The file server's speed, and the monotonic time at which its queue will be empty."""
+    """The file server's speed, and the monotonic time at which its queue will be empty.
+
+    ``request_bytes``: a client splits a call into requests of this size and sends them in series,
+    so that each has the latency. With 0, a call is one request.
+    """
 
     _fields_ = (
         ("bytes_per_s", ctypes.c_double),
         ("latency_s", ctypes.c_double),
+        ("request_bytes", ctypes.c_int64),
         ("free_at_s", ctypes.c_double),
     )
 
@@ -93,6 +100,11 @@ class Devices:
         self._node = NodeRecord.at(record_of(node_directory))
         self._free_at_s: dict[str, float] = {}  # by the name of a queue
         self._lock = threading.Lock()
+
+    @property
+    def hashes_at_once(self) -> bool:
+        """Whether hashing takes no time, so that ``hash`` does not sleep."""
+        return math.isinf(self._node.hash)
 
     def hash(self, size_bytes: int) -> None:
         _sleep(size_bytes / self._node.hash)
@@ -143,14 +155,16 @@ class Devices:
     def _queue_at_server(self, size_bytes: int, *, is_read: bool) -> float:
         server = self._server
         with self._lock:
-            fcntl.flock(self._server_lock_fd, fcntl.LOCK_EX)
+            quiet_calls.flock(self._server_lock_fd, fcntl.LOCK_EX)
             now_s = time.monotonic()
             served_at_s = max(server.free_at_s, now_s) + size_bytes / server.bytes_per_s
             server.free_at_s = served_at_s
             if is_read:
                 self._node.read_bytes += size_bytes
-            fcntl.flock(self._server_lock_fd, fcntl.LOCK_UN)
-        return float(served_at_s - now_s + server.latency_s)
+            quiet_calls.flock(self._server_lock_fd, fcntl.LOCK_UN)
+
+        requests = -(-size_bytes // server.request_bytes) if server.request_bytes else 1
+        return float(served_at_s - now_s + requests * server.latency_s)
 
 
 def _sleep(wait_s: float) -> None:

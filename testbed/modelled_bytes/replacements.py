@@ -1,7 +1,8 @@
 """Replaces the calls that move or hash bulk bytes with ones that only wait for the hardware.
 
-Bulk bytes are the content of large files, which must be all zeros. Each replacement still releases
-the GIL, as the real call does. Other data, such as small files and journals, takes the real calls.
+Bulk bytes are the content of large files, which must be all zeros. A replacement releases the GIL
+once, while it waits, as the real call does; see ``quiet_calls.py``. Other data, such as small files
+and journals, takes the real calls. The daemon takes the export for a network file system.
 
 A process with these replacements corrupts real data: never give it a real cache.
 """
@@ -20,6 +21,7 @@ from typing import Any, Self
 
 from blake3 import blake3
 
+from testbed.modelled_bytes import quiet_calls
 from testbed.modelled_bytes.hardware import Devices, export_in
 
 BULK_BYTES = 128 << 10  # chunks, and the pieces in which they are read, are multiples of this
@@ -55,6 +57,7 @@ def install(node_directory: Path) -> None:
     replace("swarmcache.net.chunk_server", "send_range", calls.send_range)
     replace("swarmcache.net.chunk_connections:Connection", "_fill_paced", calls.fill_paced)
     replace("swarmcache.fs.read_ahead", "is_in_memory", calls.is_in_memory)
+    replace("swarmcache.daemon.sources.reader:SourceReader", "is_remote", calls.is_remote)
 
 
 def replace(owner_name: str, name: str, replacement: Real) -> None:
@@ -83,7 +86,7 @@ class _Calls:
 
     def __init__(self, node_directory: Path) -> None:
         self._devices = Devices(node_directory)
-        self._export_prefix = f"{export_in(node_directory.parent)}/"
+        self._export_prefix = os.fsencode(export_in(node_directory.parent)) + b"/"
 
     def blake3(self, real: Real, data: Data = b"", **options: object) -> Any:
         if options or 0 < len(data) < BULK_BYTES:
@@ -110,7 +113,7 @@ class _Calls:
         if size_bytes < BULK_BYTES:
             return 0
 
-        file_bytes = os.fstat(fd).st_size
+        file_bytes = quiet_calls.size_bytes(fd)
         if file_bytes < LARGE_FILE_MIN_BYTES or offset >= file_bytes:
             return 0
 
@@ -135,7 +138,7 @@ class _Calls:
     def fsync(self, real: Real, fd: int) -> None:
         real(fd)
         if not self._is_on_server(fd):
-            self._devices.sync(os.fstat(fd).st_size)
+            self._devices.sync(quiet_calls.size_bytes(fd))
 
     def unlink(self, real: Real, path: bytes | str, *, dir_fd: int | None = None) -> None:
         real(path, dir_fd=dir_fd)
@@ -146,8 +149,12 @@ class _Calls:
         real(fd, offset, size_bytes)  # for its CPU time
         return True
 
+    def is_remote(self, _real: Real, _reader: object, path: bytes) -> bool:
+        """Whether a source is read as on a network file system: directly, and as its client."""
+        return path.startswith(self._export_prefix)
+
     def _is_on_server(self, fd: int) -> bool:
-        return os.readlink(f"/proc/self/fd/{fd}").startswith(self._export_prefix)
+        return quiet_calls.path_of(fd).startswith(self._export_prefix)
 
     # --- peers: both ends recognise bulk bytes by their length ------------------------------------
 
@@ -158,9 +165,9 @@ class _Calls:
             return real(sock, source, offset, size_bytes)
 
         source.extent(offset)  # for its CPU time
-        sock.sendall(b"\0")  # flushes the header, from which the receiver times the span
+        quiet_calls.send(sock, b"\0")  # flushes the header, from which the receiver times the span
         self._devices.send(size_bytes)
-        sock.sendall(bytes(size_bytes // WIRE_DIVISOR - 1))
+        quiet_calls.send(sock, bytes(size_bytes // WIRE_DIVISOR - 1))
         return size_bytes
 
     def fill_paced(
@@ -184,7 +191,8 @@ class _Hasher:
 
     def update(self, data: Data) -> Self:
         if _is_bulk(data):
-            blake3(_PAGE)
+            if self._devices.hashes_at_once:
+                blake3(_PAGE)
             self._devices.hash(len(data))
             self._bulk_bytes += len(data)
         else:

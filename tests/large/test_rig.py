@@ -25,6 +25,17 @@ def test_the_server_a_link_and_a_disk_each_limit_a_download(cluster):
     assert cluster.read_bytes == reader.read_bytes == file.stat().st_size
 
 
+def test_each_request_of_a_serial_client_has_the_latency(cluster):
+    (node,) = cluster.start_nodes(1, {"file_servers.modelled.streams_max": 1})
+    file = make_file(cluster.export / "file", 32 << 20)
+    cluster.set_server(10 * GB, latency_s=0.01, request_bytes=128 << 10)
+
+    began_s = time.monotonic()
+    succeed(node.get(file), within_s=30)
+
+    assert time.monotonic() - began_s > 256 * 0.01
+
+
 @pytest.mark.parametrize(
     ("owner", "name", "problem"),
     [
