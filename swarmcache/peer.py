@@ -54,7 +54,8 @@ from swarmcache.daemon.local.socket_activation import check_passed
 from swarmcache.daemon.pending import PendingRequests
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.mounts import misplaced_cache
-from swarmcache.daemon.sources.reader import SourceReader, drop_idle_buffers
+from swarmcache.daemon.sources.piece_buffers import drop_idle_buffers
+from swarmcache.daemon.sources.reader import SourceReader
 from swarmcache.daemon.transfers.chunk_io import SOURCE_ERRORS, ChunkIO
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers

@@ -1,7 +1,7 @@
 """Reads of leased ranges from the file server.
 
-Models ``swarmcache/daemon/sources/reader.py``: the lease is checked before every piece, each piece
-is progress, and a chunk counts only if the source is unchanged after its last piece.
+Models ``swarmcache/daemon/sources/range_reader.py``: the lease is checked before every piece, each
+piece is progress, and a chunk counts only if the source is unchanged after its last piece.
 
 Invariant: every read ends in exactly one event, unless its daemon has exited.
 """

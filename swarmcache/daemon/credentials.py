@@ -25,6 +25,8 @@ _NO_ID = ctypes.c_uint32(0xFFFFFFFF)  # changes nothing, and the call returns th
 _SYS_SETGROUPS = {"x86_64": 116, "aarch64": 159, "riscv64": 159, "ppc64le": 81, "s390x": 206}.get(
     os.uname().machine
 )
+# Its calls keep the GIL. A switch takes microseconds, and surrounds every read of a source.
+_quick_libc = ctypes.PyDLL(None)
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -120,9 +122,9 @@ def _switch(to: Credentials) -> None:
     uid, gid, groups = to.uid, to.gid, to.groups
     if _SYS_SETGROUPS is not None:
         array = (ctypes.c_uint32 * len(groups))(*groups)
-        libc.syscall(ctypes.c_long(_SYS_SETGROUPS), ctypes.c_long(len(groups)), array)
-    libc.setfsgid(ctypes.c_uint32(gid))
-    libc.setfsuid(ctypes.c_uint32(uid))
+        _quick_libc.syscall(ctypes.c_long(_SYS_SETGROUPS), ctypes.c_long(len(groups)), array)
+    _quick_libc.setfsgid(ctypes.c_uint32(gid))
+    _quick_libc.setfsuid(ctypes.c_uint32(uid))
 
 
 def _peer_groups(sock: socket.socket, count_max: int = _GROUPS_USUAL_MAX) -> tuple[int, ...]:

@@ -1,6 +1,6 @@
 """Reads a leased range of a group from a file server: whole files or parts, into memory.
 
-The pieces of all files share one window (see ``reader.py``), so the server is kept as busy
+The pieces of all files share one window (``core/read_sizes.py``), so the server is kept as busy
 as by one large file. The thread that reads the last piece of a file checks that the source is
 unchanged, and hashes the file. Finished chunks are stored beside the reads, several at a time.
 """
@@ -22,7 +22,8 @@ from itertools import count
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES
 from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES
-from swarmcache.daemon.sources.reader import ReadWindow, Source, SourceAccess, direct_io
+from swarmcache.core.read_sizes import ReadWindow
+from swarmcache.daemon.sources.reader import Source, SourceAccess, direct_io
 from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed
 from swarmcache.net.buffer_pool import BufferPool
 
@@ -206,6 +207,7 @@ class GroupReading:
         self._in_flight_bytes -= piece.size_bytes
         self._base_latency_s = min(self._base_latency_s, elapsed_s)
         self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
+        self._window.note_call(piece.size_bytes, elapsed_s, time.monotonic())
 
         if piece.is_last:
             self._finished.append(piece.file)

@@ -11,7 +11,7 @@ import logging
 
 from swarmcache.base.clock import now_s
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.sources.reader import drop_idle_buffers
+from swarmcache.daemon.sources.piece_buffers import drop_idle_buffers
 from swarmcache.errors import LocalError
 from swarmcache.net.buffer_pool import unmap_free_buffers
 from swarmcache.runtime.heap import trim_heap

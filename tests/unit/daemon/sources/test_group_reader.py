@@ -6,10 +6,9 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from swarmcache.chunks import FileVersion
+from swarmcache.core.read_sizes import PIECE_MIN_BYTES, ReadWindow
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.daemon.sources.reader import (
-    PIECE_MIN_BYTES,
-    ReadWindow,
     Source,
     SourceAccess,
     stream_threads,

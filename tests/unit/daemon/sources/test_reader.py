@@ -17,15 +17,17 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
-from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.reader import (
-    LONG_PIECE_BYTES,
-    PIECE_MAX_BYTES,
+from swarmcache.core import read_sizes
+from swarmcache.core.read_sizes import (
+    LONG_PIECE_MAX_BYTES,
     PIECE_MIN_BYTES,
-    RangeSink,
+    SHORT_PIECE_MAX_BYTES,
     ReadWindow,
-    read_range,
+    SpareBuffers,
+    StreamRate,
 )
+from swarmcache.daemon.sources import range_reader, reader
+from swarmcache.daemon.sources.range_reader import RangeSink, read_range
 from swarmcache.errors import LeaseExpired, NoSpace, SourceChanged, SourceFailed
 from tests.support.fuse_server import FuseServer
 
@@ -104,7 +106,7 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
     first = rng.randrange(layout.chunk_count)
     chunks = range(first, rng.randint(first + 1, layout.chunk_count))
     window = ReadWindow(rng.randint(1, 6))
-    window.size_bytes = rng.randint(PIECE_MIN_BYTES, 2 * PIECE_MAX_BYTES)
+    window.size_bytes = rng.randint(PIECE_MIN_BYTES, 2 * SHORT_PIECE_MAX_BYTES)
     size = layout.chunk_size_bytes
 
     def write_piece(offset: int, piece: memoryview) -> None:
@@ -113,6 +115,7 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
 
     sink = RangeSink(lambda: True, write_piece, reading.digests.update)
     options = {"window": window, "direct": rng.random() < 0.5}
+    options["spares"] = SpareBuffers(rng.randrange(3))
     read_range(reading.fd, reading.version, layout, first, len(chunks), sink, **options)
 
     for chunk in chunks:
@@ -123,18 +126,19 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
 
 
 @pytest.mark.parametrize(
-    ("long_piece_s", "longest"), [(60.0, LONG_PIECE_BYTES), (0.0, PIECE_MAX_BYTES)]
+    ("long_piece_s", "longest"), [(60.0, LONG_PIECE_MAX_BYTES), (0.0, SHORT_PIECE_MAX_BYTES)]
 )
-def test_only_fast_streams_take_long_pieces_and_their_requests_stay_short(
+def test_only_fast_streams_make_long_calls(
     path: Path, monkeypatch: pytest.MonkeyPatch, long_piece_s: float, longest: int
 ) -> None:
-    path.write_bytes(data := random.Random(1).randbytes(11 * PIECE_MAX_BYTES + 5))
-    reading, pieces, requests = Reading(path), {}, []
+    path.write_bytes(data := random.Random(1).randbytes(11 * SHORT_PIECE_MAX_BYTES + 5))
+    reading, pieces, calls = Reading(path), {}, []
     preadv = os.preadv
-    monkeypatch.setattr(os, "preadv", lambda *it: requests.append(len(it[1][0])) or preadv(*it))
-    monkeypatch.setattr(reader, "LONG_PIECE_S", long_piece_s)
-    window = ReadWindow(32, long_pieces=True)
-    window.size_bytes, window.stream_bytes_per_s = 32 * PIECE_MAX_BYTES, 1e9
+    monkeypatch.setattr(os, "preadv", lambda *it: calls.append(len(it[1][0])) or preadv(*it))
+    monkeypatch.setattr(read_sizes, "LONG_PIECE_S", long_piece_s)
+    window = ReadWindow(32, StreamRate())
+    window.size_bytes = 32 * SHORT_PIECE_MAX_BYTES
+    window.note_call(SHORT_PIECE_MAX_BYTES, 0.001, time.monotonic())
     layout = ChunkLayout(len(data), size := 10 * PIECE_MIN_BYTES)
 
     def write_piece(offset: int, piece: memoryview) -> None:
@@ -145,9 +149,64 @@ def test_only_fast_streams_take_long_pieces_and_their_requests_stay_short(
     os.close(reading.fd)
 
     assert b"".join(pieces[offset] for offset in sorted(pieces)) == data
-    assert (max(map(len, pieces.values())), max(requests)) == (longest, PIECE_MAX_BYTES)
+    assert max(calls) == longest
     chunks = [data[offset : offset + size] for offset in range(0, len(data), size)]
     assert reading.digests == dict(enumerate(blake3(chunk).digest() for chunk in chunks))
+
+
+def test_one_stream_reads_in_order_and_does_not_wait_for_the_disk(reading, monkeypatch):
+    monkeypatch.setattr(ReadWindow, "piece_bytes", CHUNK_BYTES)
+    offsets, has_read_three, preadv = [], threading.Event(), os.preadv
+
+    def logged_preadv(fd, buffers, offset):
+        offsets.append(offset)
+        if len(offsets) == 3:
+            has_read_three.set()
+        return preadv(fd, buffers, offset)
+
+    def write_slowly():
+        assert has_read_three.wait(10)
+
+    monkeypatch.setattr(os, "preadv", logged_preadv)
+    reading.read(0, 6, meddle=write_slowly, spares=SpareBuffers(2))
+
+    assert offsets == list(range(0, SIZE_BYTES, CHUNK_BYTES))
+    assert reading.target == DATA
+
+
+def test_a_failed_range_returns_its_spare_buffers(reading):
+    spares, both_write = SpareBuffers(1), threading.Barrier(2)
+
+    def fail():
+        both_write.wait(10)
+        raise NoSpace("the disk is full")
+
+    with pytest.raises(NoSpace):
+        reading.read(0, 6, meddle=fail, spares=spares)
+
+    assert spares.take()
+
+
+def test_the_chunks_behind_a_hung_read_are_committed_and_it_counts_when_it_returns(
+    reading, monkeypatch
+):
+    monkeypatch.setattr(ReadWindow, "piece_bytes", CHUNK_BYTES)
+    has_the_rest, preadv = threading.Event(), os.preadv
+
+    def hang_at_the_start(fd, buffers, offset):
+        assert offset or has_the_rest.wait(10)
+        return preadv(fd, buffers, offset)
+
+    def commit(digests):
+        reading.digests |= digests
+        if len(reading.digests) == 5:
+            has_the_rest.set()
+
+    monkeypatch.setattr(os, "preadv", hang_at_the_start)
+    sink = RangeSink(lambda: True, lambda *_: None, commit)
+    read_range(reading.fd, reading.version, LAYOUT, 0, 6, sink, window=open_window(4))
+
+    assert reading.digests == {chunk: digest_of(chunk) for chunk in range(6)}
 
 
 def test_a_range_is_read_when_no_thread_can_be_started(
@@ -232,23 +291,6 @@ def test_reading_stops_when_the_lease_ends_and_finished_chunks_count(reading: Re
     assert not any(reading.target[CHUNK_BYTES:])
 
 
-@pytest.mark.parametrize("latency_s", [0.0005, 0.02, 0.3])
-@pytest.mark.parametrize("rate_bytes_per_s", [3e6, 25e6, 1e9])
-def test_the_window_fills_the_link_and_keeps_the_queue_short(
-    latency_s: float, rate_bytes_per_s: float
-) -> None:
-    limit_bytes = 16 * PIECE_MAX_BYTES
-    for start_bytes in (PIECE_MIN_BYTES, limit_bytes):
-        window = ReadWindow(16)
-        window.size_bytes = start_bytes
-        for _ in range(20):
-            elapsed_s = max(latency_s, window.size_bytes / rate_bytes_per_s)
-            window.update(window.size_bytes, elapsed_s, latency_s)
-
-        assert min(rate_bytes_per_s * latency_s, limit_bytes) <= window.size_bytes <= limit_bytes
-        assert window.size_bytes / rate_bytes_per_s < latency_s + 0.13
-
-
 @pytest.mark.parametrize(
     "change",
     [
@@ -268,7 +310,7 @@ def test_a_source_that_changes_while_it_is_read_is_noticed(
 
 
 def test_a_commit_beside_the_reads_checks_the_source(reading, path, monkeypatch):
-    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: 0.0)
 
     with pytest.raises(SourceChanged):
         reading.read(0, 6, meddle=lambda: os.utime(path, ns=(0, 0)))
@@ -279,7 +321,7 @@ def test_a_commit_beside_the_reads_checks_the_source(reading, path, monkeypatch)
 @pytest.fixture
 def in_turn(monkeypatch, streams_in_turn):
     """Read one chunk at a time, and end each read or commit before the next begins."""
-    monkeypatch.setattr(ReadWindow, "range_piece_bytes", CHUNK_BYTES)
+    monkeypatch.setattr(ReadWindow, "piece_bytes", CHUNK_BYTES)
 
 
 @pytest.mark.parametrize(
@@ -287,9 +329,10 @@ def in_turn(monkeypatch, streams_in_turn):
 )
 @pytest.mark.usefixtures("in_turn")
 def test_a_commit_is_due_after_an_interval_or_a_span(reading, monkeypatch, interval_s, expected):
-    monkeypatch.setattr(reader, "commit_interval_s", lambda _: interval_s)
-    monkeypatch.setattr(reader, "SPAN_MAX_BYTES", 2 * CHUNK_BYTES)
-    monkeypatch.setattr(reader, "time", SimpleNamespace(monotonic=lambda: 10_000.0))
+    monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: interval_s)
+    monkeypatch.setattr(read_sizes, "SPAN_MAX_BYTES", 2 * CHUNK_BYTES)
+    monkeypatch.setattr(read_sizes, "COMMIT_GAP_S", 0.0)
+    monkeypatch.setattr(range_reader, "time", SimpleNamespace(monotonic=lambda: 10_000.0))
     commits = []
 
     sink = RangeSink(lambda: True, lambda *_: None, commits.append)
@@ -301,7 +344,7 @@ def test_a_commit_is_due_after_an_interval_or_a_span(reading, monkeypatch, inter
 @pytest.mark.parametrize("failing", range(3))
 @pytest.mark.usefixtures("in_turn")
 def test_a_commit_that_fails_ends_the_range_with_its_error(reading, monkeypatch, failing):
-    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: 0.0)
 
     def commit(digests):
         if failing in digests:
@@ -313,8 +356,8 @@ def test_a_commit_that_fails_ends_the_range_with_its_error(reading, monkeypatch,
 
 
 def test_a_commit_that_is_slow_delays_no_read_and_has_one_successor(reading, monkeypatch):
-    monkeypatch.setattr(reader, "commit_interval_s", lambda _: 0.0)
-    monkeypatch.setattr(ReadWindow, "range_piece_bytes", CHUNK_BYTES)
+    monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(ReadWindow, "piece_bytes", CHUNK_BYTES)
     commits, has_last_chunk = [], threading.Event()
 
     def commit(digests):

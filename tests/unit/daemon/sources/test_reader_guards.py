@@ -8,9 +8,11 @@ from contextlib import closing
 import pytest
 
 from swarmcache.chunks import ChunkLayout, FileVersion
+from swarmcache.core.read_sizes import ReadWindow
 from swarmcache.daemon.credentials import Credentials, is_acting_as
 from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.reader import RangeSink, ReadWindow, read_range, stream_threads
+from swarmcache.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.daemon.sources.reader import stream_threads
 from swarmcache.errors import LeaseExpired, NoSpace
 from tests.support.users import ANN
 

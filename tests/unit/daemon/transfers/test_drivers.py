@@ -13,7 +13,8 @@ from swarmcache.base.clock import now_s
 from swarmcache.chunks import ChunkLayout, FileVersion, chunk_digests
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
 from swarmcache.core.node import events
-from swarmcache.daemon.sources.reader import ReadWindow, SourceAccess
+from swarmcache.core.read_sizes import ReadWindow
+from swarmcache.daemon.sources.reader import SourceAccess
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
 from tests.support.disk_helpers import ME
@@ -209,8 +210,8 @@ async def test_a_failed_read_counts_its_chunks_and_blames_its_descriptor(bench, 
         return preadv(fd, buffers, offset)
 
     monkeypatch.setattr(os, "preadv", fail_at_the_end)
-    monkeypatch.setattr(ReadWindow, "range_piece_bytes", download.layout.chunk_size_bytes)
-    monkeypatch.setattr("swarmcache.daemon.sources.reader.commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(ReadWindow, "piece_bytes", download.layout.chunk_size_bytes)
+    monkeypatch.setattr("swarmcache.core.read_sizes.commit_interval_s", lambda _: 0.0)
 
     await download.read(0, 1)
     assert isinstance(await download.read(1, 3), events.RangeReadFailed)

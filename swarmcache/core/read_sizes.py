@@ -1,0 +1,254 @@
+"""How a node reads a leased range: the size of each piece, and how many are under way.
+
+Pure logic. A *piece* is read in one call, and then written and hashed. Python's cost is per piece,
+so a fast file server gets *long* pieces of several MiB. A slow one gets pieces of up to 1 MiB,
+because a call cannot be shortened when its lease ends.
+
+Invariants: a range has at most ``streams_max`` calls and ``streams_max`` MiB at the file server.
+Its pieces take no more memory than that, apart from the node's ``SpareBuffers``.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES
+from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES, commit_interval_s
+
+# Pieces start at multiples of this, as chunks do, which satisfies the alignment of O_DIRECT.
+PIECE_MIN_BYTES = CHUNK_SIZE_STEP_BYTES
+SHORT_PIECE_MAX_BYTES = 1 << 20  # the largest rsize of NFS
+LONG_PIECE_MAX_BYTES = 4 << 20  # a request of Lustre, and an object of CephFS
+# A long piece is what one stream can read in this time. Some clients send the requests of a call
+# in series. With this limit, their full window still delivers 2 GB/s, as much as short pieces can.
+LONG_PIECE_S = 0.016
+# A window has at least this many pieces, so that the server has work while one is replaced.
+SHORT_PIECES_MIN = 4
+LONG_PIECES_MIN = 8
+STREAM_RATE_PERIOD_S = 1.0
+
+# See ``ReadWindow``. Requests in flight still complete after a lease has expired, so the time that
+# they queue must stay well below the lease margin.
+TARGET_DELAY_MIN_S = 0.05
+QUEUE_DELAY_MAX_S = 0.125
+
+# At 10 GB/s, these hold what arrives in the 7 ms that writing and hashing take.
+SPARE_BUFFERS = 16
+# Under a smaller limit, such as a small job's, a node has neither long pieces nor spare buffers.
+MEMORY_MIN_BYTES = 1 << 30
+# The pieces that a range may have beyond ``streams_max``: one being written, and one hashed.
+OVERLAP_PIECES = 2
+
+# A commit costs as much CPU time as several long pieces.
+COMMIT_GAP_S = 0.01
+
+
+class StreamRate:
+    """The best rate of a single call to one file server, in the last one or two periods.
+
+    Most calls also wait, in the server's queue or for the GIL. Longer pieces add nothing to that
+    wait, so only the best call says how long they would take.
+    """
+
+    def __init__(self) -> None:
+        self._period = 0
+        self._best = 0.0
+        self._best_before = 0.0
+
+    @property
+    def bytes_per_s(self) -> float:
+        return max(self._best, self._best_before)
+
+    def note(self, size_bytes: int, elapsed_s: float, now_s: float) -> None:
+        """Account for a call that has ended."""
+        period = int(now_s / STREAM_RATE_PERIOD_S)
+        if period > self._period:
+            self._best_before = self._best if period == self._period + 1 else 0.0
+            self._period, self._best = period, 0.0
+
+        if elapsed_s > 0:
+            self._best = max(self._best, size_bytes / elapsed_s)
+
+
+class ReadWindow:
+    """How many bytes one slot keeps in flight to a file server: delay-based congestion control.
+
+    The window is what the server delivers in twice its base latency. A larger one only queues in
+    front of other nodes: with a fixed 0.25 s, eight readers on a 200 Mbit/s link finished 0.1 s
+    later. A file's ranges share one window, and each file starts with a small one. On a server that
+    has slowed down, the window of an earlier file would queue reads for longer than a lease.
+    """
+
+    def __init__(self, streams_max: int, stream_rate: StreamRate | None = None) -> None:
+        """``stream_rate``: that of the file server. Without it there are no long pieces."""
+        self.streams_max = streams_max
+        self.size_bytes = 2 * PIECE_MIN_BYTES
+        self._stream_rate = stream_rate
+        self._peak_bytes_per_s = 0.0
+
+    @property
+    def piece_bytes(self) -> int:
+        """The size of the next piece. A long one is a power of two."""
+        if self._stream_rate is not None:
+            in_time_bytes = self._stream_rate.bytes_per_s * LONG_PIECE_S
+            long_bytes = min(in_time_bytes, self.size_bytes / LONG_PIECES_MIN, LONG_PIECE_MAX_BYTES)
+            if long_bytes >= 2 * SHORT_PIECE_MAX_BYTES:
+                return 1 << (int(long_bytes).bit_length() - 1)
+
+        share_bytes = self.size_bytes // min(self.streams_max, SHORT_PIECES_MIN)
+        steps = max(share_bytes // PIECE_MIN_BYTES, 1)
+        return min(steps * PIECE_MIN_BYTES, SHORT_PIECE_MAX_BYTES)
+
+    @property
+    def commit_interval_s(self) -> float:
+        return commit_interval_s(self._peak_bytes_per_s)
+
+    def is_commit_due(self, finished_bytes: int, since_s: float) -> bool:
+        """Whether to commit the chunks that were finished in the time since the last commit."""
+        fills_span = finished_bytes >= SPAN_MAX_BYTES and since_s >= COMMIT_GAP_S
+        return fills_span or since_s >= self.commit_interval_s
+
+    def note_call(self, size_bytes: int, elapsed_s: float, now_s: float) -> None:
+        """Account for a piece that was read, in the size of later pieces."""
+        if self._stream_rate is not None:
+            self._stream_rate.note(size_bytes, elapsed_s, now_s)
+
+    def update(self, in_flight_bytes: int, elapsed_s: float, base_latency_s: float) -> None:
+        """Account for a read that took ``elapsed_s``, issued with this much in flight."""
+        target_s = max(base_latency_s + min(base_latency_s, QUEUE_DELAY_MAX_S), TARGET_DELAY_MIN_S)
+        bytes_per_s = in_flight_bytes / elapsed_s if elapsed_s > 0 else math.inf
+        self._peak_bytes_per_s = max(self._peak_bytes_per_s, bytes_per_s)
+        wanted_bytes = bytes_per_s * target_s
+        if elapsed_s <= target_s:  # a window that was not full is no reason to shrink
+            size_bytes = max(wanted_bytes, self.size_bytes)
+        else:
+            size_bytes = min(max(wanted_bytes, self.size_bytes / 2), self.size_bytes)
+        limit_bytes = self.streams_max * SHORT_PIECE_MAX_BYTES
+        self.size_bytes = int(min(max(size_bytes, PIECE_MIN_BYTES), limit_bytes))
+
+
+class SpareBuffers:
+    """Counts the buffers that all ranges of a node may use beyond their windows.
+
+    They let a range keep its window at the server while earlier pieces are written and hashed.
+    Thread-safe without a lock, for which all streams of the node would queue.
+    """
+
+    def __init__(self, count: int) -> None:
+        self._free = [None] * count
+
+    def take(self) -> bool:
+        """Take one; False if none is free."""
+        try:
+            self._free.pop()
+        except IndexError:
+            return False
+        return True
+
+    def give_back(self) -> None:
+        self._free.append(None)
+
+
+@dataclass(slots=True, eq=False)
+class Piece:
+    """One read. ``in_flight_bytes``: what the range had at the server with it, when it began.
+
+    ``own_bytes``: the range's memory that it takes; 0 if it has a spare buffer.
+    """
+
+    offset: int
+    size_bytes: int
+    in_flight_bytes: int
+    own_bytes: int
+
+
+def buffer_bytes(size_bytes: int) -> int:
+    """The size of a piece's buffer. There are few sizes, so that buffers can be reused."""
+    return max(1 << (size_bytes - 1).bit_length(), SHORT_PIECE_MAX_BYTES)
+
+
+class RangePlan:
+    """Divides one range into pieces, and says when each may begin.
+
+    The caller reports each piece to ``read`` when its call has ended, and to ``finish`` when its
+    buffer is free.
+    """
+
+    def __init__(self, offset: int, end: int, window: ReadWindow, spares: SpareBuffers) -> None:
+        self._offset = offset
+        self._end = end
+        self._window = window
+        self._spares = spares
+        self._pieces: set[Piece] = set()  # those that have a buffer
+        self._own_bytes = 0
+        self._calls = 0
+        self._in_flight_bytes = 0
+        self._base_latency_s = math.inf
+
+    @property
+    def is_finished(self) -> bool:
+        return self._offset == self._end and not self._pieces
+
+    def begin(self) -> Piece | None:
+        """The next piece, if the server's window and the memory have room for it."""
+        size_bytes = self._next_size_bytes()
+        if not size_bytes or not self._server_has_room(size_bytes):
+            return None
+
+        own_bytes = size_bytes if size_bytes <= SHORT_PIECE_MAX_BYTES else buffer_bytes(size_bytes)
+        if not self._has_own_memory(own_bytes):
+            if len(self._pieces) >= self._window.streams_max + OVERLAP_PIECES:
+                return None
+            if not self._spares.take():
+                return None
+            own_bytes = 0
+
+        self._calls += 1
+        self._in_flight_bytes += size_bytes
+        self._own_bytes += own_bytes
+        piece = Piece(self._offset, size_bytes, self._in_flight_bytes, own_bytes)
+        self._pieces.add(piece)
+        self._offset += size_bytes
+        return piece
+
+    def read(self, piece: Piece, elapsed_s: float, now_s: float) -> None:
+        """A piece has arrived from the file server, after ``elapsed_s``."""
+        self._calls -= 1
+        self._in_flight_bytes -= piece.size_bytes
+
+        self._base_latency_s = min(self._base_latency_s, elapsed_s)
+        self._window.update(piece.in_flight_bytes, elapsed_s, self._base_latency_s)
+        self._window.note_call(piece.size_bytes, elapsed_s, now_s)
+
+    def finish(self, piece: Piece) -> None:
+        """A piece has been written and hashed. Does nothing after ``close``."""
+        if piece in self._pieces:
+            self._pieces.remove(piece)
+            self._own_bytes -= piece.own_bytes
+            if not piece.own_bytes:
+                self._spares.give_back()
+
+    def close(self) -> None:
+        """End the range, finished or not, and return its spare buffers."""
+        self._end = self._offset
+        for piece in list(self._pieces):
+            self.finish(piece)
+
+    def _next_size_bytes(self) -> int:
+        size_bytes = self._window.piece_bytes
+        if size_bytes > SHORT_PIECE_MAX_BYTES:  # end where a stripe or an object does
+            size_bytes -= self._offset % size_bytes
+        return min(size_bytes, self._end - self._offset)
+
+    def _server_has_room(self, size_bytes: int) -> bool:
+        if not self._calls:
+            return True
+        fits = self._in_flight_bytes + size_bytes <= self._window.size_bytes
+        return fits and self._calls < self._window.streams_max
+
+    def _has_own_memory(self, size_bytes: int) -> bool:
+        if not self._pieces:
+            return True
+        fits = self._own_bytes + size_bytes <= self._window.size_bytes
+        return fits and len(self._pieces) < self._window.streams_max

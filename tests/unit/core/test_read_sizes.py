@@ -1,0 +1,90 @@
+"""The sizes of reads, and the bounds on what a range has at the server and in memory."""
+
+from random import Random
+
+import pytest
+
+from swarmcache.core.read_sizes import (
+    LONG_PIECE_MAX_BYTES,
+    PIECE_MIN_BYTES,
+    RangePlan,
+    ReadWindow,
+    SpareBuffers,
+    StreamRate,
+)
+
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize("latency_s", [0.0005, 0.02, 0.3])
+@pytest.mark.parametrize("rate_bytes_per_s", [3e6, 25e6, 1e9])
+def test_the_window_fills_the_link_and_keeps_the_queue_short(latency_s, rate_bytes_per_s):
+    limit_bytes = 16 * MIB
+    for start_bytes in (PIECE_MIN_BYTES, limit_bytes):
+        window = ReadWindow(16)
+        window.size_bytes = start_bytes
+        for _ in range(20):
+            elapsed_s = max(latency_s, window.size_bytes / rate_bytes_per_s)
+            window.update(window.size_bytes, elapsed_s, latency_s)
+
+        assert min(rate_bytes_per_s * latency_s, limit_bytes) <= window.size_bytes <= limit_bytes
+        assert window.size_bytes / rate_bytes_per_s < latency_s + 0.13
+
+
+@pytest.mark.parametrize(
+    ("window_mib", "mib_takes_s", "piece_mib"),
+    [(32, 0.001, 4), (32, 0.005, 2), (32, 0.01, 1), (16, 0.001, 2), (8, 0.001, 1), (2, 0.001, 0.5)],
+)
+def test_a_piece_is_long_only_if_a_stream_is_fast_and_the_window_large(
+    window_mib, mib_takes_s, piece_mib
+):
+    window = ReadWindow(32, StreamRate())
+    window.size_bytes = window_mib * MIB
+
+    window.note_call(MIB, mib_takes_s, now_s=5.0)
+
+    assert window.piece_bytes == piece_mib * MIB
+
+
+def test_a_call_that_waited_shortens_the_pieces_only_when_the_fast_ones_are_long_past():
+    window = ReadWindow(32, StreamRate())
+    window.size_bytes = 32 * MIB
+    window.note_call(MIB, 0.001, now_s=5.0)
+
+    window.note_call(MIB, 0.1, now_s=6.5)
+    assert window.piece_bytes == LONG_PIECE_MAX_BYTES
+
+    window.note_call(MIB, 0.1, now_s=7.0)
+    assert window.piece_bytes == MIB
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_pieces_cover_the_range_within_the_limits_of_the_server_and_the_memory(seed):
+    rng = Random(seed)
+    streams_max, spare_count = rng.choice([1, 3, 32, 64]), rng.choice([0, 2, 16])
+    offset = rng.randrange(100) * PIECE_MIN_BYTES
+    end = offset + rng.randrange(1, 300 * MIB)
+    spares = SpareBuffers(spare_count)
+    plan = RangePlan(offset, end, ReadWindow(streams_max, StreamRate()), spares)
+    at_server, arrived, now_s = [], [], 0.0
+
+    while not plan.is_finished:
+        while piece := plan.begin():
+            assert piece.offset == offset and offset % PIECE_MIN_BYTES == 0
+            offset += piece.size_bytes
+            at_server.append(piece)
+
+        assert len(at_server) <= streams_max
+        assert sum(piece.size_bytes for piece in at_server) <= streams_max * MIB
+        memory_bytes = sum(piece.size_bytes for piece in at_server + arrived)
+        assert memory_bytes <= streams_max * MIB + spare_count * LONG_PIECE_MAX_BYTES
+
+        now_s += 0.01
+        if at_server and (not arrived or rng.random() < 0.6):
+            arrived.append(at_server.pop(rng.randrange(len(at_server))))
+            plan.read(arrived[-1], rng.choices([0.001, 0.02, 0.5], [30, 5, 1])[0], now_s)
+        else:
+            plan.finish(arrived.pop(rng.randrange(len(arrived))))
+
+    assert offset == end
+    assert sum(spares.take() for _ in range(spare_count + 1)) == spare_count

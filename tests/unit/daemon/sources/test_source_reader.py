@@ -1,0 +1,127 @@
+"""How ``SourceReader`` suits the node and the file system.
+
+BeeGFS and GPFS notice O_DIRECT only at ``open``. A mock stands in for them.
+"""
+
+import errno
+import os
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from swarmcache.chunks import ChunkLayout, FileVersion
+from swarmcache.config import load
+from swarmcache.daemon.credentials import Credentials, is_acting_as
+from swarmcache.daemon.sources import reader
+from swarmcache.daemon.sources.mounts import Mount
+from swarmcache.daemon.sources.range_reader import RangeSink, read_range
+from tests.support.users import ANN
+
+DATA = os.urandom(300_000)
+LAYOUT = ChunkLayout(len(DATA), 256 << 10)
+
+
+class Mock:
+    """A file that records which descriptors were opened with O_DIRECT, and which are read."""
+
+    def __init__(self, file, monkeypatch):
+        self.fd = file.fileno()
+        self.direct_fds, self.read_fds, self.refused = [], set(), None
+        self.on_open = lambda: None
+        self._open, self._preadv = os.open, os.preadv
+        monkeypatch.setattr(os, "open", self.open)
+        monkeypatch.setattr(os, "preadv", self.preadv)
+
+    def open(self, path, flags, *arguments, **options):
+        if not flags & os.O_DIRECT:
+            return self._open(path, flags, *arguments, **options)
+        self.on_open()
+        if self.refused == "open":
+            raise PermissionError(errno.EACCES, "refused")
+        self.direct_fds.append(self._open(path, flags & ~os.O_DIRECT))
+        return self.direct_fds[-1]
+
+    def preadv(self, fd, buffers, offset):
+        if self.refused == "read" and fd in self.direct_fds:
+            raise OSError(errno.EINVAL, "refused")
+        self.read_fds.add(fd)
+        return self._preadv(fd, buffers, offset)
+
+    def read(self, **options):
+        version = FileVersion(b"/beegfs/file", len(DATA), os.fstat(self.fd).st_mtime_ns)
+        copy = bytearray(len(DATA))
+
+        def write(offset, piece):
+            copy[offset : offset + len(piece)] = piece
+
+        sink = RangeSink(lambda: True, write, lambda _: None)
+        read_range(self.fd, version, LAYOUT, 0, 2, sink, direct=True, reopen=True, **options)
+        return copy
+
+
+@pytest.fixture
+def mock(tmp_path, monkeypatch):
+    (tmp_path / "file").write_bytes(DATA)
+    with open(tmp_path / "file", "rb") as file:
+        yield Mock(file, monkeypatch)
+
+
+def test_the_source_is_read_through_a_second_descriptor_which_is_then_closed(mock):
+    assert mock.read() == DATA
+
+    (direct_fd,) = mock.direct_fds
+    assert mock.read_fds == {direct_fd}
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        os.fstat(direct_fd)
+
+
+@pytest.mark.parametrize("refused", ["open", "read"])
+def test_the_descriptor_of_the_client_is_the_fallback(mock, refused):
+    mock.refused = refused
+
+    assert mock.read() == DATA
+    assert mock.read_fds == {mock.fd}
+
+
+@pytest.mark.as_root
+def test_the_source_is_opened_as_its_client(mock):
+    client, as_client = Credentials(ANN, ANN), []
+    os.fchown(mock.fd, ANN, ANN)
+    mock.on_open = lambda: as_client.append(is_acting_as(client))
+
+    assert mock.read(client=client) == DATA
+    assert as_client == [True]
+    assert mock.read_fds == set(mock.direct_fds)
+
+
+@pytest.mark.parametrize(
+    ("fs_type", "size_bytes", "reopens"),
+    [
+        ("beegfs", 1 << 30, True),
+        ("gpfs", 1 << 30, True),
+        ("nfs4", 1 << 30, False),
+        ("gpfs", 9, False),
+    ],
+)
+def test_only_large_files_on_those_file_systems_are_opened_again(
+    monkeypatch, fs_type, size_bytes, reopens
+):
+    monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
+
+    with closing(reader.SourceReader(load({}, {}, Path(os.devnull)))) as sources:
+        assert sources.must_reopen(FileVersion(b"/file", size_bytes, 1)) == reopens
+
+
+@pytest.mark.parametrize(("limit_bytes", "is_enough"), [(512 << 20, False), (4 << 30, True)])
+def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_buffers(
+    monkeypatch, limit_bytes, is_enough
+):
+    monkeypatch.setattr(reader, "memory_limit_bytes", lambda: limit_bytes)
+
+    with closing(reader.SourceReader(load({}, {}, Path(os.devnull)))) as sources:
+        window = sources.window("server", b"version")
+        window.update(32 << 20, 0.001, 0.001)
+        window.note_call(1 << 20, 0.001, now_s=1.0)
+
+        assert (window.piece_bytes > 1 << 20) == sources.spares.take() == is_enough
