@@ -135,7 +135,7 @@ class FileServerSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fie
 
     slots_max: Annotated[int, parse_count] = 8
     paths: Annotated[tuple[Path, ...], parse_prefixes] = ()
-    streams_max: Annotated[int, parse_count] = 32  # parallel reads of one slot, 1 MiB each at most
+    streams_max: Annotated[int, parse_count] = 32  # parallel reads of one slot, and the MiB in them
 
 
 class TransferSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -5,7 +5,7 @@ so a fast file server gets *long* pieces of several MiB. A slow one gets pieces 
 because a call cannot be shortened when its lease ends.
 
 Invariants: a range has at most ``streams_max`` calls and ``streams_max`` MiB at the file server.
-Its pieces take no more memory than that, apart from the node's ``SpareBuffers``.
+Its pieces take no more memory than that, apart from the node's ``SpareMemory``.
 """
 
 from __future__ import annotations
@@ -14,18 +14,19 @@ import math
 from dataclasses import dataclass
 
 from swarmcache.chunks import CHUNK_SIZE_STEP_BYTES
-from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES, commit_interval_s
+from swarmcache.core.node.torrenting.spans import COMMIT_MIN_S, SPAN_MAX_BYTES, commit_interval_s
 
 # Pieces start at multiples of this, as chunks do, which satisfies the alignment of O_DIRECT.
 PIECE_MIN_BYTES = CHUNK_SIZE_STEP_BYTES
 SHORT_PIECE_MAX_BYTES = 1 << 20  # the largest rsize of NFS
-LONG_PIECE_MAX_BYTES = 4 << 20  # a request of Lustre, and an object of CephFS
+LONG_PIECE_MAX_BYTES = 8 << 20
 # A long piece is what one stream can read in this time. Some clients send the requests of a call
 # in series. With this limit, their full window still delivers 2 GB/s, as much as short pieces can.
 LONG_PIECE_S = 0.016
 # A window has at least this many pieces, so that the server has work while one is replaced.
-SHORT_PIECES_MIN = 4
-LONG_PIECES_MIN = 8
+PIECES_PER_WINDOW_MIN = 4
+# The windows of a node have at least this many long pieces, since one call cannot fill a fast link.
+LONG_PIECES_PER_NODE_MIN = 8
 STREAM_RATE_PERIOD_S = 1.0
 
 # See ``ReadWindow``. Requests in flight still complete after a lease has expired, so the time that
@@ -33,32 +34,35 @@ STREAM_RATE_PERIOD_S = 1.0
 TARGET_DELAY_MIN_S = 0.05
 QUEUE_DELAY_MAX_S = 0.125
 
-# At 10 GB/s, these hold what arrives in the 7 ms that writing and hashing take.
-SPARE_BUFFERS = 16
-# Under a smaller limit, such as a small job's, a node has neither long pieces nor spare buffers.
+# At 10 GB/s, this is what arrives in the 7 ms that writing and hashing take.
+SPARE_MIB = 64
+# Under a smaller limit, such as a small job's, a node has neither long pieces nor spare memory.
 MEMORY_MIN_BYTES = 1 << 30
 # The pieces that a range may have beyond ``streams_max``: one being written, and one hashed.
 OVERLAP_PIECES = 2
 
-# A commit costs as much CPU time as several long pieces.
-COMMIT_GAP_S = 0.01
 
-
-class StreamRate:
-    """The best rate of a single call to one file server, in the last one or two periods.
+class ServerReads:
+    """A node's reads from one file server: the ``ranges`` under way, and the rate of a stream.
 
     Most calls also wait, in the server's queue or for the GIL. Longer pieces add nothing to that
-    wait, so only the best call says how long they would take.
+    wait, so only the best call of the last one or two periods says how long they would take.
     """
 
     def __init__(self) -> None:
+        self.ranges: set[RangePlan] = set()
         self._period = 0
         self._best = 0.0
         self._best_before = 0.0
 
-    @property
-    def bytes_per_s(self) -> float:
-        return max(self._best, self._best_before)
+    def long_piece_bytes(self, window_bytes: int) -> int:
+        """The longest piece for a window of this size: a power of two, or 0 if it is not long."""
+        in_time_bytes = max(self._best, self._best_before) * LONG_PIECE_S
+        pieces = max(PIECES_PER_WINDOW_MIN, LONG_PIECES_PER_NODE_MIN // max(len(self.ranges), 1))
+        size_bytes = int(min(in_time_bytes, window_bytes // pieces, LONG_PIECE_MAX_BYTES))
+        if size_bytes < 2 * SHORT_PIECE_MAX_BYTES:
+            return 0
+        return 1 << (size_bytes.bit_length() - 1)
 
     def note(self, size_bytes: int, elapsed_s: float, now_s: float) -> None:
         """Account for a call that has ended."""
@@ -80,23 +84,21 @@ class ReadWindow:
     has slowed down, the window of an earlier file would queue reads for longer than a lease.
     """
 
-    def __init__(self, streams_max: int, stream_rate: StreamRate | None = None) -> None:
-        """``stream_rate``: that of the file server. Without it there are no long pieces."""
+    def __init__(self, streams_max: int, server: ServerReads | None = None) -> None:
+        """Without ``server`` there are no long pieces."""
         self.streams_max = streams_max
         self.size_bytes = 2 * PIECE_MIN_BYTES
-        self._stream_rate = stream_rate
+        self.server = server
         self._peak_bytes_per_s = 0.0
 
     @property
     def piece_bytes(self) -> int:
-        """The size of the next piece. A long one is a power of two."""
-        if self._stream_rate is not None:
-            in_time_bytes = self._stream_rate.bytes_per_s * LONG_PIECE_S
-            long_bytes = min(in_time_bytes, self.size_bytes / LONG_PIECES_MIN, LONG_PIECE_MAX_BYTES)
-            if long_bytes >= 2 * SHORT_PIECE_MAX_BYTES:
-                return 1 << (int(long_bytes).bit_length() - 1)
+        """The size of the next piece."""
+        long_bytes = 0 if self.server is None else self.server.long_piece_bytes(self.size_bytes)
+        if long_bytes:
+            return long_bytes
 
-        share_bytes = self.size_bytes // min(self.streams_max, SHORT_PIECES_MIN)
+        share_bytes = self.size_bytes // min(self.streams_max, PIECES_PER_WINDOW_MIN)
         steps = max(share_bytes // PIECE_MIN_BYTES, 1)
         return min(steps * PIECE_MIN_BYTES, SHORT_PIECE_MAX_BYTES)
 
@@ -105,14 +107,17 @@ class ReadWindow:
         return commit_interval_s(self._peak_bytes_per_s)
 
     def is_commit_due(self, finished_bytes: int, since_s: float) -> bool:
-        """Whether to commit the chunks that were finished in the time since the last commit."""
-        fills_span = finished_bytes >= SPAN_MAX_BYTES and since_s >= COMMIT_GAP_S
-        return fills_span or since_s >= self.commit_interval_s
+        """Whether to commit the chunks that were finished in the time since the last commit.
+
+        A commit costs as much as several long pieces, so even a full span waits a little.
+        """
+        fills_span = finished_bytes >= SPAN_MAX_BYTES
+        return since_s >= (COMMIT_MIN_S if fills_span else self.commit_interval_s)
 
     def note_call(self, size_bytes: int, elapsed_s: float, now_s: float) -> None:
         """Account for a piece that was read, in the size of later pieces."""
-        if self._stream_rate is not None:
-            self._stream_rate.note(size_bytes, elapsed_s, now_s)
+        if self.server is not None:
+            self.server.note(size_bytes, elapsed_s, now_s)
 
     def update(self, in_flight_bytes: int, elapsed_s: float, base_latency_s: float) -> None:
         """Account for a read that took ``elapsed_s``, issued with this much in flight."""
@@ -128,33 +133,37 @@ class ReadWindow:
         self.size_bytes = int(min(max(size_bytes, PIECE_MIN_BYTES), limit_bytes))
 
 
-class SpareBuffers:
-    """Counts the buffers that all ranges of a node may use beyond their windows.
+class SpareMemory:
+    """The memory that all ranges of a node may use beyond their windows.
 
-    They let a range keep its window at the server while earlier pieces are written and hashed.
+    It lets a range keep its window at the server while earlier pieces are written and hashed.
     Thread-safe without a lock, for which all streams of the node would queue.
     """
 
-    def __init__(self, count: int) -> None:
-        self._free = [None] * count
+    def __init__(self, size_mib: int) -> None:
+        self._free_mib = [None] * size_mib  # a token for each
 
-    def take(self) -> bool:
-        """Take one; False if none is free."""
+    def take(self, size_bytes: int) -> bool:
+        """Take the memory for the buffer of a piece; False if too little is free."""
+        taken = 0
         try:
-            self._free.pop()
+            while taken < buffer_bytes(size_bytes) >> 20:
+                self._free_mib.pop()
+                taken += 1
         except IndexError:
+            self._free_mib.extend([None] * taken)
             return False
         return True
 
-    def give_back(self) -> None:
-        self._free.append(None)
+    def give_back(self, size_bytes: int) -> None:
+        self._free_mib.extend([None] * (buffer_bytes(size_bytes) >> 20))
 
 
 @dataclass(slots=True, eq=False)
 class Piece:
     """One read. ``in_flight_bytes``: what the range had at the server with it, when it began.
 
-    ``own_bytes``: the range's memory that it takes; 0 if it has a spare buffer.
+    ``own_bytes``: the range's memory that it takes; 0 if it takes spare memory.
     """
 
     offset: int
@@ -172,19 +181,21 @@ class RangePlan:
     """Divides one range into pieces, and says when each may begin.
 
     The caller reports each piece to ``read`` when its call has ended, and to ``finish`` when its
-    buffer is free.
+    buffer is free. It ends with ``close``.
     """
 
-    def __init__(self, offset: int, end: int, window: ReadWindow, spares: SpareBuffers) -> None:
+    def __init__(self, offset: int, end: int, window: ReadWindow, spare: SpareMemory) -> None:
         self._offset = offset
         self._end = end
         self._window = window
-        self._spares = spares
+        self._spare = spare
         self._pieces: set[Piece] = set()  # those that have a buffer
         self._own_bytes = 0
         self._calls = 0
         self._in_flight_bytes = 0
         self._base_latency_s = math.inf
+        if window.server is not None:
+            window.server.ranges.add(self)
 
     @property
     def is_finished(self) -> bool:
@@ -200,7 +211,7 @@ class RangePlan:
         if not self._has_own_memory(own_bytes):
             if len(self._pieces) >= self._window.streams_max + OVERLAP_PIECES:
                 return None
-            if not self._spares.take():
+            if not self._spare.take(size_bytes):
                 return None
             own_bytes = 0
 
@@ -227,11 +238,13 @@ class RangePlan:
             self._pieces.remove(piece)
             self._own_bytes -= piece.own_bytes
             if not piece.own_bytes:
-                self._spares.give_back()
+                self._spare.give_back(piece.size_bytes)
 
     def close(self) -> None:
-        """End the range, finished or not, and return its spare buffers."""
+        """End the range, finished or not, and return its spare memory."""
         self._end = self._offset
+        if self._window.server is not None:
+            self._window.server.ranges.discard(self)
         for piece in list(self._pieces):
             self.finish(piece)
 

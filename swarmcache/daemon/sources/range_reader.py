@@ -21,7 +21,7 @@ from queue import SimpleQueue
 
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.core.read_sizes import Piece, RangePlan, ReadWindow, SpareBuffers
+from swarmcache.core.read_sizes import Piece, RangePlan, ReadWindow, SpareMemory
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.sources.chunk_hashes import ChunkHashes
 from swarmcache.daemon.sources.piece_buffers import give_back_buffer, take_buffer
@@ -62,7 +62,7 @@ def read_range(
     sink: RangeSink,
     *,
     window: ReadWindow | None = None,
-    spares: SpareBuffers | None = None,
+    spare: SpareMemory | None = None,
     direct: bool = False,
     reopen: bool = False,
     client: Credentials | None = None,
@@ -90,7 +90,7 @@ def read_range(
             source = replace(source, direct_fd=stack.enter_context(reopened_for_direct_io(source)))
 
         window = window or ReadWindow(1)
-        plan = RangePlan(begin, end, window, spares or SpareBuffers(0))
+        plan = RangePlan(begin, end, window, spare or SpareMemory(0))
         _RangeReading(access, source, layout, sink, window, plan).run(end - begin)
     return end - begin
 

@@ -5,12 +5,11 @@ from random import Random
 import pytest
 
 from swarmcache.core.read_sizes import (
-    LONG_PIECE_MAX_BYTES,
     PIECE_MIN_BYTES,
     RangePlan,
     ReadWindow,
-    SpareBuffers,
-    StreamRate,
+    ServerReads,
+    SpareMemory,
 )
 
 MIB = 1 << 20
@@ -38,7 +37,7 @@ def test_the_window_fills_the_link_and_keeps_the_queue_short(latency_s, rate_byt
 def test_a_piece_is_long_only_if_a_stream_is_fast_and_the_window_large(
     window_mib, mib_takes_s, piece_mib
 ):
-    window = ReadWindow(32, StreamRate())
+    window = ReadWindow(32, ServerReads())
     window.size_bytes = window_mib * MIB
 
     window.note_call(MIB, mib_takes_s, now_s=5.0)
@@ -46,13 +45,25 @@ def test_a_piece_is_long_only_if_a_stream_is_fast_and_the_window_large(
     assert window.piece_bytes == piece_mib * MIB
 
 
+def test_pieces_are_longer_while_the_node_reads_several_ranges():
+    window = ReadWindow(32, ServerReads())
+    window.size_bytes = 32 * MIB
+    window.note_call(MIB, 0.001, now_s=5.0)
+
+    plans = [RangePlan(0, 99 * MIB, window, SpareMemory(0)) for _ in range(2)]
+    assert plans[0].begin().size_bytes == 8 * MIB
+
+    plans[1].close()
+    assert plans[0].begin().size_bytes == 4 * MIB
+
+
 def test_a_call_that_waited_shortens_the_pieces_only_when_the_fast_ones_are_long_past():
-    window = ReadWindow(32, StreamRate())
+    window = ReadWindow(32, ServerReads())
     window.size_bytes = 32 * MIB
     window.note_call(MIB, 0.001, now_s=5.0)
 
     window.note_call(MIB, 0.1, now_s=6.5)
-    assert window.piece_bytes == LONG_PIECE_MAX_BYTES
+    assert window.piece_bytes == 4 * MIB
 
     window.note_call(MIB, 0.1, now_s=7.0)
     assert window.piece_bytes == MIB
@@ -61,11 +72,11 @@ def test_a_call_that_waited_shortens_the_pieces_only_when_the_fast_ones_are_long
 @pytest.mark.parametrize("seed", range(40))
 def test_pieces_cover_the_range_within_the_limits_of_the_server_and_the_memory(seed):
     rng = Random(seed)
-    streams_max, spare_count = rng.choice([1, 3, 32, 64]), rng.choice([0, 2, 16])
+    streams_max, spare_count = rng.choice([1, 3, 32, 64]), rng.choice([0, 2, 64])
     offset = rng.randrange(100) * PIECE_MIN_BYTES
     end = offset + rng.randrange(1, 300 * MIB)
-    spares = SpareBuffers(spare_count)
-    plan = RangePlan(offset, end, ReadWindow(streams_max, StreamRate()), spares)
+    spare = SpareMemory(spare_count)
+    plan = RangePlan(offset, end, ReadWindow(streams_max, ServerReads()), spare)
     at_server, arrived, now_s = [], [], 0.0
 
     while not plan.is_finished:
@@ -77,7 +88,7 @@ def test_pieces_cover_the_range_within_the_limits_of_the_server_and_the_memory(s
         assert len(at_server) <= streams_max
         assert sum(piece.size_bytes for piece in at_server) <= streams_max * MIB
         memory_bytes = sum(piece.size_bytes for piece in at_server + arrived)
-        assert memory_bytes <= streams_max * MIB + spare_count * LONG_PIECE_MAX_BYTES
+        assert memory_bytes <= streams_max * MIB + spare_count * MIB
 
         now_s += 0.01
         if at_server and (not arrived or rng.random() < 0.6):
@@ -87,4 +98,4 @@ def test_pieces_cover_the_range_within_the_limits_of_the_server_and_the_memory(s
             plan.finish(arrived.pop(rng.randrange(len(arrived))))
 
     assert offset == end
-    assert sum(spares.take() for _ in range(spare_count + 1)) == spare_count
+    assert sum(spare.take(1) for _ in range(spare_count + 1)) == spare_count

@@ -19,12 +19,11 @@ from blake3 import blake3
 from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
 from swarmcache.core import read_sizes
 from swarmcache.core.read_sizes import (
-    LONG_PIECE_MAX_BYTES,
     PIECE_MIN_BYTES,
     SHORT_PIECE_MAX_BYTES,
     ReadWindow,
-    SpareBuffers,
-    StreamRate,
+    ServerReads,
+    SpareMemory,
 )
 from swarmcache.daemon.sources import range_reader, reader
 from swarmcache.daemon.sources.range_reader import RangeSink, read_range
@@ -115,7 +114,7 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
 
     sink = RangeSink(lambda: True, write_piece, reading.digests.update)
     options = {"window": window, "direct": rng.random() < 0.5}
-    options["spares"] = SpareBuffers(rng.randrange(3))
+    options["spare"] = SpareMemory(rng.randrange(3))
     read_range(reading.fd, reading.version, layout, first, len(chunks), sink, **options)
 
     for chunk in chunks:
@@ -126,7 +125,7 @@ def test_any_range_is_read_correctly_with_any_window(reading: Reading, seed: int
 
 
 @pytest.mark.parametrize(
-    ("long_piece_s", "longest"), [(60.0, LONG_PIECE_MAX_BYTES), (0.0, SHORT_PIECE_MAX_BYTES)]
+    ("long_piece_s", "longest"), [(60.0, 4 << 20), (0.0, SHORT_PIECE_MAX_BYTES)]
 )
 def test_only_fast_streams_make_long_calls(
     path: Path, monkeypatch: pytest.MonkeyPatch, long_piece_s: float, longest: int
@@ -136,7 +135,7 @@ def test_only_fast_streams_make_long_calls(
     preadv = os.preadv
     monkeypatch.setattr(os, "preadv", lambda *it: calls.append(len(it[1][0])) or preadv(*it))
     monkeypatch.setattr(read_sizes, "LONG_PIECE_S", long_piece_s)
-    window = ReadWindow(32, StreamRate())
+    window = ReadWindow(32, ServerReads())
     window.size_bytes = 32 * SHORT_PIECE_MAX_BYTES
     window.note_call(SHORT_PIECE_MAX_BYTES, 0.001, time.monotonic())
     layout = ChunkLayout(len(data), size := 10 * PIECE_MIN_BYTES)
@@ -168,23 +167,23 @@ def test_one_stream_reads_in_order_and_does_not_wait_for_the_disk(reading, monke
         assert has_read_three.wait(10)
 
     monkeypatch.setattr(os, "preadv", logged_preadv)
-    reading.read(0, 6, meddle=write_slowly, spares=SpareBuffers(2))
+    reading.read(0, 6, meddle=write_slowly, spare=SpareMemory(2))
 
     assert offsets == list(range(0, SIZE_BYTES, CHUNK_BYTES))
     assert reading.target == DATA
 
 
-def test_a_failed_range_returns_its_spare_buffers(reading):
-    spares, both_write = SpareBuffers(1), threading.Barrier(2)
+def test_a_failed_range_returns_its_spare_memory(reading):
+    spare, both_write = SpareMemory(1), threading.Barrier(2)
 
     def fail():
         both_write.wait(10)
         raise NoSpace("the disk is full")
 
     with pytest.raises(NoSpace):
-        reading.read(0, 6, meddle=fail, spares=spares)
+        reading.read(0, 6, meddle=fail, spare=spare)
 
-    assert spares.take()
+    assert spare.take(1)
 
 
 def test_the_chunks_behind_a_hung_read_are_committed_and_it_counts_when_it_returns(
@@ -331,7 +330,7 @@ def in_turn(monkeypatch, streams_in_turn):
 def test_a_commit_is_due_after_an_interval_or_a_span(reading, monkeypatch, interval_s, expected):
     monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: interval_s)
     monkeypatch.setattr(read_sizes, "SPAN_MAX_BYTES", 2 * CHUNK_BYTES)
-    monkeypatch.setattr(read_sizes, "COMMIT_GAP_S", 0.0)
+    monkeypatch.setattr(read_sizes, "COMMIT_MIN_S", 0.0)
     monkeypatch.setattr(range_reader, "time", SimpleNamespace(monotonic=lambda: 10_000.0))
     commits = []
 

@@ -114,7 +114,7 @@ def test_only_large_files_on_those_file_systems_are_opened_again(
 
 
 @pytest.mark.parametrize(("limit_bytes", "is_enough"), [(512 << 20, False), (4 << 30, True)])
-def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_buffers(
+def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_memory(
     monkeypatch, limit_bytes, is_enough
 ):
     monkeypatch.setattr(reader, "memory_limit_bytes", lambda: limit_bytes)
@@ -124,4 +124,4 @@ def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_buffers(
         window.update(32 << 20, 0.001, 0.001)
         window.note_call(1 << 20, 0.001, now_s=1.0)
 
-        assert (window.piece_bytes > 1 << 20) == sources.spares.take() == is_enough
+        assert (window.piece_bytes > 1 << 20) == sources.spare.take(1) == is_enough
