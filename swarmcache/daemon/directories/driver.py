@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from swarmcache.base.clock import now_s
-from swarmcache.base.ids import Digest, VersionId
+from swarmcache.base.ids import Digest, DirectoryId, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories import events as ev
 from swarmcache.core.directories.pack_budget import PackBudget
@@ -448,21 +448,32 @@ class RequestDriver:
         arguments = (self._source, self._user, self._subject.writable)
         conditions |= self._times
         copy = self._store.lookup(*arguments, **conditions)  # type: ignore[arg-type]
-        return None if copy is None else self._ready(copy, self._source)
+        if copy is None:
+            return None
+
+        self._hold_for_call(copy.directory_id)
+        if self._subject.call is not None and not self._store.renew(copy.directory_id):
+            return None  # it was evicted between the lookup and the hold
+        return self._ready(copy, self._source)
 
     def _commit(self, stage: bool) -> ev.CopyReady:
         assert self._build is not None, "committing without a build"
         if stage:
             self._build.stage()
             return ev.CopyReady()
-        return self._ready(self._build.commit(), self._copy_source)
+        return self._ready(self._build.commit(self._hold_for_call), self._copy_source)
+
+    def _hold_for_call(self, directory_id: DirectoryId) -> None:
+        """Keep a complete copy until the client's call returns.
+
+        Not earlier: an update would take the hold for a job that uses the old files.
+        """
+        if self._subject.call is not None:
+            self._subject.call.add([directory_id])
 
     def _ready(self, copy: FinishedCopy, source: DirectorySource) -> ev.CopyReady:
         """Record the result of the request, with the copy's snapshot if that is wanted."""
         self.copy = copy
-        # Not earlier: an update would take the hold for a job that uses the old files.
-        if self._subject.call is not None:
-            self._subject.call.add([copy.directory_id])
         if self._subject.listing:
             stored = self._store.snapshot_of(source, self._user)
             if stored is None:

@@ -70,6 +70,11 @@ class DirectoryStore:
         found = ((disk, disk.get(directory_id)) for disk in self.disks())
         return next(((disk, cached) for disk, cached in found if cached is not None), None)
 
+    def renew(self, directory_id: DirectoryId) -> bool:
+        """Count a use of a copy; False if it is gone, or is being updated or evicted."""
+        found = self.find(directory_id)
+        return found is not None and found[0].note_used(found[1])
+
     def has_trash(self) -> bool:
         """Whether evicted copies await their removal. Does not block."""
         return any(disk.trash.bins() for disk in self.disks())

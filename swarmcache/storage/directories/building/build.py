@@ -482,8 +482,11 @@ class Build:
 
     # --- end ----------------------------------------------------------------------------------
 
-    def commit(self) -> FinishedCopy:
-        """Make the links, remove the surplus, and mark the copy complete if nothing is missing."""
+    def commit(self, hold: Callable[[DirectoryId], None] = lambda _: None) -> FinishedCopy:
+        """Make the links, remove the surplus, and mark the copy complete if nothing is missing.
+
+        ``hold`` is called for the complete copy, before it can be evicted.
+        """
         disk, record = self._disk, self._record
         with self._writing() as (files, writer):
             for entry in self._plan.fetched.values():
@@ -514,6 +517,7 @@ class Build:
             record.large_bytes, record.complete = large_bytes, True
             self._cached.superseded = []
             disk.set_used(self._cached)
+        hold(record.directory_id)
         self._end()
         return FinishedCopy.of(disk, record)
 
