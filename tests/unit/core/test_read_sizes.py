@@ -57,6 +57,16 @@ def test_pieces_are_longer_while_the_node_reads_several_ranges():
     assert plans[0].begin().size_bytes == 4 * MIB
 
 
+def test_a_range_fills_its_window_and_goes_on_if_that_is_smaller_than_a_piece(monkeypatch):
+    monkeypatch.setattr(ReadWindow, "piece_bytes", MIB)
+    for window_bytes, calls in ((4 * MIB, 4), (PIECE_MIN_BYTES, 1)):
+        window = ReadWindow(32)
+        window.size_bytes = window_bytes
+        plan = RangePlan(0, 99 * MIB, window, SpareMemory(0))
+
+        assert len(list(iter(plan.begin, None))) == calls
+
+
 def test_a_call_that_waited_shortens_the_pieces_only_when_the_fast_ones_are_long_past():
     window = ReadWindow(32, ServerReads())
     window.size_bytes = 32 * MIB

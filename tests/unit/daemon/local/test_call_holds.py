@@ -55,6 +55,7 @@ def test_a_release_ends_the_hold_for_all_connections_and_for_late_lookups(holds,
     holds.release(one, CALL)
     hold.add([SECOND])
 
+    assert not one.carries_call
     assert not whole.held(FIRST) and not whole.held(SECOND)
 
 
@@ -88,6 +89,14 @@ def test_the_limit_is_for_all_running_calls_of_one_user(holds, whole, monkeypatc
     first.close()
     second_hold.add([SECOND])
     assert whole.held(SECOND)
+
+
+def test_each_copy_counts_towards_the_limit(holds, whole, monkeypatch):
+    monkeypatch.setattr(call_holds, "COPIES_PER_USER_MAX", 2)
+
+    holds.join(Connection(), CALL).add([FIRST, SECOND, THIRD])
+
+    assert whole.held(SECOND) and not whole.held(THIRD)
 
 
 @pytest.mark.parametrize("returns", [True, False])

@@ -40,6 +40,10 @@ def digest_of(chunk: int) -> bytes:
     return blake3(DATA[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]).digest()
 
 
+def ignore(*_):
+    pass
+
+
 class Reading:
     """Reads ranges of a file, and can meddle with it at each step."""
 
@@ -352,6 +356,32 @@ def test_a_commit_that_fails_ends_the_range_with_its_error(reading, monkeypatch,
     sink = RangeSink(lambda: True, lambda *_: None, commit)
     with pytest.raises(NoSpace):
         read_range(reading.fd, reading.version, LAYOUT, 0, 3, sink)
+
+
+def test_a_commit_that_fails_after_the_last_one_fails_the_range(reading, monkeypatch):
+    monkeypatch.setattr(read_sizes, "commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr(ReadWindow, "piece_bytes", CHUNK_BYTES)
+    has_last_chunk = threading.Event()
+
+    def commit(digests):
+        if 0 in digests:
+            assert has_last_chunk.wait(10)
+            raise NoSpace("the disk is full")
+        has_last_chunk.set()
+
+    with pytest.raises(NoSpace):
+        read_range(
+            reading.fd, reading.version, LAYOUT, 0, 2, RangeSink(lambda: True, ignore, commit)
+        )
+
+
+def test_short_reads_are_continued_where_they_ended(reading, monkeypatch):
+    preadv = os.preadv
+    monkeypatch.setattr(os, "preadv", lambda fd, into, at: preadv(fd, [into[0][:65_536]], at))
+
+    reading.read(0, 6)
+
+    assert reading.target == DATA
 
 
 def test_a_commit_that_is_slow_delays_no_read_and_has_one_successor(reading, monkeypatch):

@@ -8,6 +8,7 @@ import pytest
 
 from swarmcache.base.clock import now_s
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.storage.eviction.idle_partials import IdlePartials
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
@@ -149,3 +150,15 @@ def test_the_check_of_a_pinned_copy_resumes_after_a_restart(root):
 
     assert list(damaged) == [pinned.version_id]
     assert [user.uid for user in damaged[pinned.version_id].users] == [ME.uid], "who gets a link"
+
+
+def test_a_victim_stays_if_it_is_held_or_busy_by_the_time_of_its_eviction(root, monkeypatch):
+    with closing(open_cache(root)) as cache:
+        idle = IdlePartials(cache.store)
+        held, busy = leave(cache, 0), leave(cache, 1, is_open=True)
+        cache.hold(held.version.version_id)
+        monkeypatch.setattr(busy, "discard_unless_busy", lambda: False)
+
+        for partial in (held, busy):
+            assert idle.evict(partial.version.version_id) is None
+            assert cache.partials.knows(partial.version.version_id)
