@@ -51,6 +51,10 @@ CENTRES = {
     "DGX": ("disk raid 200", "TMPDIR=/tmp", "/raid"),
     "JUWELS": ("ram tmp; ram var/tmp; hung p", "TMPDIR=/p/scratch", "/tmp in memory"),
     "William & Mary": ("", "", "/tmp"),
+    "MOGON": ("disk localscratch 200; mkdir localscratch/47", "", "/localscratch/47"),
+    "Goethe": ("disk local 200; mkdir local/47", "", "/local/47"),
+    "Iowa": ("disk localscratch 200", "", "/localscratch"),
+    "NTHU": ("disk scratch 200; mkdir scratch/ann", "", "/scratch/ann"),
     "Gadi": ("disk jobfs/47.head 40", f"{PBS} PBS_JOBFS=/jobfs/47.head", "/jobfs/47.head"),
 }
 RULES = {
@@ -62,6 +66,37 @@ RULES = {
     "a link": ("disk ssd 200; ln -s ssd raid", "", "/raid"),
     "a loop": ("ln -s raid raid", "", "/tmp"),
     "hung": ("hung raid; ln -s raid/x local", "TMPDIR=/raid/ann", "/tmp"),
+    "/scratch": ("disk scratch 200; mkdir scratch/bob scratch/46", "", "/scratch"),
+    "the user's job": ("disk scratch 200; mkdir -p scratch/ann/47", "", "/scratch/ann/47"),
+    "a small /scratch": ("disk scratch 40", "", "/tmp"),
+    "/scratch on the same disk": ("mkdir -p scratch/47 local/ann", "", "/tmp"),
+    "/scratch on the disk that TMPDIR avoids": (
+        "disk mine 40; mkdir scratch",
+        "TMPDIR=/mine",
+        "/mine",
+    ),
+    "/local/scratch as before": (
+        "disk local 200; mkdir local/scratch local/47",
+        "",
+        "/local/scratch",
+    ),
+    "a hung /scratch": (
+        "hung scratch; ln -s scratch/x local; disk localscratch 200",
+        "",
+        "/localscratch",
+    ),
+    "kept before /scratch": (f"disk scratch 200; mkdir tmp/{KEPT}", "LASTING=1", "/tmp"),
+    "kept in /scratch": (
+        f"disk scratch 200; mkdir scratch/ann scratch/{KEPT}",
+        "LASTING=1",
+        "/scratch",
+    ),
+    "lasting in /scratch": (
+        "disk scratch 200; mkdir -p scratch/ann/47",
+        "LASTING=1",
+        "/scratch/ann",
+    ),
+    "shared in /scratch": ("disk scratch 200; mkdir scratch/47", "SHARE=1", "/scratch"),
     "overlay on a disk": (
         "disk ./$WORK/ssd 200; mkdir raid ../ssd; mount -B ./$WORK/ssd ../ssd"
         "; overlay raid $WORK/ssd",

@@ -30,7 +30,7 @@ from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
 from swarmcache.core.run.stopwatch import Phase
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
-from swarmcache.protocol.run import Kind, Mount, Mounted, Options
+from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Mount, Mounted
 from swarmcache.run.fetcher import neighbours
 from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
@@ -53,7 +53,10 @@ _RECENT_NAMED_MAX = 12
 class Mounting:
     """The mounts of one round. Call ``fetch``, and ``mount`` once the other threads are idle."""
 
-    def __init__(self, options: Options, job: Job, channel: Channel) -> None:
+    def __init__(self, order: Fetch, job: Job, channel: Channel) -> None:
+        options = order.options
+        # --cache-dir has no effect on a permanent daemon.
+        self._chooses_disk = order.cache_users is not CacheUsers.ALL_JOBS
         self._working_directory = options.working_directory
         self._job = job
         self._channel = channel
@@ -240,9 +243,10 @@ class Mounting:
         names = sorted(outermost(self._shortages, self._shortages))
         cached_bytes = sum(self._shortages[name].cached_bytes for name in names)
         size_bytes = sum(self._shortages[name].size_bytes for name in names)
+        remedy = ": name a larger disk with --cache-dir" if self._chooses_disk else ""
         send_problem(
             f"--mount: {listed(names)}: cached {rounded_size(cached_bytes)} of"
-            f" {rounded_size(size_bytes)}; the rest does not fit",
+            f" {rounded_size(size_bytes)}; the rest does not fit{remedy}",
             kind="no room",
         )
 

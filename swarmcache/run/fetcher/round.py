@@ -147,7 +147,7 @@ class Round:
         options = self._context.order.options
         rivals = len(options.inputs) - len(batch)
         channel = Channel(self._context.requests, get, warn, self._wait_for_room, rivals)
-        self._mounting = Mounting(options, job, channel)
+        self._mounting = Mounting(self._context.order, job, channel)
 
         copying = self._mounting.fetch([job_input.given.path for job_input in batch])
         for job_input in batch:

@@ -71,7 +71,8 @@ class Directories(Struct, frozen=True):
 
 def cache_bases(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
     """The places for the cache, best first."""
-    usable = [each for each in places.cache_candidates(plan.job, environ) if not each.problem]
+    candidates = places.cache_candidates(plan.job, environ, shared=plan.shares_cache)
+    usable = [each for each in candidates if not each.problem]
     usable = places.best_first(usable, keep=plan.options.keep_cache)
 
     bases = []

@@ -6,7 +6,7 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -33,6 +33,10 @@ _SCRATCH = {
     "/raid": False,
     "/opt/dlami/nvme": False,
 }
+# Further guesses, which serve to reach a disk that no entry of ``_SCRATCH`` is on. Each stands for
+# itself and for the subdirectories that sites make in it.
+_OTHER_DISKS = ("/scratch", "/localscratch", "/local")
+_SUBDIRECTORIES = ("$SLURM_JOB_ID", "$USER/$SLURM_JOB_ID", "$USER")
 SCRATCH_VARIABLES = tuple(entry[1:] for entry in _SCRATCH if entry.startswith("$"))
 # The entries of ``_SCRATCH`` that are meant for any temporary file. All other entries are guesses,
 # and are used only on a file system that is known to be local.
@@ -40,6 +44,8 @@ _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
 # The entries that keep their rank if they are mounted noexec. Any other is then avoided, because an
 # environment that would run from /tmp could not run from there.
 _MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
+# Snakemake runs a rule with ``shadow:`` below this directory, and removes it afterwards.
+_SHADOW_DIRECTORY = "/.snakemake/shadow/"
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.
 _FREE_MIN_BYTES = 16 << 20
@@ -53,7 +59,8 @@ class Place:
     ``problem``: why it cannot be used, or empty.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
     ``full``: it has hardly any space or inodes left.
-    ``avoided``: it ranks low whatever its room, because it is noexec or TMPDIR replaces it.
+    ``avoided``: it ranks low whatever its room, because it is noexec, TMPDIR replaces it, or a
+    better known directory is on the same disk.
     """
 
     path: Path
@@ -77,36 +84,69 @@ def socket_places() -> list[Place]:
     return sorted((place for place in places if not place.problem), key=lambda place: place.full)
 
 
-def cache_candidates(job: str, environ: Mapping[str, str]) -> list[Place]:
-    """The scratch directories of this node, also unusable ones. It asks no file server."""
-    with closing(MountTable()) as table:
-        mounts = table.current()
+def cache_candidates(job: str, environ: Mapping[str, str], *, shared: bool = False) -> list[Place]:
+    """The scratch directories of this node, also unusable ones. It asks no file server.
 
-    found: dict[str, Place] = {}
-    free_by_device: dict[int, int] = {}  # one figure for each disk, although others write to it
+    ``shared``: other jobs are to use the same cache.
+    """
+    with closing(MountTable()) as table:
+        search = _Search(job, environ, table.current())
+
     for entry in _SCRATCH:
-        path = _expanded(entry, environ)
-        if not path or path in found:
-            continue
+        search.add(entry)
+
+    known_devices = set(search.free_by_device)
+    for top in _OTHER_DISKS:
+        for entry in (*(f"{top}/{name}" for name in _SUBDIRECTORIES), top):
+            search.add(entry, avoided_devices=known_devices, lasting_only=shared)
+    return list(search.found.values())
+
+
+class _Search:
+    """The places for a cache that have been found so far, by path."""
+
+    def __init__(self, job: str, environ: Mapping[str, str], mounts: dict[bytes, Mount]) -> None:
+        self.found: dict[str, Place] = {}
+        # One figure for each disk, although others write to it.
+        self.free_by_device: dict[int, int] = {}
+        self._job = job
+        self._environ = environ
+        self._mounts = mounts
+
+    def add(
+        self, entry: str, *, avoided_devices: Container[int] = (), lasting_only: bool = False
+    ) -> None:
+        """Add the directory of an entry, if it exists.
+
+        ``lasting_only``: leave it out if it ends with the job.
+        """
+        path = _expanded(entry, self._environ)
+        if not path or path in self.found:
+            return
 
         with suppress(OSError, SourceUnreadable):
-            fs_type = _foreign_type(path, mounts, strict=entry not in _STANDARD)
-            if fs_type:
-                found[path] = Place(Path(path), f"it is not on a local disk ({fs_type})")
-                continue
+            fs_type = _foreign_type(path, self._mounts, strict=entry not in _STANDARD)
+            if not fs_type:
+                place = self._examine_local(entry, path, avoided_devices)
+                if not (lasting_only and place.per_job):
+                    self.found[path] = place
+            elif entry in _SCRATCH or entry in _OTHER_DISKS:  # a subdirectory may not even exist
+                self.found[path] = Place(Path(path), f"it is not on a local disk ({fs_type})")
 
-            place = examine(path, job, environ)
-            if place.problem:
-                found[path] = place
-                continue
+    def _examine_local(self, entry: str, path: str, avoided_devices: Container[int]) -> Place:
+        """Describe a directory that is on a local file system. Raises OSError."""
+        place = examine(path, self._job, self._environ)
+        if place.problem:
+            return place
 
-            free_bytes = free_by_device.setdefault(os.stat(path).st_dev, place.free_bytes)
-            lacks_exec = entry not in _MAY_BE_NOEXEC and bool(
-                os.statvfs(path).f_flag & os.ST_NOEXEC
-            )
-            is_replaced = entry in _DEFAULTS and _has_tmpdir(found, environ)
-            found[path] = replace(place, free_bytes=free_bytes, avoided=lacks_exec or is_replaced)
-    return list(found.values())
+        device = os.stat(path).st_dev
+        lacks_exec = entry not in _MAY_BE_NOEXEC and bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
+        is_replaced = entry in _DEFAULTS and _has_tmpdir(self.found, self._environ)
+        return replace(
+            place,
+            free_bytes=self.free_by_device.setdefault(device, place.free_bytes),
+            avoided=lacks_exec or is_replaced or device in avoided_devices,
+        )
 
 
 def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
@@ -154,11 +194,26 @@ def common_place(
     return None
 
 
+def is_temporary(real_path: str, environ: Mapping[str, str]) -> bool:
+    """Whether a path is in a directory for temporary files. It asks no file server."""
+    with closing(MountTable()) as table:
+        mounts = table.current()
+
+    tops = [top for entry in _STANDARD if (top := _expanded(entry, environ))]
+    for top in tops.copy():
+        with suppress(OSError, SourceUnreadable):
+            if not _foreign_type(top, mounts, strict=False):
+                tops.append(os.path.realpath(top))
+    return any(map(Path(real_path).is_relative_to, tops)) or _SHADOW_DIRECTORY in real_path
+
+
 def _expanded(entry: str, environ: Mapping[str, str]) -> str:
-    """The absolute path for an entry of ``_SCRATCH``; empty if its variable gives none."""
-    path, _, variable = entry.partition("$")
-    if variable:
-        path = path + environ[variable] if environ.get(variable) else ""
+    """The absolute path for an entry such as "/mnt/bb/$USER"; empty if its variables give none."""
+    names = entry.split("/")
+    if not all(environ.get(name[1:]) for name in names if name.startswith("$")):
+        return ""
+
+    path = "/".join(environ[name[1:]] if name.startswith("$") else name for name in names)
     return path if os.path.isabs(path) else ""
 
 

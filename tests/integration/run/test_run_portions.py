@@ -37,7 +37,8 @@ def test_small_inputs_come_first_and_a_kept_portion_is_used_again(tmp_path):
     assert originals == originals_again < set(IMAGES[:-3])
     assert 15 <= (cached_mib := (len(IMAGES) - len(originals)) / 4) <= 0.9 * 22 - 2
     assert lines_about_mounts(said) == [
-        f"--mount: {nfs}/data: cached {cached_mib:.1f} MiB of 30.0 MiB; the rest does not fit"
+        f"--mount: {nfs}/data: cached {cached_mib:.1f} MiB of 30.0 MiB; the rest does not fit:"
+        " name a larger disk with --cache-dir"
     ]
     phases = " ".join(re.findall(r"(\w+) took", said))
     assert phases == "load prepare start scan copy mount check launch"

@@ -1,0 +1,26 @@
+"""Which directories count as temporary. See also tests/cluster/test_site_layouts.py."""
+
+import pytest
+
+from swarmcache.run.workspace.places import is_temporary
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("/tmp/nxf.1/saved", True),
+        ("/var/tmp/saved", True),
+        ("/execute/dir_7/saved", True),
+        ("/nfs/project/.snakemake/shadow/tmp1/saved", True),
+        ("/nfs/project/tmp/saved", False),
+        ("/execute/dir_77/saved", False),
+    ],
+)
+def test_temporary_directories_are_recognised(path, expected):
+    assert is_temporary(path, {"TMPDIR": "/execute/dir_7"}) == expected
+
+
+def test_tmpdir_may_be_a_link(tmp_path):
+    (tmp_path / "link").symlink_to("/usr")
+
+    assert is_temporary("/usr/saved", {"TMPDIR": f"{tmp_path}/link"})
