@@ -77,6 +77,8 @@ def run_command(
     if is_missing(command[0], options.inputs, os.environ):
         report(f"cannot run {command[0]}: command not found")
         return EXIT_NOT_FOUND
+    if hosts is None and (warning := slurm.warning_outside_allocation(command[0], os.environ)):
+        report(warning)
 
     given = take_given()
     wait = Wait(given.start_ticks, verbose=verbose)

@@ -6,6 +6,7 @@ as the batch script has exited.
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -40,6 +41,24 @@ _OVERLAP_OPTION_SINCE, _OVERLAP_ONE_SIDED_SINCE = (20, 11), (22, 5)
 # plugin rejects the word.
 _NO_VNI_SINCE = (23, 2, 1)
 _VERSION_WAIT_MAX_S = 10.0
+_OUTSIDE_ALLOCATION = {
+    "srun": (
+        "this is outside a Slurm allocation, so only this host gets copies, and the tasks of srun"
+        " get none: use 'salloc --nodes=N swarmcache run ... -- srun ...', or a batch script"
+    ),
+    "sbatch": (
+        "this is outside a Slurm allocation, so only this host gets copies, and the job of sbatch"
+        " gets none: put 'swarmcache run ... -- COMMAND' into the batch script, and submit that"
+        " with plain 'sbatch'"
+    ),
+}
+
+
+def warning_outside_allocation(program: str, environ: Mapping[str, str]) -> str | None:
+    """The warning for a command that starts a new Slurm job, whose nodes ``run`` cannot know."""
+    if environ.get("SLURM_JOB_ID"):
+        return None
+    return _OUTSIDE_ALLOCATION.get(os.path.basename(program))
 
 
 def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -> list[Launcher]:
@@ -53,7 +72,8 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
     if _is_one_of_many_tasks(environ):
         if daemons and not (_number(environ, "SLURM_NODEID") or _number(environ, "SLURM_LOCALID")):
             report(
-                "each task starts a swarm of its own: use 'swarmcache run -- srun ...' to share one"
+                "each task starts a swarm of its own: to share one, use"
+                " 'swarmcache run -- srun ...' in a batch script or after 'salloc'"
             )
         return [local]
     if only_here and not stays:
