@@ -98,7 +98,7 @@ RUN: Options = {
     **{option: GET[option] for option in ("--max-stale", "--writable", "--extract-limit")},
 }
 # The arguments of these parameters are collected. Of any other, the last one counts.
-_REPEATABLE = ("writable", "prefetch", "mount", "exclude", "env", "data", "extract")
+_REPEATABLE = ("writable", "prefetch", "mount", "exclude", "env", "data", "extract", "cache_dir")
 # For each command: its module, which has ``prepare_COMMAND``; its options; the parameter of its
 # operands, and whether it takes several.
 COMMANDS: dict[str, tuple[str, Options, str, bool]] = {

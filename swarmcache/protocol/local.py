@@ -26,6 +26,9 @@ from swarmcache.errors import BadMessage, ReasonCode
 from swarmcache.protocol.control import PLACED_AT_ONCE_MAX, REASON_CODES_MAX
 
 LINE_MAX_BYTES = 64 * 1024
+# The nesting of JSON that can always be decoded. Python's recursion limit ends it at some depth
+# beyond that. Real messages have fewer than ten levels.
+NESTING_MAX = 100
 # Files per lookup. At this size the fixed costs (a tracker query, some transactions) are negligible
 # for hits (see the benchmark `api`) and for fetches. Each file takes a descriptor in the client and
 # the daemon; the kernel allows 253 per message (SCM_MAX_FD).
@@ -819,6 +822,8 @@ def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> D
         return decoder.decode(line)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadMessage(f"not {what}: {error}") from error
+    except RecursionError as error:
+        raise BadMessage(f"not {what}: it is nested more than {NESTING_MAX} levels deep") from error
 
 
 def encode_request(

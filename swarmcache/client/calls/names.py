@@ -206,6 +206,12 @@ def is_hub_name(path: bytes) -> bool:
     return path.startswith(b"hf:/")
 
 
+def is_url(path: bytes) -> bool:
+    """Whether a path looks like ``s3://bucket/key``. It may be a relative path nevertheless."""
+    scheme, separator, _ = path.partition(b"://")
+    return bool(separator) and scheme[:1].isalpha() and scheme.translate(None, b"+-.").isalnum()
+
+
 def may_be_bundle(path: bytes, declared: bool | None) -> bool:
     """Whether to try a path as a bundle: as the user has ``declared``, or else by its suffix."""
     return path.lower().endswith(BUNDLE_SUFFIX) if declared is None else declared

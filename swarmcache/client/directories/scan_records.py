@@ -6,12 +6,18 @@ take half the memory of objects.
 
 from __future__ import annotations
 
+import errno
 import stat
 from collections.abc import Callable, Iterator
 
 import msgspec
 
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind
+from swarmcache.core.directories.snapshot import (
+    ENTRY_PATH_MAX_BYTES,
+    PACKED_FILE_MAX_BYTES,
+    Entry,
+    Kind,
+)
 from swarmcache.runtime.file_workers.operations import StatusFields
 
 FILE_KEY_BYTES = 16
@@ -23,6 +29,7 @@ _UNIQUE = bytes(FILE_KEY_BYTES)  # the hard link key of an entry that has no oth
 _TYPE_AND_READ_BITS = 0o170444
 _READABLE_FILE = stat.S_IFREG | 0o444
 _TIME_END_NS = 2**63
+_TOO_DEEP = f"it is nested too deeply: a path in it has more than {ENTRY_PATH_MAX_BYTES:,} bytes"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 
@@ -66,7 +73,7 @@ class ScanRecords:
     def take_entries(self, step: Callable[[], object]) -> Iterator[Entry]:
         """Consume the records in order. Further names of an inode become hard links.
 
-        ``step`` is called now and then, to show that the scan advances.
+        ``step`` is called now and then, to show that the scan advances. Raises OSError.
         """
         first_names: dict[bytes, bytes] = {}
         self.unsorted.sort(reverse=True)
@@ -77,6 +84,9 @@ class ScanRecords:
             name, _, rest = self.unsorted.pop().partition(b"\0")
             if name == last:  # a listing may repeat a name while its directory changes
                 continue
+            if len(name) > ENTRY_PATH_MAX_BYTES:
+                raise OSError(errno.ENAMETOOLONG, _TOO_DEEP)
+
             last, key = name, rest[:FILE_KEY_BYTES]
             first = name if key == _UNIQUE else first_names.setdefault(key, name)
             if first is name:

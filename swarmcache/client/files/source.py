@@ -14,7 +14,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.client.answers import Answer
-from swarmcache.client.calls.names import Names, is_hub_name
+from swarmcache.client.calls.names import Names, is_hub_name, is_url
 from swarmcache.client.calls.threads import (
     check_cancelled,
     current_names,
@@ -26,6 +26,7 @@ from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 
 _READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY
 HUB_NAME_REFUSED = "expected a path; hf:// names are for get, prefetch and run"
+URL_REFUSED = "URLs are not supported: mount that storage as a file system, and give the path"
 
 
 class Source:
@@ -98,6 +99,8 @@ def open_source(asked: bytes, *, real: bool = False, names: Names | None = None)
     except BaseException as error:
         for fd in fds:
             open_files.close(open_files.track(fd))
+        if isinstance(error, FileNotFoundError) and is_unsupported_url(asked):
+            raise SourceUnreadable(URL_REFUSED) from error
         if isinstance(error, OSError | ValueError):
             raise SourceUnreadable(reason_of(error)) from error
         raise
@@ -107,6 +110,13 @@ def refuse_hub_name(asked: bytes) -> None:
     """Raise SourceUnreadable for an ``hf://`` name, in operations that do not resolve them."""
     if is_hub_name(asked):
         raise SourceUnreadable(HUB_NAME_REFUSED)
+
+
+def is_unsupported_url(asked: bytes) -> bool:
+    """Whether a name is a URL, and not a path in a directory with a name such as ``s3:``."""
+    if not is_url(asked) or is_hub_name(asked):
+        return False
+    return not os.path.lexists(asked.partition(b"/")[0])
 
 
 def _open_into(fds: list[int], path: bytes, flags: int) -> None:

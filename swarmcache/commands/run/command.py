@@ -81,7 +81,7 @@ ShareOption = Annotated[
     ),
 ]
 CacheDirOption = Annotated[
-    str | None,
+    list[str] | None,  # all but the last get a warning
     typer.Option(
         metavar="DIR",
         rich_help_panel=_CACHE,
@@ -170,7 +170,7 @@ def run(
 
     Copies the inputs to each node of the job, runs COMMAND, and removes the copies. It needs no
     root, and uses permanent daemons if there are any. A node that cannot cache a path reads the
-    original.
+    original. Under Slurm, call it in a batch script or after "salloc":
 
     \b
         swarmcache run --mount /nfs/corpus -- srun python train.py

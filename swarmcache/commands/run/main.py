@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from swarmcache.base.console import BadOption
+from swarmcache.base.console import BadOption, report
 from swarmcache.commands.run import LOADED_S
 from swarmcache.protocol.run import Input, Options
 from swarmcache.run.coordinator.closing import is_observed
@@ -33,7 +33,7 @@ def prepare_run(
     share: str | None = None,
     encrypt: bool = False,
     hosts: str | None = None,
-    cache_dir: str | None = None,
+    cache_dir: list[str] | None = None,
     keep_cache: bool = False,
     interface: str | None = None,
     start_timeout: float = START_TIMEOUT_S,
@@ -63,9 +63,13 @@ def prepare_run(
         if given := directory_options(max_stale, writable):
             options.max_stale_s, options.writable = given.max_stale_s or 0.0, given.writable
 
-    return lambda: run_command(
-        command, hosts, options, start_timeout, loaded_s=LOADED_S, verbose=verbose
-    )
+    def run() -> int:
+        _warn_of_ignored_cache_dirs(cache_dir or [])
+        return run_command(
+            command, hosts, options, start_timeout, loaded_s=LOADED_S, verbose=verbose
+        )
+
+    return run
 
 
 def prepare_start(
@@ -74,7 +78,7 @@ def prepare_start(
     share: str | None = None,
     encrypt: bool = False,
     hosts: str | None = None,
-    cache_dir: str | None = None,
+    cache_dir: list[str] | None = None,
     keep_cache: bool = False,
     interface: str | None = None,
     start_timeout: float = START_TIMEOUT_S,
@@ -82,7 +86,12 @@ def prepare_start(
     """Validate the options and return the function that starts the swarm. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], [], [], [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
-    return lambda: start_swarm(hosts, options, start_timeout)
+
+    def start() -> int:
+        _warn_of_ignored_cache_dirs(cache_dir or [])
+        return start_swarm(hosts, options, start_timeout)
+
+    return start
 
 
 def prepare_stop() -> Callable[[], int]:
@@ -91,7 +100,7 @@ def prepare_stop() -> Callable[[], int]:
 
 def _options(
     inputs: list[Input],
-    cache_dir: str | None,
+    cache_dirs: list[str] | None,
     keep_cache: bool,
     interface: str | None,
     share: str | None,
@@ -99,5 +108,14 @@ def _options(
 ) -> Options:
     if interface is not None and not (interface.isascii() and interface):
         raise BadOption("--interface", "is not an interface name")
-    base = None if cache_dir is None else absolute(cache_dir, "--cache-dir")
+    base = absolute(cache_dirs[-1], "--cache-dir") if cache_dirs else None
     return Options(inputs, base, keep_cache, interface, checked_name(share), encrypt)
+
+
+def _warn_of_ignored_cache_dirs(cache_dirs: list[str]) -> None:
+    ignored = [each for each in dict.fromkeys(cache_dirs) if each != cache_dirs[-1]]
+    if ignored:
+        report(
+            f"ignoring --cache-dir {', '.join(ignored)}: a job has only one cache directory,"
+            " so the last --cache-dir counts"
+        )

@@ -48,13 +48,13 @@ SNAPSHOT_MAX_BYTES = 256 << 20
 DECODED_MAX_BYTES = 2 << 30  # of all segments together
 SYNTHETIC_PREFIX = b".swarmcache-tree-"
 
-_PATH_MAX_BYTES = 4095
-_SEGMENT_MAX_BYTES = SEGMENT_ENTRIES_MAX * (3 * _PATH_MAX_BYTES + 64)
+ENTRY_PATH_MAX_BYTES = 4095
+_SEGMENT_MAX_BYTES = SEGMENT_ENTRIES_MAX * (3 * ENTRY_PATH_MAX_BYTES + 64)
 _LOW_RANK = 2**32 // SEGMENT_ENTRIES_MEAN
 _SLASH = ord("/")
 _NO_NAMES = frozenset((b"", b".", b".."))
 _LENGTH = struct.Struct("<I")
-_Path = Annotated[bytes, Meta(max_length=_PATH_MAX_BYTES)]
+_Path = Annotated[bytes, Meta(max_length=ENTRY_PATH_MAX_BYTES)]
 _Time = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from swarmcache.base.console import report
 from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.files.source import URL_REFUSED, is_unsupported_url
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import Input, Kind, Options
 from swarmcache.run.coordinator.invocation import variables_with_originals
@@ -20,14 +21,14 @@ _SEARCH_MAX_S = 20.0
 def resolved(inputs: Sequence[Input]) -> list[Input]:
     """Recognise packed environments, and pin each ``hf://`` name to a commit.
 
-    An unreadable ``hf://`` input is reported and dropped, unless it has a NAME that the job uses.
-    Raises SourceUnreadable, LocalError.
+    An unreadable ``hf://`` input or any other URL is reported and dropped, unless it has a NAME
+    that the job uses. Raises SourceUnreadable, LocalError.
     """
     result = [
         replace(given, kind=Kind.PACKED_ENVIRONMENT)
         if given.kind is Kind.ENVIRONMENT and os.path.isfile(given.path)
         else given
-        for given in inputs
+        for given in _without_urls(inputs)
     ]
     if not any(is_hub_name(given.path) for given in result):
         return result
@@ -44,6 +45,19 @@ def resolved(inputs: Sequence[Input]) -> list[Input]:
                 raise
             report(f"{given.option}: {error}")
     return usable
+
+
+def _without_urls(inputs: Sequence[Input]) -> Iterator[Input]:
+    """Report and drop the inputs that are URLs. Raises SourceUnreadable for one with a NAME."""
+    for given in inputs:
+        if not is_unsupported_url(given.typed):
+            yield given
+            continue
+
+        refusal = f"{given.option}: {os.fsdecode(given.typed)!r}: {URL_REFUSED}"
+        if given.name:
+            raise SourceUnreadable(refusal)
+        report(refusal)
 
 
 def recent_work(options: Options) -> list[bytes]:

@@ -9,6 +9,7 @@ import os
 import pwd
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
@@ -27,6 +28,7 @@ from swarmcache.daemon.local.ipc import (
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
+    NESTING_MAX,
     AnyRequest,
     Cached,
     Failed,
@@ -333,6 +335,19 @@ async def test_an_overlong_line_is_refused(daemon: Daemon, client: Client) -> No
         await loop.sock_sendall(client.socket, b" " * (LINE_MAX_BYTES + 1))
 
     assert (await client.line())["answer"] == "failed"
+    assert daemon.asked == []
+
+
+async def test_a_request_that_is_nested_too_deeply_is_refused(
+    daemon: Daemon, client: Client
+) -> None:
+    client.send(b'{"x": %s%s, "op": "status"}\n' % (b"[" * 30_000, b"]" * 30_000))
+
+    reason = str((await client.line())["reason"])
+
+    # Since Python 3.14 only the size of the stack limits the recursion, and that may suffice.
+    is_decoded = sys.version_info >= (3, 14) and "unknown field" in reason
+    assert is_decoded or f"nested more than {NESTING_MAX} levels" in reason
     assert daemon.asked == []
 
 
