@@ -26,6 +26,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.escapes import escape_controls
 from swarmcache.base.file_servers import metric_label
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
@@ -277,7 +278,7 @@ def _labelled(
     """A metric with a sample for each row, which has the labels' values and the number."""
     made = family(f"swarmcache_{name}", text, labels=labels)
     for values, value in rows:
-        made.add_metric(values, value)
+        made.add_metric(list(map(escape_controls, values)), value)
     return made
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from swarmcache.base.escapes import escape_controls
 from swarmcache.base.units import rounded_size
 from swarmcache.protocol.local import CachedFile
 from swarmcache.terminal.layout import GAP, shortened
@@ -64,9 +65,13 @@ def _cells(file: CachedFile) -> dict[str, str]:
         "used": duration_text(file.idle_s),
         "replicas": "-" if elsewhere is None else str(elsewhere),
         "state": _state_text(file),
-        "pinned by": ",".join(file.pinned_by) or "-",
-        **({"cached by": ",".join(users) or "-"} if isinstance(users, list) else {}),
+        "pinned by": _users_text(file.pinned_by),
+        **({"cached by": _users_text(users)} if isinstance(users, list) else {}),
     }
+
+
+def _users_text(names: list[str]) -> str:
+    return escape_controls(",".join(names)) or "-"
 
 
 def _kind_text(file: CachedFile) -> str:

@@ -8,13 +8,13 @@ submitted unchanged with a notice. stdout and the exit code are always the sched
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from swarmcache.base.console import report
+from swarmcache.base.escapes import shell_line
 from swarmcache.client.calls.threads import call
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.locate import NodeBytes, files_of, locate_files, members_by_path, rank_hosts
@@ -95,7 +95,7 @@ def run_submit(
 def _show(words: list[str], task_nodes: Mapping[int, str] | None = None) -> int:
     """For ``--dry-run``: print the command and the nodes of its tasks. Returns the exit code."""
     with printing():
-        print(shlex.join(words))
+        print(shell_line(words))
     for task, node in (task_nodes or {}).items():
         report(f"task {task}: {node}")
     return 0

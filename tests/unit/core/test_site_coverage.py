@@ -69,6 +69,12 @@ def samples(state, **options):
     return {(it.name, *it.labels.values()): it.value for each in metrics for it in each.samples}
 
 
+def test_the_metrics_escape_control_characters_in_a_path():
+    state = tracker_with([SiteCopy(b"/nfs/a\x1b[2J\r")])
+
+    assert ("swarmcache_site_nodes", r"/nfs/a\x1b[2J\r") in samples(state, show_paths=True)
+
+
 def test_status_counts_the_holders_and_names_the_others_with_their_reasons(mixed):
     text = text_of(mixed)
 

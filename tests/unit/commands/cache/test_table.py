@@ -36,3 +36,9 @@ def test_a_pin_shows_without_its_column():
 @pytest.mark.parametrize("width", [None, 250])
 def test_a_pipe_and_a_wide_terminal_get_everything(width):
     assert lines(width)[1].split()[4:] == ["2", "idle", "ann", "ann", PATH]
+
+
+def test_control_characters_in_user_names_are_escaped():
+    _, row = lines(None, pinned_by=["a\x1b[2J", "AD\\ann"], cached_by=["b\nc"])
+
+    assert row.split()[6:8] == [r"a\x1b[2J,AD\ann", r"b\nc"]

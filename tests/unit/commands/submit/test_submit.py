@@ -497,6 +497,13 @@ def test_a_dry_run_prints_the_command_and_submits_nothing(
     assert capfd.readouterr().out == "sbatch --nodelist=n2 -J 'two words' job.sh\n"
 
 
+@pytest.mark.usefixtures("programs", "files")
+def test_a_dry_run_escapes_control_characters(capfd: pytest.CaptureFixture[str]) -> None:
+    assert run("sbatch", "-J", "a\x1b[2J\nb", script("cf b"), dry_run=True) == 0
+
+    assert capfd.readouterr().out == "sbatch --nodelist=n2 -J $'a\\033[2J\\nb' job.sh\n"
+
+
 def test_the_comment_lists_the_files_common_to_all_tasks(
     programs: Programs, files: Files, tmp_path: Path
 ) -> None:
