@@ -143,12 +143,16 @@ def _without_installation(error: SwarmcacheError, loaded: Loaded) -> Finding | N
 
 
 def _has_daemon_settings(loaded: Loaded) -> bool:
-    """Whether there is a settings file, or any setting but the socket and those of ``run``."""
-    return loaded.config.file is not None or any(
-        each.origin != "default"
-        for key, each in loaded.given.items()
-        if key != SOCKET_KEY and key[0] != "run"
-    )
+    """Whether the settings suggest a permanent daemon.
+
+    The section ``run`` does not, and neither does a socket that an option or a variable names.
+    """
+    origins = {key: each.origin for key, each in loaded.given.items() if each.origin != "default"}
+    if any(key != SOCKET_KEY and key[0] != "run" for key in origins):
+        return True
+
+    sections_in_file = {key[0] for key, origin in origins.items() if origin == "file"}
+    return loaded.config.file is not None and sections_in_file != {"run"}
 
 
 def _start_remedy(config: Config, may_be_head: bool) -> str:

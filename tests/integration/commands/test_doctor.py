@@ -144,6 +144,21 @@ def test_a_node_without_a_daemon_is_called_wrong_only_for_programs(bare_socket):
 
 
 @pytest.mark.parametrize(
+    ("text", "is_wrong"),
+    [
+        ('[run]\ninterface = "ib0"', False),
+        ('[run]\ninterface = "ib0"\n[cluster]\ntracker = "127.0.0.1:1"', True),
+    ],
+)
+def test_a_settings_file_for_run_alone_asks_for_no_daemon(bare_socket, tmp_path, text, is_wrong):
+    (tmp_path / "config.toml").write_text(text)
+
+    lines = examine(bare_socket, tmp_path / "config.toml").lines()
+
+    assert any(line.startswith("wrong") for line in lines) == is_wrong
+
+
+@pytest.mark.parametrize(
     ("probe", "result", "verdict"),
     [
         ("run.mounts.namespace.obstacle", "turned off", "but not with --mount"),
