@@ -72,6 +72,11 @@ class Exclusions:
         path = os.path.normpath(path)
         return self.excludes(b"", path.lstrip(b"/")) or self.excludes_path(path)
 
+    def is_writable_file(self, path: bytes) -> bool:
+        """Whether ``--writable`` matches an input that is a file, under either of its names."""
+        names = [os.path.split(path), os.path.split(os.path.realpath(path))]
+        return any(each.spellings.match(*name) for each in self._writable for name in names)
+
     def writable_in(self, directories: list[bytes]) -> list[bytes]:
         """The globs of ``--writable`` for the daemon, which matches them relative to a directory.
 

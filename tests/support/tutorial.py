@@ -12,6 +12,7 @@ def comparable(output):
     """The lines in any order, without what depends on the machine or its speed."""
     output = re.sub(r"slurmstepd.*freezer\.state.*\n|swarmcache: copying to .*\n", "", output)
     output = re.sub(r"cache in /\S+ \(.* free\)", "cache in DIRECTORY", output)
+    output = re.sub(r"[\w.-]+: sort your", "HOST: sort your", output)
     output = re.sub(r"waited [\d.]+ s", "waited TIME", output)
     # Which task of the array reads from the file server depends on when Slurm starts each.
     output = re.sub(r"(?m)^task-.*", lambda line: re.sub(r"[\d.]+ \w*B", "SIZE", line[0]), output)

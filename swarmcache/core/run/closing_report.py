@@ -14,6 +14,7 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.core.run.advice import FINDINGS_MAX, WIDE_JOB_NODES, Verdict, findings
 from swarmcache.core.run.observations import InputUse
 from swarmcache.core.run.observers import Outcome
+from swarmcache.core.run.problems import READ_ONLY
 from swarmcache.protocol.run import Plan
 
 _INPUTS_NAMED_MAX = 4
@@ -49,6 +50,8 @@ def closing_report(plan: Plan, outcome: Outcome, waited_s: float, *, succeeded: 
         duration = f"{waited_s:.1f} s" if waited_s < 10 else f"{waited_s:,.0f} s"
         awaited = "to start" if plan.options.no_wait else "for its copies"
         lines.insert(0, f"the job waited {duration} {awaited}")
+        if plan.options.mounts and not plan.daemons:  # no line has named the cache, and said this
+            lines[0] += f"; {READ_ONLY}"
     return lines + _lines_of_other_reads(plan, outcome, succeeded)
 
 

@@ -22,7 +22,7 @@ from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.core.run.observers import Observers
 from swarmcache.core.run.phases import PhaseTimes
-from swarmcache.core.run.problems import Problems, choices, isolated, summary
+from swarmcache.core.run.problems import READ_ONLY, Problems, choices, isolated, summary
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
 from swarmcache.protocol import run as messages
@@ -381,7 +381,11 @@ class Coordinator:
         if self._told_choices or not (chosen := [n.chosen for n in self._nodes if n.chosen]):
             return []
         self._told_choices = True
-        return [Tell(choices(chosen, shared=self._plan.meeting_root is not None))]
+
+        line = choices(chosen, shared=self._plan.meeting_root is not None)
+        if self._plan.options.mounts and self._plan.daemons:  # otherwise the closing report says it
+            line += f"; {READ_ONLY}"
+        return [Tell(line)]
 
     # --- launchers and nodes ----------------------------------------------------------------------
 

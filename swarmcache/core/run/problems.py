@@ -12,6 +12,8 @@ from swarmcache.base.units import rounded_size
 from swarmcache.protocol.run import Chosen, Totals
 
 LINES_MAX = 20
+# Every job with mounts is told, because some programs skip a file that they cannot write.
+READ_ONLY = "mounted files are read-only"
 _NAMES_SHOWN_MAX = 3
 
 

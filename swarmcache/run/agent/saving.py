@@ -41,6 +41,7 @@ from swarmcache.run.workspace import places
 from swarmcache.run.workspace.added_files import AddedFile
 
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
+_TEMPORARY = "in a temporary directory, which the job's wrapper may remove"
 OnSaved = Callable[[list[AddedFile]], None]
 
 
@@ -239,10 +240,12 @@ def _is_result(file: AddedFile) -> bool:
 
 
 def _report_saved(files: Sequence[AddedFile], top: bytes, former_error: str) -> None:
+    where = f"saved in {os.fsdecode(top)}"
     why = f" ({former_error})" if former_error else ""
+    caution = f" ({_TEMPORARY})" if places.is_temporary(os.fsdecode(top), os.environ) else ""
     for kind, what in _described(files):
-        where = f"saved in {os.fsdecode(top)}"
-        send_problem(f"{what}; {where}{why}", kind=f"{kind} {where}")
+        send_problem(f"{what}; {where}{caution}{why}", kind=f"{kind} {where}")
+        caution = ""  # once is enough
 
 
 def _report_failure(reason: str) -> None:

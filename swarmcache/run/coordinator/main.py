@@ -106,6 +106,8 @@ def run_command(
             swarm.start()
             wait.phase_began_s = time.monotonic()  # the swarm has reported the nodes' phases
             if _may_start(plan.options.inputs, swarm.state.inputs, "the command was not started"):
+                for line in handover.writable_warnings(plan.options, swarm.state.inputs):
+                    report(line)
                 own = _own_variables(plan, launchers, launched_s)
                 words, context = _hand_over(command, plan, swarm, context, own, stack)
                 closing.begin(command, context.environ)

@@ -37,6 +37,11 @@ class Linking:
         except NotCached as error:
             self._reporter.warn(job_input, str(error))
 
+    def leads_to_copy(self, job_input: JobInput) -> bool:
+        """Whether the link of an input has been turned to its copy."""
+        original = job_input.given.path
+        return self._targets.get(job_input.index, original) != original
+
     def _point_unless_written(self, job_input: JobInput, target: bytes) -> None:
         """Turn a link, unless that would hide what the job has written. Raises NotCached.
 

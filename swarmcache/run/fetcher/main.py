@@ -16,8 +16,9 @@ from typing import NoReturn
 
 import msgspec
 
+from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run import rounds
+from swarmcache.core.run import handover, rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol.run import Fetch, Ready
 from swarmcache.run.exclusions import Exclusions
@@ -133,12 +134,34 @@ class _Fetcher:
         """Let the job start, and tell the state machine which late inputs are directories."""
         if effect.more_to_come:
             self._context.reporter.announce_caches()
+        self._warn_of_writable_originals()
         time.sleep(FILE_CLOCK_LAG_S)  # so that all that the job writes is newer than the copies
         send(Ready())
 
         late = [job_input for job_input in self._inputs if not job_input.is_awaited]
         are_directories = side_by_side(os.path.isdir, [each.given.path for each in late])
         self._events.put(rounds.ReadyReported(set(compress(late, are_directories))))
+
+    def _warn_of_writable_originals(self) -> None:
+        """Warn if the job gets the original of an input that it may take for a disposable copy."""
+        context = self._context
+        writable = handover.writable_inputs(context.order.options)
+        originals = [
+            job_input.given
+            for job_input in self._inputs
+            if job_input.given in writable
+            and job_input not in context.reporter.refused
+            and not context.linking.leads_to_copy(job_input)
+            and self._may_match_writable(job_input)
+        ]
+        if originals:
+            send_problem(handover.writes_reach(originals))
+
+    def _may_match_writable(self, job_input: JobInput) -> bool:
+        """Whether ``--writable`` may apply. A search of a directory's original would be slow."""
+        if job_input.directory_mode or may_be_bundle(job_input.given.path, None):
+            return True
+        return any(map(self._context.exclusions.is_writable_file, job_input.paths))
 
 
 def _job_has_started() -> bool:

@@ -23,6 +23,7 @@ class Reporter:
     def __init__(self, *, has_daemon: bool) -> None:
         self.copies: set[bytes] = set()  # the paths of all that the job has got
         self.warnings: set[str] = set()
+        self.refused: set[JobInput] = set()
         self._has_daemon = has_daemon  # without one, the agent has reported the cause already
         self._announced: set[tuple[JobInput, bytes]] = set()
 
@@ -38,6 +39,7 @@ class Reporter:
 
     def refuse(self, job_input: JobInput, text: str) -> None:
         """Report that the node can neither cache nor read an input."""
+        self.refused.add(job_input)
         send(messages.Unusable(job_input.index, text))
 
     @contextmanager

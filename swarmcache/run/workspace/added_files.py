@@ -61,6 +61,7 @@ class Zone(Enum):
     FILE = "into the copy, not the original: rebuild any index that it has rewritten for it"
     BESIDE = "beside the copy"  # or above it
     ELSEWHERE = "into the cache"
+    RESET = "into the copy, but another request reset the copy while the job ran"
 
 
 class AddedFile(NamedTuple):
@@ -315,7 +316,7 @@ class Search:
         for path, status in self._walk(replaced + source, lambda _: True):
             name = path[len(replaced) :]
             if _has_changed(status, self._began_ns):  # or else it is an earlier job's
-                yield AddedFile(path, "", Zone.ELSEWHERE, name, _REPLACED + name, name)
+                yield AddedFile(path, "", Zone.RESET, name, _REPLACED + name, name)
 
     def _is_new(self, path: bytes, status: os.stat_result, since_ns: int) -> bool:
         """Whether a job has made or changed an entry since a time."""

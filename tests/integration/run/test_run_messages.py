@@ -1,0 +1,113 @@
+"""`run` tells a job what it cannot see by itself, and answers odd input clearly."""
+
+import subprocess
+
+import pytest
+
+from tests.integration.run.test_run_inputs import node, run, socket, write  # noqa: F401
+
+# ruff: noqa: F811 (the fixtures are imported)
+pytestmark = pytest.mark.slow
+
+REACH = "the job has no copy, so despite --writable its writes change the original"
+
+
+def lines_with(text, done):
+    return [line for line in done.stderr.splitlines() if text in line]
+
+
+def test_srun_outside_an_allocation_gets_a_warning_before_the_copy_and_still_runs(tmp_path):
+    write(tmp_path, {"d/a": "a", "srun": "#!/bin/sh\nexit 7"})
+    (tmp_path / "srun").chmod(0o755)
+
+    done = run(tmp_path, "--prefetch=d", "--", "./srun")
+
+    assert done.returncode == 7
+    assert lines_with("outside a Slurm allocation", done) == done.stderr.splitlines()[:1]
+
+
+@pytest.mark.usefixtures("user_namespaces")
+def test_a_usual_line_says_once_that_mounted_files_are_read_only(socket, tmp_path):
+    write(tmp_path, {"d/a": "a"})
+
+    done = run(tmp_path, "--mount=d", "--", "cat", "d/a", socket=socket)
+
+    (line,) = lines_with("mounted files are read-only", done)
+    assert line.startswith("swarmcache: the job waited" if socket else "swarmcache: cache in")
+
+
+def test_a_job_is_told_once_that_its_files_were_saved_in_a_temporary_directory(tmp_path):
+    write(tmp_path, {"d/a": "a", "e/a": "a"})
+    options = ["--data=D=d", "--data=E=e"]
+
+    done = run(tmp_path, *options, "touch", "{D}/index", "{E}/index", TMPDIR=str(tmp_path))
+
+    assert (done.returncode, len(lines_with(f"saved in {tmp_path}/", done))) == (0, 2)
+    assert len(lines_with("which the job's wrapper may remove", done)) == 1
+    assert not lines_with("read-only", done) + lines_with("reset", done)
+
+
+def test_a_job_is_told_that_another_request_has_reset_its_edit(socket, tmp_path):
+    write(tmp_path, {"d/a.db": "original"})
+    task = "printf edited > {D}/a.db; swarmcache get d >&2; cat {D}/a.db"
+
+    done = run(tmp_path, "--data=D=d", "--writable=*.db", "--", "sh", "-ec", task, socket=socket)
+
+    assert (done.returncode, done.stdout) == (0, "original"), done.stderr
+    (line,) = lines_with("another request reset the copy", done)
+    assert "d/a.db" in line and "saved in" in line
+
+
+def test_only_the_writable_inputs_that_fall_back_get_a_warning(tmp_path):
+    large = "x" * (20 << 20)
+    write(tmp_path, {"a/large.db": large, "b/large.txt": large, "c/small.db": "x", "d/x": large})
+    options = ["--data=A=a/large.db", "--data=B=b/large.txt", "--data=C=c/small.db", "--data=D=d"]
+    command = ["--writable=*.db", "--", "sh", "-c", "printf y | tee {A} {C}"]
+
+    done = run(tmp_path, *options, *command, SWARMCACHE_CACHE__MAX_USAGE="16MiB")
+
+    assert done.returncode == 0
+    assert [(tmp_path / name).read_text() for name in ("a/large.db", "c/small.db")] == ["y", "x"]
+    (line,) = lines_with(REACH, done)
+    assert line.endswith(f": --data A, --data D: {REACH}")
+
+
+@pytest.mark.parametrize(
+    ("option", "code"), [("--mount=", 0), ("--prefetch=", 0), ("--data=D=", 1), ("--env=", 1)]
+)
+def test_a_url_is_refused_like_a_missing_path(tmp_path, option, code):
+    done = run(tmp_path, f"{option}s3://bucket/key", "--", "true")
+
+    assert done.returncode == code
+    assert len(lines_with(": 's3://bucket/key': URLs are not supported: mount", done)) == 1
+    assert "No such file" not in done.stderr
+
+
+def test_get_refuses_a_url_but_not_a_path_that_looks_like_one(tmp_path):
+    write(tmp_path, {"s3:/bucket/key": "content"})
+    task = "cat {D} $(swarmcache get s3://bucket/key); swarmcache get s3://typo https://host/file"
+
+    done = run(tmp_path, "--data=D=s3://bucket/key", "sh", "-c", task)
+
+    assert (done.returncode, done.stdout.count("content")) == (1, 2)
+    assert lines_with("'s3://typo': No such file", done)
+    assert lines_with("'https://host/file': URLs are not supported", done)
+
+
+def test_the_last_cache_dir_counts_and_the_others_get_a_warning(tmp_path):
+    done = run(tmp_path, *["--cache-dir=last"] * 2, "true")
+
+    assert done.returncode == 0
+    (line,) = lines_with("ignoring", done)
+    assert line.startswith(f"swarmcache: ignoring --cache-dir {tmp_path}/cache: ")
+    assert lines_with(f"cache in {tmp_path}/last ", done)
+
+
+def test_a_directory_that_is_nested_too_deeply_falls_back_with_the_limit(tmp_path):
+    nest = f"mkdir d; cd d; for _ in $(seq 21); do mkdir {'n' * 200}; cd n*; done"
+    subprocess.run(["bash", "-ec", nest], cwd=tmp_path, check=True)
+
+    done = run(tmp_path, "swarmcache", "get", "d")
+
+    assert (done.returncode, done.stdout) == (0, f"{tmp_path}/d\n")
+    assert lines_with("nested too deeply: a path in it has more than 4,095 bytes", done)
