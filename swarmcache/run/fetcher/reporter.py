@@ -15,6 +15,8 @@ from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.reports import send, send_problem
 
 _WARNINGS_MAX = 5
+# Mounts are planned by recursion, which Python's limit ends at some depth beyond this.
+_MOUNTED_LEVELS_MAX = 100
 
 
 class Reporter:
@@ -48,7 +50,7 @@ class Reporter:
         try:
             yield
         except Exception as error:
-            text = str(error) if isinstance(error, SwarmcacheError | OSError) else repr(error)
+            text = _text_of(error)
             for job_input in inputs:
                 if job_input.given.original is None:
                     self.refuse(job_input, text)
@@ -71,3 +73,9 @@ class Reporter:
             for directory in client.status()["node"]["directories"]:
                 if not directory["lost"]:
                     send(messages.Storing(os.fsencode(directory["path"])))
+
+
+def _text_of(error: Exception) -> str:
+    if isinstance(error, RecursionError):
+        return f"a directory is nested more than {_MOUNTED_LEVELS_MAX} levels deep"
+    return str(error) if isinstance(error, SwarmcacheError | OSError) else repr(error)

@@ -111,3 +111,13 @@ def test_a_directory_that_is_nested_too_deeply_falls_back_with_the_limit(tmp_pat
 
     assert (done.returncode, done.stdout) == (0, f"{tmp_path}/d\n")
     assert lines_with("nested too deeply: a path in it has more than 4,095 bytes", done)
+
+
+@pytest.mark.usefixtures("user_namespaces")
+def test_a_directory_of_100_levels_is_mounted(tmp_path):
+    file = "d/" * 100 + "file"
+    write(tmp_path, {file: "content"})
+
+    done = run(tmp_path, "--mount=d", "--", "sh", "-c", f"cat {file} && ! touch {file}")
+
+    assert (done.returncode, done.stdout) == (0, "content"), done.stderr
