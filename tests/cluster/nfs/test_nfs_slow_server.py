@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from tests.support.nfs import MARKS
+from tests.support.nfs import MARKS, Host
 
 pytestmark = MARKS
 on_4_2 = pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
@@ -22,11 +22,43 @@ with Client() as client:
             break
         time.sleep(1)
 """
+# A ``swarmcache`` that reads long pieces although the guest is slow. Before such a call in the
+# second half of a file, it creates the file "reached" and waits for the file "hung".
+READ_LONG_PIECES = """#!/usr/bin/env python
+import os, time
+from swarmcache import cli
+from swarmcache.core import read_sizes
+
+read_sizes.LONG_PIECE_S = read_sizes.TARGET_DELAY_MIN_S = 1000.0
+os.environ["SWARMCACHE_TRANSFER__CHUNK_SIZE"] = "6MiB"  # so that each range has a long piece
+real = os.preadv
+
+def preadv(fd, buffers, offset):
+    if len(buffers[0]) > 1 << 20 and offset > os.fstat(fd).st_size / 2:
+        open("/local/long/reached", "w").close()
+        while not os.path.exists("/local/long/hung"):
+            time.sleep(0.1)
+    return real(fd, buffers, offset)
+
+os.preadv = preadv
+cli.run()
+"""
 
 
 @pytest.fixture(scope="module")
 def nfs_settings():
     return "[file_servers.default]\nslots_max = 1"
+
+
+@pytest.fixture
+def n3(nfs):
+    """A further node, whose daemon reads long pieces."""
+    nfs.server.run(f"""
+        mkdir -m 777 /local/long; echo {shlex.quote(READ_LONG_PIECES)} >/local/long/swarmcache
+        chmod +x /local/long/swarmcache; node n3; PATH=/local/long:$PATH daemon n3
+    """)
+    yield Host(nfs.guest, nfs.directory, "n3")
+    print(nfs.server.run("reconnect n3; kill $(</local/n3/daemon.pid); cat /local/n3/log"))
 
 
 def once_reading(nfs, script, fault):
@@ -138,3 +170,17 @@ def test_a_hung_mount_without_transfers_is_found(nfs):
     wait_for_hung_nodes(nfs, ["n1:7381"], 120)
     nfs.server.run("reconnect n1")
     wait_for_hung_nodes(nfs, [], 240)
+
+
+@on_4_2
+def test_a_copy_is_right_after_a_long_piece_has_hung_beyond_its_lease(nfs, n3):
+    nfs.server.run("head -c 30000001 /dev/urandom >large; echo other >other")
+    job = n3.start('cmp large "$(swarmcache get --strict large)"')
+    nfs.server.run("wait_for 200 test -e /local/long/reached; cut_off n3; : >/local/long/hung")
+
+    nfs.n2.run("swarmcache get --strict --timeout 200 other")  # needs the only slot
+    assert job.returncode is None
+    nfs.server.run("reconnect n3")
+
+    assert (job.wait().returncode, job.stderr) == (0, "")
+    assert n3.run("swarmcache verify large").endswith("ok")
