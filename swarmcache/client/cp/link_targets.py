@@ -7,6 +7,7 @@ the input lies. A copy of the link would replace the input with a link to itself
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator
 
@@ -14,6 +15,9 @@ from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.client.cp.target import real_place
 
 LINKED = "left as it is, because its source is a link to it"
+DANGLING = "left as it is, because its source is a link to a copy that run has removed"
+# The directories of ``run`` on a node, for its cache and for the links to its inputs.
+_DIRECTORY_OF_RUN = re.compile(rb"/swarmcache-\d+-")
 
 
 def is_other_link(source: bytes, target: bytes) -> bool:
@@ -45,6 +49,15 @@ def leads_to(
             if status is not None and os.path.samestat(status, there):  # as through a bind mount
                 return True
     return False
+
+
+def leads_into_ended_job(text: bytes, real_source: bytes) -> bool:
+    """Whether a link leads to a copy that ``run`` has removed.
+
+    Nothing tells any more whose copy that was, so it may have been that of the link's target.
+    """
+    entries = _entries_on_the_way(os.path.dirname(real_source), text)
+    return any(status is None and _DIRECTORY_OF_RUN.search(path) for path, status in entries)
 
 
 def _entries_on_the_way(

@@ -151,6 +151,24 @@ def test_a_link_to_a_cached_copy_does_not_replace_the_original(tmp_path, view, i
     assert file.read_text() == INPUT
 
 
+@pytest.mark.parametrize("is_directory", [False, True])
+def test_a_link_to_the_input_of_an_ended_job_does_not_replace_the_original(tmp_path, is_directory):
+    removed = f"{tmp_path}/swarmcache-1000-0.paths/IN-1234abcd/input"
+    file = build(tmp_path, {"work/input": removed}, is_directory=is_directory)
+
+    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {}
+
+    assert (file.read_text(), (tmp_path / "project/result").read_text()) == (INPUT, "result")
+
+
+def test_any_other_dangling_link_is_copied_like_a_file(tmp_path):
+    file = build(tmp_path, {"work/input": f"{tmp_path}/gone/input"})
+
+    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {}
+
+    assert os.readlink(file) == f"{tmp_path}/gone/input"
+
+
 def test_a_hard_link_to_the_destination_withholds_nothing(tmp_path):
     file = build(tmp_path, {})
     os.link(file, tmp_path / "work/input")

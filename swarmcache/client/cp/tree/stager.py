@@ -21,7 +21,13 @@ from swarmcache.client.calls.threads import Cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import capture
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.link_targets import LINKED, is_other_link, leads_to
+from swarmcache.client.cp.link_targets import (
+    DANGLING,
+    LINKED,
+    is_other_link,
+    leads_into_ended_job,
+    leads_to,
+)
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.publication import is_real_directory
 from swarmcache.client.cp.replica import Written
@@ -324,9 +330,10 @@ class Stager:
             there = os.lstat(target)
             if stat.S_ISLNK(there.st_mode) and os.readlink(target) == text:
                 return
-            if leads_to(text, real_source, real_target, there, self._run.modes.original_of):
+            is_linked = leads_to(text, real_source, real_target, there, self._run.modes.original_of)
+            if is_linked or leads_into_ended_job(text, real_source):
                 position.wait_for(Step.ENDED)
-                yield self._leave_linked(leaf)
+                yield self._leave_linked(leaf, LINKED if is_linked else DANGLING)
                 return
             if stat.S_ISDIR(there.st_mode):
                 raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
@@ -337,10 +344,10 @@ class Stager:
         os.symlink(text, unit.staged)
         leaf.staged = unit.staged
 
-    def _leave_linked(self, leaf: Leaf) -> CopyOutcome:
+    def _leave_linked(self, leaf: Leaf, note: str = LINKED) -> CopyOutcome:
         """Count a link to its own target as copied."""
         self._linked.add(leaf.entry.paths.real_target)
-        return CopyOutcome(leaf.source, leaf.target, notes=[LINKED])
+        return CopyOutcome(leaf.source, leaf.target, notes=[note])
 
 
 def _is_second_name(leaf: Leaf) -> bool:
