@@ -54,7 +54,7 @@ CENTRES = {
     "MOGON": ("disk localscratch 200; mkdir localscratch/47", "", "/localscratch/47"),
     "Goethe": ("disk local 200; mkdir local/47", "", "/local/47"),
     "Iowa": ("disk localscratch 200", "", "/localscratch"),
-    "NTHU": ("disk scratch 200; mkdir scratch/ann", "", "/scratch/ann"),
+    "NTHU": ("disk scratch 200; mkdir scratch/ann", "", "/scratch"),
     "Gadi": ("disk jobfs/47.head 40", f"{PBS} PBS_JOBFS=/jobfs/47.head", "/jobfs/47.head"),
 }
 RULES = {
@@ -68,6 +68,12 @@ RULES = {
     "hung": ("hung raid; ln -s raid/x local", "TMPDIR=/raid/ann", "/tmp"),
     "/scratch": ("disk scratch 200; mkdir scratch/bob scratch/46", "", "/scratch"),
     "the user's job": ("disk scratch 200; mkdir -p scratch/ann/47", "", "/scratch/ann/47"),
+    "the user's work directory": ("disk scratch/ann 200", "", "/tmp"),
+    "the user's work directory, or memory": (
+        "ram tmp; ram var/tmp; ram scratch; disk scratch/ann 200",
+        "",
+        "/scratch/ann",
+    ),
     "a small /scratch": ("disk scratch 40", "", "/tmp"),
     "/scratch on the same disk": ("mkdir -p scratch/47 local/ann", "", "/tmp"),
     "/scratch on the disk that TMPDIR avoids": (
@@ -94,7 +100,7 @@ RULES = {
     "lasting in /scratch": (
         "disk scratch 200; mkdir -p scratch/ann/47",
         "LASTING=1",
-        "/scratch/ann",
+        "/scratch",
     ),
     "shared in /scratch": ("disk scratch 200; mkdir scratch/47", "SHARE=1", "/scratch"),
     "overlay on a disk": (

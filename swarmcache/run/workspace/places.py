@@ -37,6 +37,8 @@ _SCRATCH = {
 # itself and for the subdirectories that sites make in it.
 _OTHER_DISKS = ("/scratch", "/localscratch", "/local")
 _SUBDIRECTORIES = ("$SLURM_JOB_ID", "$USER/$SLURM_JOB_ID", "$USER")
+# The user's jobs work in these. They may empty one, or copy all of it to a file server.
+_WORK_DIRECTORIES = tuple(f"{top}/$USER" for top in _OTHER_DISKS)
 SCRATCH_VARIABLES = tuple(entry[1:] for entry in _SCRATCH if entry.startswith("$"))
 # The entries of ``_SCRATCH`` that are meant for any temporary file. All other entries are guesses,
 # and are used only on a file system that is known to be local.
@@ -59,8 +61,8 @@ class Place:
     ``problem``: why it cannot be used, or empty.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
     ``full``: it has hardly any space or inodes left.
-    ``avoided``: it ranks low whatever its room, because it is noexec, TMPDIR replaces it, or a
-    better known directory is on the same disk.
+    ``avoided``: it ranks low whatever its room, because it is noexec, TMPDIR replaces it, other
+    jobs work in it, or a better known directory is on the same disk.
     """
 
     path: Path
@@ -142,10 +144,11 @@ class _Search:
         device = os.stat(path).st_dev
         lacks_exec = entry not in _MAY_BE_NOEXEC and bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
         is_replaced = entry in _DEFAULTS and _has_tmpdir(self.found, self._environ)
+        is_second_choice = entry in _WORK_DIRECTORIES or device in avoided_devices
         return replace(
             place,
             free_bytes=self.free_by_device.setdefault(device, place.free_bytes),
-            avoided=lacks_exec or is_replaced or device in avoided_devices,
+            avoided=lacks_exec or is_replaced or is_second_choice,
         )
 
 
