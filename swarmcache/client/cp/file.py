@@ -204,7 +204,7 @@ class FileCopy:
 
     def _open_target(self, stack: ExitStack, source: Source, target: bytes) -> Target:
         """Open the target's directory. Raises CopyFailed."""
-        place = Target(target, source, follow=self._follow)
+        place = Target(target, source, follow=self._follow, is_update=self._run.update)
         stack.callback(place.close)
         place.check_rights()
         return place

@@ -13,6 +13,7 @@ from swarmcache.chunks import TIME_STEP_NS_MAX
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
 from swarmcache.client.cp.temp_files import LIST
+from swarmcache.client.cp.updates import resolution_ns
 from swarmcache.client.files.source import Source, link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
@@ -40,15 +41,20 @@ class Predecessors:
 
     ``latest_ns``: their latest mtime. ``clash``: one had the copy's size and its mtime or a later
     one, which an earlier clash may have caused.
+
+    ``is_update``: only a file that is really not older counts as a clash. ``--update`` relies on
+    the mtimes of results, and would take a later one for that of the source's next version.
     """
 
+    is_update: bool = False
     clash: bool = False
     latest_ns: int = 0
 
     def add(self, there: os.stat_result, copy: os.stat_result) -> None:
         """Record a file that was seen at the target. ``copy``: the file that will replace it."""
         # The file system may round the copy's mtime down as far as this.
-        kept_ns = copy.st_mtime_ns // TIME_STEP_NS_MAX * TIME_STEP_NS_MAX
+        step_ns = resolution_ns(there) if self.is_update else TIME_STEP_NS_MAX
+        kept_ns = copy.st_mtime_ns // step_ns * step_ns
         self.clash |= there.st_size == copy.st_size and there.st_mtime_ns >= kept_ns
         self.latest_ns = max(self.latest_ns, there.st_mtime_ns)
 
@@ -87,9 +93,12 @@ class Target(Place):
     the link itself is replaced.
     """
 
-    def __init__(self, destination: bytes, source: Source, *, follow: bool) -> None:
+    def __init__(
+        self, destination: bytes, source: Source, *, follow: bool, is_update: bool = False
+    ) -> None:
         """Open the destination's directory. Raises CopyFailed if no file can be created there."""
         super().__init__(destination)
+        self.predecessors = Predecessors(is_update)
         if follow:
             current_names().revalidate(destination)
         else:

@@ -18,11 +18,11 @@ def is_up_to_date(source: os.stat_result, there: os.stat_result | None) -> bool:
     if there.st_size != source.st_size or os.path.samestat(source, there):
         return False
 
-    resolution_ns = _resolution_ns(there)
-    return there.st_mtime_ns >= source.st_mtime_ns // resolution_ns * resolution_ns
+    step_ns = resolution_ns(there)
+    return there.st_mtime_ns >= source.st_mtime_ns // step_ns * step_ns
 
 
-def _resolution_ns(status: os.stat_result) -> int:
+def resolution_ns(status: os.stat_result) -> int:
     """The step in which a file's file system stores times: a power of ten, up to a second.
 
     A program may have set a round mtime, but none can choose the ctime.

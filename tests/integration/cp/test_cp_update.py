@@ -57,6 +57,15 @@ def test_a_sync_opens_only_what_has_changed(out, synced, opened):
     assert visible(synced) == visible(out)
 
 
+def test_each_of_several_quick_versions_of_one_size_arrives(out, synced):
+    for version in range(1, 5):
+        (out / "status").write_text(str(version))
+        os.utime(out / "status", ns=(0, 1000 * SECOND_NS + version * SECOND_NS // 10))
+
+        assert errors(cp(f"{out}/.", synced, update=True)) == {}
+        assert (synced / "status").read_text() == str(version)
+
+
 def test_an_unchanged_tree_needs_no_slot(out, synced, opened, monkeypatch):
     monkeypatch.setattr(Slot, "begin", pytest.fail)
 
