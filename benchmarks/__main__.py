@@ -108,6 +108,7 @@ FOR_ANY_INSTALLATION = (
     "listed_venv",
     "sizes",
     "serial_cost",
+    "real_size",
     "disk_cost",
     "round_trips",
     "cp_cephfs",
