@@ -180,8 +180,12 @@ class CacheDir:
 
         A check removes the users' links until it ends. The users who keep the copy get them back.
         """
+        partials = self.partials.listed()
+        if not partials:
+            return
+
         held = [(copy.record, set(held_replicas(copy.record))) for copy in self.registry.all()]
-        for partial in self.partials.listed():
+        for partial in partials:
             version = partial.version
             pins = self.index.pinned_by(version.version_id)
             records = [record for record, ids in held if version.version_id in ids]
