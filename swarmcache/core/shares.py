@@ -50,7 +50,7 @@ def choose_fairly(
     """Choose the copies to evict, starting with those of users above the share.
 
     Old copies that no user is charged for go with the first. If no user is above the share, the
-    order is the usual one, whoever is charged.
+    order is the usual one, and charges do not affect it.
     """
     worths = {copy: replicas_elsewhere_first(copy, now_s) for copy in candidates}
     old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.copy_id))
