@@ -25,6 +25,7 @@ from swarmcache.client.calls.threads import GRACE_S, listen_for_daemon
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
+    Connection,
     Connections,
     parse_answer,
     reason_of,
@@ -130,8 +131,11 @@ class Session:
             with theirs:
                 call = msgspec.UNSET if self._call is None else self._call
                 self._send(msgspec.structs.replace(request, shares_memory=True, call=call))
-                if not self._open(theirs.fileno()):
-                    return KNOWS_ONLY_FILES, b""
+                connection = self._open(theirs.fileno())
+            if connection is None:
+                return KNOWS_ONLY_FILES, b""
+
+            self._release(connection)
             return self._serve()
         except DaemonUnavailable as error:
             if now_s() >= self._end_s:
@@ -149,27 +153,45 @@ class Session:
             while self._received_fds:
                 os.close(self._received_fds.pop())
 
-    def _open(self, session_fd: int) -> bool:
-        """Pass the session to the daemon, and return whether it accepts. Version 0.2.0 does not."""
+    def _open(self, session_fd: int) -> Connection | None:
+        """Pass the session to the daemon, and return the connection on which it has accepted.
+
+        None for a daemon of version 0.2.0, which has no sessions.
+        """
         busy_until_s = min(now_s() + BUSY_MAX_S, self._end_s - GRACE_S)
         while True:
             connection, _ = self._connections.send(_REQUEST, self._root.fd, session_fd)
-            is_kept = False
+            line = b""
             try:
                 line = connection.receive_line(REPLY_MAX_BYTES, self._silence_s())
-                if line == _ACCEPTED and self._hold is not None and self._call is not None:
-                    is_kept = self._hold.keep(connection)
             except RequestUnread as error:
                 raise DaemonLost(str(error)) from error
             finally:
-                if not is_kept:
+                if line != _ACCEPTED:
                     connection.close()
 
-            if line == _ACCEPTED or (refusal := parse_answer(line)).get("busy") is not True:
-                return line == _ACCEPTED
+            if line == _ACCEPTED:
+                return connection
+            if (refusal := parse_answer(line)).get("busy") is not True:
+                return None
             if now_s() >= busy_until_s:
                 raise DaemonBusy(str(refusal.get("reason")))
             time.sleep(BUSY_PAUSE_S)
+
+    def _release(self, connection: Connection) -> None:
+        """Close the connection that has opened the session, or leave it to the call's hold.
+
+        The daemon begins the hold only when it reads the session's ``Open``, and only for an open
+        connection. Its first message shows that it has done so.
+        """
+        is_kept = False
+        try:
+            if self._hold is not None and self._call is not None:
+                self._await_daemon()
+                is_kept = self._hold.keep(connection)
+        finally:
+            if not is_kept:
+                connection.close()
 
     def _serve(self) -> tuple[Done | Fallback, bytes]:
         """Start the daemon's tasks and answer its ticks, until its last message arrives."""
@@ -253,14 +275,17 @@ class Session:
     def _silence_s(self) -> float:
         return max(0.0, min(SILENCE_MAX_S, self._end_s - now_s()))
 
+    def _await_daemon(self) -> None:
+        """Wait until the session has something to read. Raises DaemonUnavailable."""
+        # The second poll is for a process that was suspended at the end of the first.
+        if not (listen_for_daemon(self._arrival, self._silence_s()) or self._arrival.poll(0)):
+            raise DaemonUnavailable("the daemon did not answer in time")
+
     def _read(self, size_bytes: int) -> bytes:
         """Receive exactly this many bytes. Raises DaemonUnavailable."""
         parts = []
-        arrival = self._arrival
         while size_bytes:
-            # The second poll is for a process that was suspended at the end of the first.
-            if not (listen_for_daemon(arrival, self._silence_s()) or arrival.poll(0)):
-                raise DaemonUnavailable("the daemon did not answer in time")
+            self._await_daemon()
             try:
                 parts.append(self._receive_part(min(size_bytes, 1 << 20)))
             except OSError as error:

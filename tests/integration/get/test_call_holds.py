@@ -4,6 +4,9 @@ import asyncio
 import os
 import subprocess
 import tarfile
+import threading
+import time
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -11,7 +14,10 @@ import pytest
 from swarmcache import aio
 from swarmcache.api import Client
 from swarmcache.client import route
+from swarmcache.client.directories.session import Session
 from swarmcache.client.files import exchanges
+from swarmcache.client.request import Request
+from swarmcache.protocol.directories import Open
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 
@@ -57,8 +63,8 @@ def make_directory(path):
     return make_file(path / "large").parent
 
 
-def make_files(directory, count):
-    return [make_file(directory / f"file-{number}") for number in range(count)]
+def make_files(directory, file_count):
+    return [make_file(directory / f"file-{number}") for number in range(file_count)]
 
 
 def make_mixture(directory):
@@ -122,6 +128,36 @@ def test_a_later_directory_does_not_evict_an_earlier_one(node, client, tmp_path,
     sources = [make_directory(tmp_path / f"directory-{number}") for number in range(5)]
 
     answers = client.get_many(cached_beforehand(node, sources))
+
+    assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
+
+
+def test_a_directory_is_kept_if_the_daemon_reads_its_session_late(
+    node, client, tmp_path, monkeypatch
+):
+    """The session that is accepted second is opened first, before the call has any hold."""
+    send, numbers, second_is_sent = Session._send, count(), threading.Event()
+
+    def send_late(session, message, number):
+        if number == 0:
+            second_is_sent.wait(PATIENCE_S)
+        time.sleep(0.1)
+        send(session, message)
+        second_is_sent.set()
+
+    def send_open_late(session, message, payload=b""):
+        if not isinstance(message, Open):
+            return send(session, message, payload)
+        number = next(numbers)
+        time.sleep(0.1 * number)
+        return threading.Thread(target=send_late, args=(session, message, number)).start()
+
+    monkeypatch.setattr(Session, "_send", send_open_late)
+    directories = [make_directory(tmp_path / f"directory-{number}") for number in range(2)]
+    paths = list(map(os.fsencode, [*directories, *make_files(tmp_path, 3)]))
+
+    # As the command does. The Python API first asks for files, which begins the hold.
+    answers = list(route.get_answers(Request(client.connections, paths)))
 
     assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
 
