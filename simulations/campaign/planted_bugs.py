@@ -169,8 +169,8 @@ BUGS = (
     PlantedBug(
         "only one waiting request gets a reply",
         "core.node.downloads:Downloads._answer_cached",
-        "for request in fetching.requests:",
-        "for request in list(fetching.requests)[:1]:",
+        "for request in fetching.interest.requests:",
+        "for request in list(fetching.interest.requests)[:1]:",
     ),
     PlantedBug(
         "replicas are not announced to a new tracker",

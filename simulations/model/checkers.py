@@ -205,7 +205,7 @@ class Watch:
                 node.stopped
                 or fetching is None
                 or fetching.waits_for_disk
-                or fetching.waiting_for_slot
+                or fetching.membership.waiting_for_slot
                 or (
                     fetching.waits_for_file_server(node.clock.read(now_s))
                     and self._file_server_is_slow(now_s)

@@ -52,7 +52,7 @@ class DirectoryDownload:
     def includes(self, fetching: Fetching) -> bool:
         """Whether this is the download of its snapshot, or of one of its packs or large files."""
         version = fetching.version
-        if self.user not in fetching.users:
+        if self.user not in fetching.interest.users:
             return False
         if is_of_a_directory(version):
             return os.path.dirname(version.path) == self.root

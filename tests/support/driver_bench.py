@@ -106,7 +106,8 @@ class DriverBench:
 
     async def reserve(self, driver, version, chunk_size_bytes):
         """Begin the download of a file or group."""
-        fetching = SimpleNamespace(version=version, file_server="nfs", user=ME.name)
+        interest = SimpleNamespace(user=ME.name)
+        fetching = SimpleNamespace(version=version, file_server="nfs", interest=interest)
         self._fetching[version.version_id] = fetching
 
         driver.reserve(events.ReserveSpace(version, chunk_size_bytes))

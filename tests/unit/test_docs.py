@@ -7,6 +7,7 @@ import msgspec
 
 import swarmcache
 from swarmcache.config import SECTIONS
+from tests.support.download_diagram import diagram
 from tests.support.reference import DOCS, commands_page
 
 
@@ -14,6 +15,21 @@ def test_the_commands_page_is_up_to_date():
     assert (DOCS / "reference/commands.md").read_text() == commands_page(), (
         "run: python -m tests.support.reference"
     )
+
+
+def test_the_diagram_of_a_download_is_up_to_date():
+    page = (DOCS / "internals/architecture.md").read_text()
+
+    assert f"```text\n{diagram()}\n```" in page, "see: python -m tests.support.download_diagram"
+
+
+def test_the_files_to_read_first_exist():
+    page = (DOCS / "internals/architecture.md").read_text()
+    section = page.partition("## Where to begin")[2].partition("\n## ")[0]
+    names = re.findall(r"(?m)^\| \d \| `(.+?)` \|", section)
+
+    assert names
+    assert [name for name in names if not (DOCS.parent / "swarmcache" / name).is_file()] == []
 
 
 def test_the_settings_page_lists_exactly_the_settings():

@@ -15,7 +15,8 @@ from swarmcache.core.node import events as ev
 from swarmcache.core.node.batches import Batches, BatchEvent, batchable
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
-from swarmcache.core.node.fetching import Fetching, Phase
+from swarmcache.core.node.fetching import Fetching
+from swarmcache.core.node.fetching_parts.phases import Phase
 from swarmcache.core.node.groups import Groups
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.session import Session
@@ -191,7 +192,7 @@ class BatchedFiles:
         if fetching.phase is Phase.BLOCKED and (
             self.awaited(version_id) is not fetching or self.batches.is_open(version_id)
         ):
-            fetching.progress_at_s = now_s  # its group or batch has timeouts of its own
+            fetching.progress.made(now_s)  # its group or batch has timeouts of its own
 
         group = fetching.version
         if not isinstance(group, Group) or not fetching.is_abandoned(now_s):

@@ -13,11 +13,8 @@ from __future__ import annotations
 import math
 
 from swarmcache.core.node.fetching import Fetching
-from swarmcache.core.node.torrenting.upload_slots import DELAYED_S
+from swarmcache.core.node.fetching_parts.queueing import ANSWER_GAP_MAX_S
 
-# Busy peers answer more often than this. After a longer gap the node has had nothing to ask for, as
-# behind a slow file server, and its wait starts again.
-ANSWER_GAP_MAX_S = 2 * DELAYED_S
 # How much longer a download waits if a partner is downloading the file too. What the busy peer
 # sends to others then spreads, and the tracker introduces a further partner each second.
 CROWD_FACTOR = 2.5
@@ -45,21 +42,18 @@ class BusyPeers:
             self._first_answer_s = now_s
         self._last_answer_s = now_s
 
-        if now_s > fetching.queued_at_s + ANSWER_GAP_MAX_S:
-            fetching.busy_since_s = now_s
-        fetching.busy_since_s = min(fetching.busy_since_s, now_s)  # after a wait for a stream
-        fetching.queued_at_s = now_s
-
+        fetching.queueing.peer_was_busy(now_s)
         if self._gets_nothing(fetching):  # or each file of a list would wait again
-            fetching.skip_reachability_timeout(now_s)
+            fetching.reports.skip_reachability_timeout(now_s)
 
     def to_bypass(self, fetching: Fetching) -> list[str]:
         """The busy peers whose chunks this download should now read from the file server."""
         assert fetching.download is not None, "peers before space is reserved"
         peers = fetching.download.peers
         received_s = [self._received_at_s.get(node, -math.inf) for node in peers]
-        unserved_s = fetching.queued_at_s - max([fetching.busy_since_s, *received_s])
-        is_left_out = unserved_s >= UNRELATED_FACTOR * fetching.unreachable_after_s
+        queueing = fetching.queueing
+        unserved_s = queueing.queued_at_s - max([queueing.busy_since_s, *received_s])
+        is_left_out = unserved_s >= UNRELATED_FACTOR * fetching.reports.unreachable_after_s
 
         if is_left_out or self._gets_nothing(fetching):
             return [node for node, peer in peers.items() if peer.is_busy]
@@ -70,8 +64,9 @@ class BusyPeers:
         waited_s = self._last_answer_s - self._first_answer_s
         download = fetching.download
         assert download is not None, "peers before space is reserved"
-        if waited_s < fetching.unreachable_after_s:
+        patience_s = fetching.reports.unreachable_after_s
+        if waited_s < patience_s:
             return False
 
         has_only_holders = download.availability.all_complete()
-        return has_only_holders or waited_s >= CROWD_FACTOR * fetching.unreachable_after_s
+        return has_only_holders or waited_s >= CROWD_FACTOR * patience_s

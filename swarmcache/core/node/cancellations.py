@@ -11,14 +11,13 @@ Invariant: a download ends here only if it has neither a reference nor a waiting
 
 from __future__ import annotations
 
-from collections import Counter
-
 from swarmcache.core.groups import Group
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
-from swarmcache.core.node.fetching import Fetching, Phase
+from swarmcache.core.node.fetching import Fetching
+from swarmcache.core.node.fetching_parts.phases import Phase
 
 # How long a cancelled download stays open. A slow read of it must end within a minute.
 CANCELLED_OPEN_S = 45.0
@@ -38,8 +37,8 @@ class Cancellations:
             self._batched_files.cancel(event.request, now_s, effects)
             return
 
-        fetching.references -= Counter([event.user])
-        if fetching.references or _must_finish(fetching):
+        fetching.interest.drop_reference(event.user)
+        if fetching.interest.references or fetching.must_finish:
             return
 
         version_id = fetching.version.version_id
@@ -47,17 +46,16 @@ class Cancellations:
             self._downloads.abandon(version_id, "the request was cancelled", now_s, effects)
             return
 
-        fetching.can_read = False
-        fetching.ends_at_s = now_s + CANCELLED_OPEN_S
-        fetching.set_waiting_for_stream(False, now_s)
+        fetching.interest.cancel(now_s + CANCELLED_OPEN_S)
+        fetching.queueing.set_waiting_for_stream(False, now_s)
         self._downloads.join_again(version_id, effects)
         self._downloads.advance(version_id, now_s, effects)
 
     def may_remove(self, fetching: Fetching, user: str | None) -> bool:
         """Whether no client waits for a download, and it is this user's. None is an admin."""
-        if _must_finish(fetching) or self._is_in_awaited_group(fetching):
+        if fetching.must_finish or self._is_in_awaited_group(fetching):
             return False
-        owners = fetching.references or fetching.users
+        owners = fetching.interest.references or fetching.interest.users
         return user is None or user in owners
 
     def remove(self, event: ev.DownloadRemoved, now_s: float, effects: list[NodeEffect]) -> None:
@@ -66,12 +64,8 @@ class Cancellations:
         if fetching is None or not self.may_remove(fetching, event.user):
             return
 
-        if event.user is None:
-            fetching.references.clear()
-        else:
-            del fetching.references[event.user]
-
-        if not fetching.references:
+        fetching.interest.drop_all_references(event.user)
+        if not fetching.interest.references:
             self._downloads.abandon(event.version_id, "the download was removed", now_s, effects)
 
     def _is_in_awaited_group(self, fetching: Fetching) -> bool:
@@ -81,8 +75,3 @@ class Cancellations:
         if not isinstance(bringer.version, Group):
             return False
         return self._batched_files.batches.has_client(bringer.version.version_id)
-
-
-def _must_finish(fetching: Fetching) -> bool:
-    """Whether a request waits for the download, or its file is being put in place."""
-    return bool(fetching.requests) or fetching.phase is Phase.PUBLISHING

@@ -11,7 +11,7 @@ from swarmcache.core.node import events as ev
 from swarmcache.core.node.batched_files import BatchedFiles
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
-from swarmcache.core.node.fetching import Phase
+from swarmcache.core.node.fetching_parts.phases import Phase, Step
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrents import Torrents
@@ -99,21 +99,18 @@ class DiskEvents:
         if fetching is None:
             return
 
-        fetching.progress_at_s = now_s
-        fetching.disk_progress = None
-        fetching.postpone_reachability_check(now_s)
+        fetching.progress.disk_work_ended(now_s)
+        fetching.reports.postpone_reachability_check(now_s)
         if isinstance(event, ev.SpaceReserved):
-            fetching.chunk_size_bytes = event.chunk_size_bytes
             layout = layout_of(fetching.version, event.chunk_size_bytes)
-            fetching.download = self._new_download(fetching.version, layout)
-            fetching.download.span_picker.older = event.older
-            fetching.checks_copy = event.checks_copy
-            fetching.phase = Phase.RECOVERING
+            download = self._new_download(fetching.version, layout)
+            download.span_picker.older = event.older
+            fetching.space_reserved(event, download)
             return
 
         assert fetching.download is not None, "recovered chunks before space is reserved"
         fetching.download.recovered(event.digests)
-        fetching.phase = Phase.TRANSFERRING
+        fetching.take(Step.CHUNKS_RECOVERED)
         if self._session.connected and not fetching.download.complete:
             self._downloads.join(fetching, effects)
         self._torrents.greet_all(event.version_id, now_s, effects)
@@ -148,7 +145,7 @@ class DiskEvents:
             return
 
         reason = "the unfinished download was evicted"
-        if fetching.requests:
+        if fetching.interest.requests:
             self._downloads.retry(fetching, reason, now_s, effects)
         else:
             self._downloads.abandon(version_id, reason, now_s, effects)

@@ -15,7 +15,10 @@ from swarmcache.chunks import mask_to_bytes
 from swarmcache.core.groups import BaseGroup, PackGroup, nominal_size_bytes
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.events import NodeEffect
-from swarmcache.core.node.fetching import Fetching, Membership, Phase
+from swarmcache.core.node.fetching import Fetching
+from swarmcache.core.node.fetching_parts.interest import Interest
+from swarmcache.core.node.fetching_parts.phases import Phase, Step
+from swarmcache.core.node.fetching_parts.progress import Progress
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.pending_io import PendingIO
 from swarmcache.core.node.session import Session
@@ -84,34 +87,33 @@ class Downloads:
                     ev.AnswerOriginal(event.request, version_id, reason, ReasonCode.OVERLOADED)
                 )
                 return
-            fetching = self._begin_fetching(event, event.can_read, now_s, effects)
-            fetching.needs_client = event.needs_client
-        elif _changes_join(event, fetching):
-            fetching.users[event.user] = None
-            fetching.can_read = fetching.can_read or event.can_read
+            interest = Interest({event.user: None}, event.can_read, event.needs_client)
+            fetching = self._begin_fetching(event, interest, now_s, effects)
+        elif _changes_join(event, fetching.interest):
+            fetching.interest.add_user(event.user, event.can_read)
             self.join_again(version_id, effects)  # or else once it has space
             self._revive(fetching, now_s, effects)
 
         if event.leaves_reference:
-            fetching.references[event.user] += 1
-        fetching.requests[event.request] = now_s
+            fetching.interest.add_reference(event.user)
+        fetching.interest.add_request(event.request, now_s)
         self._requests[event.request] = version_id
         self._session.schedule_heartbeat(now_s)
         self._arm(version_id, now_s)
 
     def _revive(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> None:
         """Go on with a download if it is cancelled. Its timeouts start again."""
-        if fetching.is_cancelled:
-            fetching.ends_at_s = None
-            fetching.progress_at_s = now_s
-            fetching.postpone_reachability_check(now_s)
+        if fetching.interest.is_cancelled:
+            fetching.interest.revive()
+            fetching.progress.made(now_s)
+            fetching.reports.postpone_reachability_check(now_s)
             self.advance(fetching.version.version_id, now_s, effects)
 
     def _fetches_too_many(self, user: str) -> bool:
         count, user_max = len(self.wanted), DOWNLOADS_MAX // 2
         if count < user_max:
             return False
-        of_user = sum(each.user == user for each in self.wanted.values())
+        of_user = sum(each.interest.user == user for each in self.wanted.values())
         return count >= DOWNLOADS_MAX or of_user >= user_max
 
     def repair(self, event: ev.CopyWanted, now_s: float, effects: list[NodeEffect]) -> None:
@@ -121,21 +123,21 @@ class Downloads:
             self.begin_unrequested(event, False, now_s, effects)
 
         if (fetching := self.wanted.get(version_id)) is not None:
-            fetching.references[NODE] += 1
+            fetching.interest.add_reference(NODE)
             self._revive(fetching, now_s, effects)
 
     def begin_unrequested(
         self, event: ev.CopyWanted, can_read: bool, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Start a download that has no request of its own: a repair, or a group."""
-        self._begin_fetching(event, can_read, now_s, effects)
+        self._begin_fetching(event, Interest({event.user: None}, can_read), now_s, effects)
         self._session.schedule_heartbeat(now_s)
         self._arm(event.version.version_id, now_s)
 
     def _begin_fetching(
         self,
         event: ev.FileWanted | ev.CopyWanted,
-        can_read: bool,
+        interest: Interest,
         now_s: float,
         effects: list[NodeEffect],
     ) -> Fetching:
@@ -143,12 +145,10 @@ class Downloads:
         fetching = Fetching(
             event.version,
             event.file_server,
-            {event.user: None},
             event.chunk_size_bytes,
-            can_read,
             self._stall_s * (event.stall_factor if isinstance(event, ev.FileWanted) else 1),
-            progress_at_s=now_s,
-            reading=self._leases.reads(version_id),
+            interest,
+            Progress(now_s, reading=self._leases.reads(version_id)),
         )
         self.wanted[version_id] = fetching
         self._torrents.stop_serving(version_id, now_s)
@@ -156,12 +156,10 @@ class Downloads:
         return fetching
 
     def _reserve(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
-        """Reserve disk space, or block the download until earlier I/O of its file has ended."""
+        """Reserve disk space for a blocked download, unless earlier I/O of its file is pending."""
         version_id = fetching.version.version_id
-        if version_id in self.pending_io:
-            fetching.phase = Phase.BLOCKED
-        else:
-            fetching.phase = Phase.RESERVING
+        if version_id not in self.pending_io:
+            fetching.take(Step.UNBLOCKED)
             self.pending_io.begin(version_id)
             effects.append(ev.ReserveSpace(fetching.version, fetching.chunk_size_bytes))
 
@@ -185,10 +183,10 @@ class Downloads:
         if download is not None and fetching.on_disk:
             self._share_memory(fetching, effects)
             if not download.complete:
-                if not fetching.is_cancelled:
+                if not fetching.interest.is_cancelled:
                     self._request(version_id, download, now_s, effects)
             elif fetching.phase is Phase.TRANSFERRING and not fetching.unpacking:
-                fetching.phase = Phase.PUBLISHING
+                fetching.take(Step.COMPLETED)
                 self.pending_io.begin(version_id)
                 effects.append(ev.PublishFile(version_id))
             effects.extend(download.announcements(now_s))
@@ -207,8 +205,9 @@ class Downloads:
         paused = members.is_full and members.waits_for_disk
         # A holder's group is never read from the file server, so the tracker need not know.
         is_of_holders = isinstance(fetching.version, PackGroup) and not fetching.version.split
-        if paused != fetching.paused and self._session.has_pack_groups and not is_of_holders:
-            fetching.paused = paused
+        has_changed = paused != fetching.membership.paused
+        if has_changed and self._session.has_pack_groups and not is_of_holders:
+            fetching.membership.set_paused(paused)
             self._session.send(control.PauseReading(version_id, paused), effects)
 
     def packs_unpacked(
@@ -218,7 +217,7 @@ class Downloads:
         if fetching is not None and fetching.open_members is not None:
             for member in event.members:
                 fetching.open_members.unpacked(member)
-            fetching.progress_at_s = now_s
+            fetching.progress.made(now_s)
             self.advance(event.version_id, now_s, effects)
 
     def _request(
@@ -239,7 +238,7 @@ class Downloads:
         if len(requests) >= capacity:
             self.flights.starve(version_id)
         waits = capacity <= 0 and any(map(download.lacks_stream_to, download.peers.values()))
-        self.wanted[version_id].set_waiting_for_stream(waits, now_s)
+        self.wanted[version_id].queueing.set_waiting_for_stream(waits, now_s)
 
         for request in requests:
             self.pending_io.begin(version_id)
@@ -250,8 +249,8 @@ class Downloads:
         """Count the bytes of a span that is still arriving, unless its peer keeps failing."""
         fetching = self.wanted.get(event.version_id)
         if fetching is not None and fetching.has_working_peer(event.node):
-            fetching.progress_at_s = now_s
-            fetching.postpone_reachability_check(now_s)
+            fetching.progress.made(now_s)
+            fetching.reports.postpone_reachability_check(now_s)
             self._torrents.busy.received(event.node, now_s)
 
     def peer_delays(
@@ -286,11 +285,11 @@ class Downloads:
                     download.chunk_arrived(
                         event.chunk, event.node, now_s, event.turnaround_s, reused=event.reused
                     )
-                    fetching.postpone_reachability_check(now_s)
+                    fetching.reports.postpone_reachability_check(now_s)
                     if not event.reused:
                         self._torrents.delivered(fetching, event.node, now_s, effects)
                     if download.held != held:
-                        fetching.progress_at_s = now_s
+                        fetching.progress.made(now_s)
                     self._rotation.delivered(fetching, request, now_s)
                 case ev.ChunkCorrupt():
                     download.chunk_corrupt(event.chunk, event.node, now_s)
@@ -327,6 +326,7 @@ class Downloads:
             return
         assert fetching.download is not None, "published without a download"
         effects.extend(fetching.download.announcements(math.inf))
+        fetching.take(Step.PUBLISHED)
         del self.wanted[version_id]
         if isinstance(fetching.version, BaseGroup):
             self._on_group_ended(fetching.version, True, now_s, effects)
@@ -345,7 +345,7 @@ class Downloads:
         """
         fetching = self.wanted.get(version_id)
         if fetching is not None:
-            assert fetching.phase is Phase.BLOCKED, "fetched while a replica was added"
+            fetching.take(Step.REPLICA_ADDED)
             del self.wanted[version_id]
             self._answer_cached(fetching, effects)
             self._torrents.greet_all(version_id, now_s, effects)
@@ -353,7 +353,7 @@ class Downloads:
     def _answer_cached(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
         version_id = fetching.version.version_id
         self._disarm(version_id)
-        for request in fetching.requests:
+        for request in fetching.interest.requests:
             del self._requests[request]
             effects.append(ev.AnswerCached(request, version_id))
 
@@ -362,14 +362,14 @@ class Downloads:
         if (version_id := self._requests.pop(request, None)) is None:
             return None
         fetching = self.wanted[version_id]
-        del fetching.requests[request]
+        fetching.interest.end_request(request)
         self._arm(version_id, now_s)
         return fetching
 
     def request_gone(self, event: ev.RequestGone, now_s: float, effects: list[NodeEffect]) -> None:
         if (fetching := self.withdraw(event.request, now_s)) is None:
             return
-        if event.cancel and not fetching.requests and fetching.phase is not Phase.PUBLISHING:
+        if event.cancel and not fetching.must_finish:
             self.abandon(fetching.version.version_id, "the request was cancelled", now_s, effects)
 
     def abandon(
@@ -392,18 +392,22 @@ class Downloads:
         fetching = self.wanted.pop(version_id, None)
         if fetching is None:
             return
-        for request in fetching.requests:
+        has_partial_file = fetching.phase is not Phase.BLOCKED
+        fetching.take(Step.GIVEN_UP)
+
+        for request in fetching.interest.take_requests():
             del self._requests[request]
             effects.append(
                 ev.AnswerOriginal(request, version_id, reason, reason_code, unreadable, regroup)
             )
-        fetching.requests.clear()
+
         self._disarm(version_id)
         self._leases.cancel(version_id, reason)
-        if fetching.joined or isinstance(fetching.version, BaseGroup):  # which may have a claim
+        # A group may have a claim before it has joined.
+        if fetching.membership.joined or isinstance(fetching.version, BaseGroup):
             self._session.send(control.Leave(version_id), effects)
         self._torrents.leave(version_id, now_s, effects)
-        if fetching.phase is not Phase.BLOCKED:
+        if has_partial_file:
             self.pending_io.drop(version_id, effects, keep=keep)
         if isinstance(fetching.version, BaseGroup):
             self._on_group_ended(fetching.version, False, now_s, effects)
@@ -419,10 +423,8 @@ class Downloads:
     def join(self, fetching: Fetching, effects: list[NodeEffect]) -> None:
         """Tell the tracker that this node wants the file, and which chunks it has."""
         assert fetching.download is not None, "joining before space is reserved"
-        if not fetching.joined:
-            fetching.membership = Membership.JOINED
-        fetching.paused = False
-        for user in fetching.users:  # the torrent queues for a slot once per user
+        fetching.membership.join()
+        for user in fetching.interest.users:  # the torrent queues for a slot once per user
             join = control.Join(
                 fetching.version.version_id,
                 fetching.file_server,
@@ -441,13 +443,13 @@ class Downloads:
     def join_again(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """Repeat ``Join``, which says what this node holds and whether it can read the file."""
         fetching = self.wanted.get(version_id)
-        if fetching is not None and fetching.joined and fetching.on_disk:
+        if fetching is not None and fetching.membership.joined and fetching.on_disk:
             self.join(fetching, effects)
 
     def can_read(self, fetching: Fetching) -> bool:
         """Whether a client has passed the source, and no read of it hangs."""
         version_id = fetching.version.version_id
-        return fetching.can_read and all(
+        return fetching.interest.can_read and all(
             lease.version_id != version_id for lease in self._leases.hung()
         )
 
@@ -457,8 +459,7 @@ class Downloads:
         if fetching is None or message.chunk_size_bytes == fetching.chunk_size_bytes:
             return
         # The torrent uses another chunk size (the settings differ): restart with that one.
-        fetching.chunk_size_bytes = message.chunk_size_bytes
-        fetching.download = None
+        fetching.change_chunk_size(message.chunk_size_bytes)
         self._leases.cancel(message.version_id, "the torrent uses a different chunk size")
         self.pending_io.drop(message.version_id, effects, keep=False)
         self._reserve(fetching, effects)
@@ -468,11 +469,11 @@ class Downloads:
         """Note from a heartbeat's reply which downloads wait for a slot or for a slow read."""
         waiting, slow = set(message.waiting), set(message.slow or ())
         for version_id, fetching in self.wanted.items():
-            fetching.set_waiting_for_slot(version_id in waiting)
+            fetching.membership.set_waiting_for_slot(version_id in waiting)
             if version_id in slow:
-                fetching.slow_at_s = now_s
+                fetching.progress.read_was_slow(now_s)
             if version_id in waiting:
-                fetching.progress_at_s = now_s
+                fetching.progress.made(now_s)
                 self._arm(version_id, now_s)
 
     # --- time -------------------------------------------------------------------------------------
@@ -510,14 +511,14 @@ class Downloads:
         self._rotation.check()
         self.pending_io.check()
         for request, version_id in self._requests.items():
-            assert request in self.wanted[version_id].requests, "a request would be forgotten"
+            assert request in self.wanted[version_id].interest.requests, "a request is lost"
         for version_id, fetching in self.wanted.items():
-            for request in fetching.requests:
+            for request in fetching.interest.requests:
                 assert self._requests[request] == version_id, "a request would be answered twice"
             fetching.check()
 
 
-def _changes_join(event: ev.FileWanted, fetching: Fetching) -> bool:
+def _changes_join(event: ev.FileWanted, interest: Interest) -> bool:
     """Whether a request revives a download, or brings it a new user or its first source."""
-    brings_source = event.can_read and not fetching.can_read
-    return fetching.is_cancelled or event.user not in fetching.users or brings_source
+    brings_source = event.can_read and not interest.can_read
+    return interest.is_cancelled or event.user not in interest.users or brings_source

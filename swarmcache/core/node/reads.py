@@ -63,10 +63,10 @@ class LeasedReads:
             self._session.send(failed, effects)
             return
 
-        self._leases.begin(message, fetching.file_server, fetching.user, now_s)
-        fetching.reading = True
+        self._leases.begin(message, fetching.file_server, fetching.interest.user, now_s)
+        fetching.progress.read_began()
         download.read_begins(message.first, message.count)
-        fetching.set_waiting_for_slot(False)
+        fetching.membership.set_waiting_for_slot(False)
         self._downloads.pending_io.begin(message.version_id)
         effects.append(
             ev.ReadRange(message.version_id, message.lease_id, message.first, message.count)
@@ -88,7 +88,7 @@ class LeasedReads:
                 for chunk, digest in event.digests.items():
                     fetching.download.chunk_read(chunk, digest)
                 if fetching.download.held != held:  # a duplicate is no progress
-                    fetching.progress_at_s = now_s
+                    fetching.progress.made(now_s)
         else:
             self._handle_reader_end(event, now_s, effects)
         self._downloads.advance(event.version_id, now_s, effects)
@@ -101,11 +101,11 @@ class LeasedReads:
         lease = self._leases.end(lease_id, now_s)
         fetching = self._downloads.wanted.get(version_id)
         if fetching is not None:
-            fetching.reading = self._leases.reads(version_id)
+            fetching.progress.read_ended(has_other_reader=self._leases.reads(version_id))
             if now_s >= lease.began_s + control.SLOW_READ_S:
-                fetching.slow_at_s = now_s
+                fetching.progress.read_was_slow(now_s)
             if isinstance(event, ev.RangeReadFailed) and not lease.returned:
-                fetching.read_error = event.reason
+                fetching.progress.read_failed(event.reason)
 
         if lease.hung:
             self.report_hung(now_s, effects)

@@ -42,5 +42,5 @@ def _why_no_chunks(fetching: Fetching, torrents: Torrents, now_s: float) -> str:
     download = fetching.download
     if download is not None and download.peers and not download.availability.unreachable(math.inf):
         return "the peers that have the missing chunks do not respond"
-    error = f" ({fetching.read_error})" if fetching.read_error else ""
+    error = f" ({fetching.progress.read_error})" if fetching.progress.read_error else ""
     return f"no peer has the missing chunks, and none could be read from the file server{error}"

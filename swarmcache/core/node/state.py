@@ -22,7 +22,7 @@ from swarmcache.core.node.cancellations import Cancellations
 from swarmcache.core.node.disk_events import DiskEvents
 from swarmcache.core.node.downloads import Downloads
 from swarmcache.core.node.events import NodeEffect
-from swarmcache.core.node.fetching import Fetching, Membership, progress_of
+from swarmcache.core.node.fetching import Fetching, progress_of
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.queries.tracker_queries import TrackerQueries
 from swarmcache.core.node.reads import LeasedReads
@@ -204,7 +204,7 @@ class NodeState:
 
     def running_downloads(self) -> list[Fetching]:
         """The downloads that are not cancelled."""
-        return [fetching for fetching in self._fetching.values() if not fetching.is_cancelled]
+        return [each for each in self._fetching.values() if not each.interest.is_cancelled]
 
     def is_ending(self, version_id: VersionId) -> bool:
         """Whether a download has ended, but its I/O has not."""
@@ -260,7 +260,7 @@ class NodeState:
             self._writes.tracker_lost(now_s)
             self.session.end(event.reason, now_s)
             for fetching in self._fetching.values():
-                fetching.membership = Membership.NOT_JOINED
+                fetching.membership.tracker_lost()
             self._queries.tracker_lost(effects)
             self._scans.tracker_lost(now_s)
             self.batched_files.tracker_lost(now_s, effects)
@@ -351,7 +351,7 @@ class NodeState:
         for address in message.peers[: self._peers_max]:
             self.torrents.meet(address, version_id, now_s, effects, message.chunk_size_bytes)
         if fetching is not None and self.torrents.all_unreachable(version_id, now_s):
-            fetching.skip_reachability_timeout(now_s)
+            fetching.reports.skip_reachability_timeout(now_s)
         self._downloads.advance(version_id, now_s, effects)
 
     # --- partners ---------------------------------------------------------------------------------

@@ -33,12 +33,13 @@ class StreamRotation:
 
     def delivered(self, fetching: Fetching, request: FetchChunk, now_s: float) -> None:
         """A request has succeeded. If the time slice is over, choose its stream's successor."""
-        if fetching.slice_began_s == -math.inf:
-            fetching.slice_began_s = now_s
+        queueing = fetching.queueing
+        if queueing.slice_began_s == -math.inf:
+            queueing.begin_slice(now_s)
         stream = (request.version_id, request.stream)
-        if now_s < fetching.slice_began_s + SLICE_S or stream in self._successors:
+        if now_s < queueing.slice_began_s + SLICE_S or stream in self._successors:
             return
-        fetching.slice_began_s = now_s
+        queueing.begin_slice(now_s)
 
         excluded = {request.version_id, *self._successors.values()}
         waiting = [
@@ -47,7 +48,7 @@ class StreamRotation:
             if version_id not in excluded and other.waits_for_stream_to(request.address.node)
         ]
         if waiting and fetching.download is not None:
-            successor = min(waiting, key=lambda other: other.slice_began_s)
+            successor = min(waiting, key=lambda other: other.queueing.slice_began_s)
             self._successors[stream] = successor.version.version_id
             fetching.download.drain(request.stream)
 
@@ -61,7 +62,7 @@ class StreamRotation:
         successor = self._wanted.get(version_id)
         if successor is None or successor.download is None:
             return None
-        successor.slice_began_s = now_s
+        successor.queueing.begin_slice(now_s)
         successor.download.take_over_slot(request.address.node)
         return version_id
 

@@ -266,7 +266,7 @@ class Torrents:
         """The partners of a download that are unreachable, by node."""
         known = self.unreachable.current(now_s)
         views = fetching.download.peers if fetching.download is not None else {}
-        before_s = now_s - fetching.unreachable_after_s
+        before_s = now_s - fetching.reports.unreachable_after_s
         outages = {}
         for partner in self._partners.of(fetching.version.version_id):
             node = partner.address.node
@@ -294,17 +294,16 @@ class Torrents:
             return
         busy = self.busy.to_bypass(fetching)
         outages = self.outages(fetching, now_s)
-        trusting = not outages or fetching.trusts_untried_peers(now_s)
+        trusting = not outages or fetching.reports.trusts_untried_peers(now_s)
         stranded = download.availability.stranded(trust_untried=trusting, bypassed=busy)
 
         if stranded and outages:
             unreachable = self._note_outages(download, outages, now_s, effects)
             self._report(fetching, stranded, dict.fromkeys(unreachable + busy), effects)
         elif stranded and busy:
-            self._report(fetching, stranded, busy, effects)
-            fetching.bypasses = True
-        elif fetching.bypasses:
-            self._withdraw_report(fetching, fetching.reported[0], effects)
+            self._report(fetching, stranded, busy, effects, bypasses=True)
+        elif fetching.reports.bypasses:
+            self._withdraw_report(fetching, fetching.reports.named[0], effects)
 
     def _note_outages(
         self,
@@ -332,11 +331,11 @@ class Torrents:
     ) -> None:
         """A peer has sent a chunk. Correct a report that this outdates, or the tracker would
         still lease the reported chunks to this node."""
-        fetching.delivered_at_s = now_s
+        fetching.reports.chunk_delivered(now_s)
         self.busy.received(node, now_s)
-        if fetching.bypasses:
+        if fetching.reports.bypasses:
             self._withdraw_report(fetching, node, effects)
-        if node not in fetching.reported or fetching.download is None:
+        if node not in fetching.reports.named or fetching.download is None:
             return
         if others := [other for other in self.outages(fetching, now_s) if other != node]:
             self._report(
@@ -351,14 +350,23 @@ class Torrents:
     def _withdraw_report(self, fetching: Fetching, node: str, effects: list[NodeEffect]) -> None:
         """Report that no chunk is stranded. Only a report that names a peer replaces the last."""
         self._report(fetching, 0, [node], effects)
-        fetching.reported = ()
+        fetching.reports.withdrawn()
 
     def _report(
-        self, fetching: Fetching, stranded: int, nodes: Iterable[str], effects: list[NodeEffect]
+        self,
+        fetching: Fetching,
+        stranded: int,
+        nodes: Iterable[str],
+        effects: list[NodeEffect],
+        *,
+        bypasses: bool = False,
     ) -> None:
-        """Tell the tracker that the ``stranded`` chunks cannot be had from these nodes."""
-        fetching.reported = named = list(nodes)[:LOADS_MAX]
-        fetching.bypasses = False
+        """Tell the tracker that the ``stranded`` chunks cannot be had from these nodes.
+
+        ``bypasses``: all of these nodes are merely busy.
+        """
+        named = list(nodes)[:LOADS_MAX]
+        fetching.reports.sent(named, bypasses=bypasses)
         missing = Missing(fetching.version.version_id, mask_to_bytes(stranded), named)
         self._session.send(missing, effects)
 

@@ -147,7 +147,7 @@ class DirectoryGet:
         """Enter into a report how many peers the downloads have, and what they wait for."""
         downloads = [fetch.download for fetch in active if fetch.download]
         tick.peers = len({peer for download in downloads for peer in download.peers})
-        tick.waiting_for_slot = all(fetch.waiting_for_slot for fetch in active)
+        tick.waiting_for_slot = all(fetch.membership.waiting_for_slot for fetch in active)
 
         is_stalled = at_s >= self._channel.advanced_s + SLOW_READ_S
         if is_stalled and any(fetch.is_delayed_by_file_server(at_s) for fetch in active):

@@ -166,7 +166,7 @@ class CacheHandler:
         found: dict[VersionId, FileVersion] = {}
         for fetching in self._state.downloads():
             version = fetching.version
-            grouped = isinstance(version, Group) and user.name in fetching.users
+            grouped = isinstance(version, Group) and user.name in fetching.interest.users
             if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
                 for file in version.members if isinstance(version, Group) else [version]:
                     if self._state.batched_files.awaited(file.version_id) is not None:

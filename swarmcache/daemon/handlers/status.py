@@ -92,7 +92,7 @@ class StatusHandler:
         """The user whose download paths a client may see: None for all users, "" for none."""
         if is_admin(connection.user):
             return None
-        users = {download.user for download in self._context.state.running_downloads()}
+        users = {each.interest.user for each in self._context.state.running_downloads()}
         users |= {download.user for download in self._context.directory_downloads.distinct()}
         return connection.user.name if connection.user.name in users else ""
 
@@ -150,7 +150,7 @@ class StatusHandler:
     def _download(self, fetching: Fetching, owner: str | None) -> doc.Download:
         """Describe a download. Its path is shown only if ``owner`` is None or its user."""
         download = fetching.download
-        path = fetching.version.path if owner in (None, fetching.user) else b""
+        path = fetching.version.path if owner in (None, fetching.interest.user) else b""
         return {
             "version_id": fetching.version.version_id.hex(),
             "path": _text(path),
@@ -222,13 +222,13 @@ def progress_of(state: NodeState, version: FileVersion) -> Progress:
     if fetching is None:
         return progress
 
-    if fetching.disk_progress is not None:
+    if fetching.progress.disk_work is not None:
         progress.waiting_for = waiting_for(state, fetching)
-        progress.disk_work_done = fetching.disk_progress.done
+        progress.disk_work_done = fetching.progress.disk_work.done
     if (download := fetching.download) is not None:
         progress.peers = len(download.peers)
         progress.waiting_for = waiting_for(state, fetching)
-        progress.waiting_for_slot = state.session.connected and fetching.waiting_for_slot
+        progress.waiting_for_slot = state.session.connected and fetching.membership.waiting_for_slot
         if not isinstance(fetching.version, Group):
             progress.from_peers_bytes = download.from_peers_bytes
             progress.from_file_server_bytes = download.from_file_server_bytes
@@ -238,13 +238,13 @@ def progress_of(state: NodeState, version: FileVersion) -> Progress:
 
 def waiting_for(state: NodeState, fetching: Fetching) -> str:
     """What blocks a download, for display; empty if nothing does."""
-    if fetching.disk_progress is not None:
-        return _disk_work(fetching.disk_progress)
+    if fetching.progress.disk_work is not None:
+        return _disk_work(fetching.progress.disk_work)
     if fetching.is_delayed_by_file_server(now_s()):
         return file_server(fetching.file_server)
     if not state.session.connected:
         return "the tracker"
-    return f"a slot of {fetching.file_server}" if fetching.waiting_for_slot else ""
+    return f"a slot of {fetching.file_server}" if fetching.membership.waiting_for_slot else ""
 
 
 def _disk_work(report: DiskProgressed) -> str:

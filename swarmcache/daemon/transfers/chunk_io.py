@@ -190,7 +190,7 @@ class ChunkIO:
         # others need the file. All private mounts of one user count as one file server.
         bulkhead = fetching.version.home or fetching.file_server
         try:
-            self._context.threads.read.submit(bulkhead, fetching.user, run, then=ended)
+            self._context.threads.read.submit(bulkhead, fetching.interest.user, run, then=ended)
         except NoThread as error:
             release()
             self._submit(read_failure(effect, error))

@@ -91,7 +91,7 @@ def test_a_repair_revives_a_cancelled_download_for_its_peers(bench):
     bench.apply(CANCEL, ev.CopyWanted(FILE, "nfs", "ada", CHUNK_BYTES))
 
     (fetching,) = bench.state.running_downloads()
-    assert not fetching.can_read
+    assert not fetching.interest.can_read
 
 
 def test_an_evicted_download_ends(bench):

@@ -69,7 +69,7 @@ def test_the_last_report_is_kept_until_the_work_ends():
     fetching = bench.state.fetching(FILE.version_id)
 
     advance(bench, DiskWork.CHECKING, step_s=1)
-    assert fetching.disk_progress.done == 20
+    assert fetching.progress.disk_work.done == 20
 
     bench.apply(ChunksRecovered(FILE.version_id, {}))
-    assert fetching.disk_progress is None
+    assert fetching.progress.disk_work is None

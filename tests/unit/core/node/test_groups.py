@@ -59,7 +59,7 @@ def test_a_single_request_waits_as_long_as_its_group_waits_for_a_slot(bench):
         bench.wait_until(bench.now_s + 1)
 
     assert not of(events.AnswerOriginal, bench.seen)
-    assert bench.state.batched_files.awaited(FILES[2].version_id).waiting_for_slot
+    assert bench.state.batched_files.awaited(FILES[2].version_id).membership.waiting_for_slot
 
 
 def test_files_are_downloaded_singly_only_when_no_read_can_store_them_any_more(bench):

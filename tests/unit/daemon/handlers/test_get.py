@@ -18,6 +18,8 @@ from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.node.events import AnswerStatus, NodeEvent, StatusWanted
 from swarmcache.core.node.fetching import Fetching
+from swarmcache.core.node.fetching_parts.interest import Interest
+from swarmcache.core.node.fetching_parts.progress import Progress
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.handlers import get as get_module
 from swarmcache.daemon.handlers import status
@@ -237,7 +239,7 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
     versions = [FileVersion(b"/nfs/mine", 1, 1), FileVersion(b"/nfs/another's", 2, 2)]
     users = [user_name(os.getuid()), "another"]
     fetching = [
-        Fetching(version, "nfs", {user: None}, 1 << 20, True, stall_s=5.0, progress_at_s=0.0)
+        Fetching(version, "nfs", 1 << 20, 5.0, Interest({user: None}, True), Progress(0.0))
         for version, user in zip(versions, users, strict=True)
     ]
     state = SimpleNamespace(
@@ -251,7 +253,7 @@ async def test_only_admins_see_the_paths_of_other_users_downloads(
     }
     monkeypatch.setattr(status, "is_admin", lambda _: everything)
     request = DirectoryRequest(Goal(0.0), PackBudget(), 5.0)
-    directories = [DirectoryDownload(it.version.path, it.user, request) for it in fetching]
+    directories = [DirectoryDownload(it.version.path, it.interest.user, request) for it in fetching]
     monkeypatch.setattr(asking.context.directory_downloads, "distinct", lambda: directories)
 
     reader, writer = await asking.ask()

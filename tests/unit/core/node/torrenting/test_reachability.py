@@ -4,7 +4,7 @@ import pytest
 
 from swarmcache.chunks import mask_of
 from swarmcache.core.node.events import ChunkArrived, FetchChunk, PeerUnreachable
-from swarmcache.core.node.fetching import UNREACHABLE_AFTER_MAX_S
+from swarmcache.core.node.fetching_parts.reports import UNREACHABLE_AFTER_MAX_S
 from swarmcache.protocol.control import Missing
 from tests.unit.core.node.test_state import HIGHER, LOWER, ME, Bench, have, of, sent, version
 from tests.unit.core.tracker import test_torrents as tracker_tests
