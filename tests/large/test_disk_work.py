@@ -42,7 +42,10 @@ def interrupt_download(node, path, after_bytes):
     node.restart(signal.SIGKILL)
 
 
-def test_a_partial_file_is_resumed(node, file):
+def test_a_partial_file_is_resumed(cluster, node, file):
+    # A crash loses the chunks of the last few tenths of a second, which are not committed yet.
+    # At this rate, the 5 % that may be read again are those of one second.
+    cluster.set_server(SIZE_BYTES / 20)
     interrupt_download(node, file, 0.9 * SIZE_BYTES)
     node.set_hardware(Hardware(disk=RATE))
 
