@@ -1181,6 +1181,20 @@ def test_recovery_goes_on_after_a_chunk_that_was_fetched_again(cache: CacheDir) 
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
 
 
+def test_a_file_is_whole_until_its_check_finds_a_corrupt_chunk(cache: CacheDir) -> None:
+    version, data = a_file(2 * CHUNK_BYTES)
+    first = cache.begin(version, CHUNK_BYTES)
+    write(first, data, 0)
+    first.write_chunk(1, bytes(CHUNK_BYTES), blake3(data[CHUNK_BYTES:]).digest())
+    first.close()
+    partial = cache.begin(version, CHUNK_BYTES)
+    assert partial.is_whole
+
+    assert [chunk for chunk, _ in partial.recover()] == [0]
+
+    assert not partial.is_whole
+
+
 def test_a_corrupt_chunk_costs_no_waiting_user_the_link(cache: CacheDir) -> None:
     version, data = a_file(2 * CHUNK_BYTES)
     first = cache.begin(version, CHUNK_BYTES)

@@ -17,6 +17,7 @@ from swarmcache.core.read_sizes import ReadWindow
 from swarmcache.daemon.sources.reader import SourceAccess
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
+from testbed.box import wait_until
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import CLIENT
 
@@ -202,9 +203,11 @@ async def test_only_a_file_server_is_asked_as_the_client(
 @pytest.mark.usefixtures("streams_in_turn")
 async def test_a_failed_read_counts_its_chunks_and_blames_its_descriptor(bench, monkeypatch):
     download = await OfFile(bench).begin()
-    preadv = os.preadv
+    preadv, partial = os.preadv, download.driver.partial(download.version.version_id)
 
     def fail_at_the_end(fd, buffers, offset):
+        earlier = range(offset // download.layout.chunk_size_bytes)
+        wait_until(lambda: all(map(partial.has, earlier)), 30, "a commit of each earlier chunk")
         if offset + len(buffers[0]) >= len(DATA):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return preadv(fd, buffers, offset)
@@ -216,7 +219,8 @@ async def test_a_failed_read_counts_its_chunks_and_blames_its_descriptor(bench, 
     await download.read(0, 1)
     assert isinstance(await download.read(1, 3), events.RangeReadFailed)
 
-    kept_bytes = sum(map(download.layout.length_bytes, bench.digests_read()))
+    assert list(bench.digests_read()) == [0, 1, 2]
+    kept_bytes = download.layout.run_bytes(0, 3)
     assert bench.context.traffic.read_bytes == kept_bytes
     assert download.driver[download.version.version_id].failures == {ME.uid: 1}
 
