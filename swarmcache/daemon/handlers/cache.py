@@ -162,9 +162,12 @@ class CacheHandler:
         return fetched if found or fetched else [Outcome(path, False, "not cached")]
 
     def _fetched_for(self, user: User) -> list[FileVersion]:
-        """The files that are being downloaded and that this user may see."""
+        """The files that are being downloaded and that this user may see.
+
+        A cancelled download is none of them, although it stays open for a while.
+        """
         found: dict[VersionId, FileVersion] = {}
-        for fetching in self._state.downloads():
+        for fetching in self._state.running_downloads():
             version = fetching.version
             grouped = isinstance(version, Group) and user.name in fetching.interest.users
             if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):

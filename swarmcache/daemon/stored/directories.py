@@ -167,6 +167,9 @@ class StoredDirectory:
             line.files = record.files
             line.replicas_elsewhere = await self._holders(record.snapshot_id)
             yield [line]
+            if not record.is_finished:
+                note = "its copy is unfinished, so some of the listed files may be missing"
+                yield [Outcome(selected.path, True, note)]
             return
         async for page in self._small_files():
             line.replicas_elsewhere = await self._holders(page.pack_id)

@@ -66,6 +66,21 @@ def test_ls_names_an_unfinished_directory_after_a_restart(site):
     assert not site.node.run("ls").stderr
 
 
+def test_a_cancelled_directory_is_listed_as_unfinished_and_is_no_error(site):
+    with site.cancelled_in(site.source / "weights"):
+        wait_until(lambda: not site.node.status()["node"]["downloads"], PATIENCE_S, "the cancel")
+
+        listed = site.node.run("ls", "-d", site.source)
+        pinned = site.node.run("pin", site.source)
+
+    assert f"'{site.source}': its copy is unfinished" in listed.stderr.decode()
+    assert listed.returncode == 0, listed.stderr
+    assert pinned.returncode == 0, pinned.stderr
+
+    site.node.get(site.source)
+    assert not site.node.run("ls", "-d", site.source).stderr
+
+
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_pinned_directory_is_whole_and_pinned_after_a_cancelled_check(site, crashes):
     copy = Path(os.fsdecode(*site.node.get(site.source)))
