@@ -400,6 +400,9 @@ def _has_renewed(place, history):
     # With --no-wait the earlier copy may have come after the change, so this request was a hit.
     if earlier and any(way.kind == "no-wait" for way in history.job.steps[earlier[-1].step].ways):
         return False
+    # The copy of such an input also goes on after other requests for the same file.
+    if any(request.way.kind == "no-wait" and request.covers(place.name) for request in earlier):
+        return False
 
     return (
         bool(earlier)
