@@ -265,3 +265,9 @@ def test_a_directory_is_incomplete_if_an_entry_of_its_own_is_late_or_unfinished(
 
 def test_a_replaced_file_is_no_save_in_a_directory_with_a_neutral_name():
     assert judge({"d": Directory(), "d/status": marker(REWRITTEN)}) == {}
+
+
+def test_a_newer_marker_declares_none_of_several_half_saved_files_complete():
+    tree = {"model.pt": HALF_SAVED, "optimizer.pt": HALF_SAVED, "notes": marker(at=9)}
+
+    assert "waiting" not in judge(tree)
