@@ -99,8 +99,8 @@ class Session:
         self._connections = connections
         self._root = root
         self._selection = selection
-        self._hold = hold
         self._call = None if hold is None else hold.number
+        self._hold = None if self._call is None else hold
         self._arrival = select.poll()
         self._sending = threading.Lock()
         self._agent: Agent | None = None
@@ -186,7 +186,7 @@ class Session:
         """
         is_kept = False
         try:
-            if self._hold is not None and self._call is not None:
+            if self._hold is not None:
                 self._await_daemon()
                 is_kept = self._hold.keep(connection)
         finally:

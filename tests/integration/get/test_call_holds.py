@@ -162,6 +162,32 @@ def test_a_directory_is_kept_if_the_daemon_reads_its_session_late(
     assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
 
 
+@pytest.mark.parametrize(("directory_count", "open_count"), [(1, 0), (3, 1)])
+def test_directories_keep_no_connection_open_but_that_of_their_hold(
+    client, tmp_path, monkeypatch, directory_count, open_count
+):
+    """A user has few connections, and a directory needs them for its large files."""
+    opened, open_counts = [], []
+    open_session, serve = Session._open, Session._serve
+
+    def note_connection(session, session_fd):
+        opened.append(open_session(session, session_fd))
+        return opened[-1]
+
+    def count_connections(session):
+        open_counts.append(sum(connection.fileno() >= 0 for connection in opened))
+        return serve(session)
+
+    monkeypatch.setattr(route, "DIRECTORIES_IN_FLIGHT", 1)
+    monkeypatch.setattr(Session, "_open", note_connection)
+    monkeypatch.setattr(Session, "_serve", count_connections)
+    paths = [bytes(make_directory(tmp_path / str(number))) for number in range(directory_count)]
+
+    list(route.get_answers(Request(client.connections, paths)))
+
+    assert open_counts == directory_count * [open_count]
+
+
 def test_large_files_do_not_evict_the_selection_of_their_list(node, client, tmp_path, monkeypatch):
     monkeypatch.setattr(route, "SELECTION_FILES_MIN", 4)
     small = [make_file(tmp_path / f"small-{number}", MIB // 2) for number in range(4)]
