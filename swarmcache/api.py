@@ -52,7 +52,7 @@ class Client(client.Client):
         """Copy a file or directory to a file server, as ``cp -r`` does; return its new path.
 
         ``destination`` is that path, or a directory that receives the source under its own name.
-        ``update``: skip each file whose destination has the same size and is not older.
+        ``update``: skip each file whose destination is newer, or has the same mtime and size.
         ``register``: keep a replica on this node. ``timeout_s``: fail if the copy takes longer,
         also if the file server hangs. An exception in ``on_progress`` cancels the copy. Raises
         CopyFailed, in which case no file has been replaced, unless the message names a special file

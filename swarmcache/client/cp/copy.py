@@ -49,8 +49,8 @@ def copy_files(
     bundle's members are copied into a directory; ``bundle`` says whether the sources are bundles,
     and with None the suffix decides. ``recursive``: copy directories, with an outcome for each file
     and each failure; a destination that is an unfinished copy of the only source is completed.
-    ``update``: skip a file whose destination has its size and is not older. ``register``: make the
-    copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets the path that each
+    ``update``: skip a file whose destination is newer, or has its age and size. ``register``: make
+    the copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets the path that each
     source will have, in another thread.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.

@@ -32,7 +32,7 @@ from blake3 import blake3
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
 from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.acl import read_acl
@@ -41,7 +41,7 @@ from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
-from swarmcache.client.cp.target import LATER_MTIME, Place, SameFile, Target
+from swarmcache.client.cp.target import LATER_MTIME, Place, SameFile, Target, UpToDate
 from swarmcache.client.cp.temp_files import (
     make_beside,
     remove_own_left_over,
@@ -70,6 +70,7 @@ class FileCopy:
     """
 
     _found: os.stat_result  # of the source, before its first byte is read
+    _current_at_ns: int  # when that version was the present one: no later one has an earlier mtime
     _status: os.stat_result  # of the complete copy
 
     def __init__(
@@ -88,6 +89,7 @@ class FileCopy:
         self.source_grew = False  # and that is why the copy failed
         self.source_moved_on = False  # likewise: it is gone, or its version is not accepted
         self.is_same_file = False  # likewise: the source leads to the destination
+        self.kept: os.stat_result | None = None  # the destination, if it proved to be up to date
         self._accepts = accepts
         self._capture = capture
         self._run = run
@@ -101,6 +103,7 @@ class FileCopy:
         self._renaming = False
         self._in_place = False
         self._is_offered = False
+        self._is_time_moved = False
 
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
@@ -139,7 +142,7 @@ class FileCopy:
                 self._is_offered = True
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
-        """Copy the file without publishing it. Returns None after an error, see ``outcome``.
+        """Copy the file without publishing it. Returns None after an error, or with ``kept``.
 
         ``target``: the entry that it will replace. ``staged_path`` is called with that entry's path
         unless it is identical, and says where to write. It may raise OSError.
@@ -181,6 +184,11 @@ class FileCopy:
         If the disk is full while other copies are running, it raises Cancelled instead, so that
         this file is tried again alone.
         """
+        if isinstance(error, UpToDate):
+            self.kept = error.there
+            self.outcome.notes = error.notes
+            return
+
         cause = error.__cause__
         if isinstance(cause, OSError) and cause.errno in _NO_SPACE and not self._position.is_alone:
             self._position.give_way()
@@ -219,6 +227,8 @@ class FileCopy:
         self._using_slot.enter_context(self._run.window.room_for(source.size_bytes))
         self._wait(slot)  # can take hours, in which source and destination may change
 
+        present_ns = time.time_ns() - TICK_NS_MAX  # an mtime lags behind the clock
+        self._current_at_ns = self._capture.status.st_ctime_ns if self._capture else present_ns
         self._found = os.fstat(source.fd)
         if self._capture is None and not self._accepts(self._found):
             self.source_moved_on = True
@@ -226,7 +236,7 @@ class FileCopy:
 
         source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
-        place.recheck(source)
+        place.recheck(self._found)
         return slot
 
     def _keep_identical(
@@ -291,7 +301,7 @@ class FileCopy:
             self._write(slot, source, place, fd)
 
             self._wait_for_earlier_files(source)
-            self._settle(slot, source, place, fd)
+            self._settle(slot, place, fd)
             self._renaming = True
             check_cancelled()
             with copy_errors("rename the copy to the destination"):
@@ -338,7 +348,7 @@ class FileCopy:
 
         try:
             self._write(slot, source, place, fd)
-            self._settle(slot, source, place, fd)
+            self._settle(slot, place, fd)
         except (CopyFailed, Cancelled):
             with suppress(OSError):  # others may need the space
                 new_files.remove_staged(staged)
@@ -358,15 +368,15 @@ class FileCopy:
         has_become_large = source.size_bytes > TINY_FILE_MAX_BYTES
         return writeback_for(device, commits=has_become_large)
 
-    def _settle(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
+    def _settle(self, slot: Slot, place: Place, fd: int) -> None:
         """Give the copy an mtime that differs from those of the files that it replaces."""
         while True:
             mtime_ns = self._status.st_mtime_ns
-            place.recheck(source)  # another writer may have waited for the same tick
+            place.recheck(self._found)  # another writer may have waited for the same tick
             if not place.predecessors.may_share(mtime_ns):
                 return
 
-            self._set_time(source, place, fd)
+            self._set_time(place, fd)
             self._examine(fd)
             if self._status.st_mtime_ns == mtime_ns:
                 return  # the file system does not let us set times
@@ -378,6 +388,7 @@ class FileCopy:
         This sleeps up to 2 s, but only for a freshly written source on a file system with
         whole-second timestamps, such as Lustre. Finer ticks have passed by the end of the copy.
         """
+        self._wait_for_moved_time()
         if not self._run.register or slot.reason:
             return
 
@@ -387,13 +398,23 @@ class FileCopy:
             self._run.release_slot()
             time.sleep(wait_s)
 
-    def _set_time(self, source: Source, place: Place, fd: int) -> None:
-        """Set the source's mtime or, if that clashes, one that no earlier destination had."""
-        status = os.fstat(source.fd)
+    def _wait_for_moved_time(self) -> None:
+        """If the copy's mtime was moved ahead of the clock, wait up to 2 s for the clock.
+
+        The source's next version is then not older than the copy, so ``--update`` delivers it.
+        """
+        ahead_ns = self._status.st_mtime_ns - time.time_ns()
+        if self._is_time_moved and ahead_ns <= TIME_STEP_NS_MAX:
+            time.sleep(max(ahead_ns + TICK_NS_MAX, 0) / 1e9)
+
+    def _set_time(self, place: Place, fd: int) -> None:
+        """Set the mtime of the version that was read or, if that clashes, a later one."""
+        status = self._found
         mtime_ns = status.st_mtime_ns
         if place.predecessors.clash:
+            self._is_time_moved = True
             self.outcome.note(LATER_MTIME)
-            mtime_ns = place.predecessors.later_than_all(mtime_ns)
+            mtime_ns = place.predecessors.later_than_all(max(mtime_ns, self._current_at_ns))
         try:
             os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
         except OSError as error:
@@ -474,9 +495,9 @@ class FileCopy:
 
     def _finish(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
-        place.recheck(source)
+        place.recheck(self._found)
         self._keep_permissions(source, place, fd, self._keep_group(place, fd))
-        self._set_time(source, place, fd)
+        self._set_time(place, fd)
         self._wait(slot)
         with copy_errors("write the copy"):
             os.fsync(fd)

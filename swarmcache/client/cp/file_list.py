@@ -10,12 +10,13 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
+from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import Pipeline, Position, Step
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
-from swarmcache.client.cp.updates import is_up_to_date, status_of
+from swarmcache.client.cp.updates import is_up_to_date, notes_on_skip, status_of
 
 
 class ListCopy:
@@ -68,9 +69,7 @@ class ListCopy:
             copy.outcome.error = TAKEN
             return copy.outcome
 
-        if self._run.update and _is_skipped(source, target):
-            copy.outcome.size_bytes = size_bytes
-        else:
+        if not (self._run.update and _skip_if_up_to_date(copy.outcome)):
             copy.copy()
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""
@@ -95,9 +94,17 @@ class ListCopy:
         return outcomes
 
 
-def _is_skipped(source: bytes, target: bytes) -> bool:
-    status = status_of(source, follow=True)
-    return status is not None and is_up_to_date(status, status_of(target, follow=True))
+def _skip_if_up_to_date(outcome: CopyOutcome) -> bool:
+    """Complete the outcome of a file that ``--update`` skips, and return whether it is one."""
+    check_cancelled()
+    status = status_of(outcome.source, follow=True)
+    there = status_of(outcome.destination, follow=True)
+    if not (status and there and is_up_to_date(status, there)):
+        return False
+
+    outcome.size_bytes = status.st_size
+    outcome.notes += notes_on_skip(status, there)
+    return True
 
 
 def _size_of(source: bytes) -> int:

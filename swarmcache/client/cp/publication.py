@@ -37,11 +37,18 @@ class Publication:
 
     ``on_new_mtime`` gets the staged path and the status of a file that needed a later mtime,
     because another process has put one of the same size and mtime there.
+
+    ``skips`` is given for ``--update``. It gets the staged path of each file or link and its
+    target, and returns whether that target stays. No file then needs a later mtime.
     """
 
     def __init__(
-        self, on_new_mtime: Callable[[bytes, os.stat_result], None], on_progress: Callable[[], None]
+        self,
+        on_new_mtime: Callable[[bytes, os.stat_result], None],
+        on_progress: Callable[[], None],
+        skips: Callable[[bytes, bytes], bool] | None = None,
     ) -> None:
+        self._skips = skips
         self._on_new_mtime = on_new_mtime
         self._on_progress = on_progress
         self._unsynced: dict[bytes, None] = {}  # directories
@@ -61,7 +68,12 @@ class Publication:
         is_data = ours.st_size > MARKER_MAX_BYTES
         if is_newest or (self._has_unsynced_data and not is_data):
             self.sync()
-        if stat.S_ISREG(ours.st_mode) and _avoid_clash(staged, target, ours):
+
+        if self._skips:
+            if self._skips(staged, target):
+                self._on_progress()
+                return
+        elif stat.S_ISREG(ours.st_mode) and _avoid_clash(staged, target, ours):
             self._on_new_mtime(staged, os.lstat(staged))
         os.rename(staged, target)
         self._note(target, is_data=is_data or is_newest)

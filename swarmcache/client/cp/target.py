@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import os
 import stat
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.base.linux import O_PATH
-from swarmcache.chunks import TIME_STEP_NS_MAX
+from swarmcache.chunks import TIME_STEP_NS_MAX, time_step_ns
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
 from swarmcache.client.cp.temp_files import LIST
-from swarmcache.client.cp.updates import resolution_ns
+from swarmcache.client.cp.updates import notes_on_skip, stays_for_file
 from swarmcache.client.files.source import Source, link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
@@ -25,6 +24,15 @@ TAKEN = "another source has the same destination"
 
 class SameFile(CopyFailed):
     """The destination is the file that the source's path leads to."""
+
+
+class UpToDate(CopyFailed):
+    """``--update`` leaves the destination alone. That ends the copy, but is no error."""
+
+    def __init__(self, source: os.stat_result, there: os.stat_result) -> None:
+        super().__init__("the destination is up to date")
+        self.there = there
+        self.notes = notes_on_skip(source, there)
 
 
 def real_place(path: bytes, *, follow: bool) -> bytes:
@@ -41,20 +49,15 @@ class Predecessors:
 
     ``latest_ns``: their latest mtime. ``clash``: one had the copy's size and its mtime or a later
     one, which an earlier clash may have caused.
-
-    ``is_update``: only a file that is really not older counts as a clash. ``--update`` relies on
-    the mtimes of results, and would take a later one for that of the source's next version.
     """
 
-    is_update: bool = False
     clash: bool = False
     latest_ns: int = 0
 
     def add(self, there: os.stat_result, copy: os.stat_result) -> None:
         """Record a file that was seen at the target. ``copy``: the file that will replace it."""
         # The file system may round the copy's mtime down as far as this.
-        step_ns = resolution_ns(there) if self.is_update else TIME_STEP_NS_MAX
-        kept_ns = copy.st_mtime_ns // step_ns * step_ns
+        kept_ns = copy.st_mtime_ns // TIME_STEP_NS_MAX * TIME_STEP_NS_MAX
         self.clash |= there.st_size == copy.st_size and there.st_mtime_ns >= kept_ns
         self.latest_ns = max(self.latest_ns, there.st_mtime_ns)
 
@@ -62,9 +65,13 @@ class Predecessors:
         """Whether a cache could take a copy with this mtime for one of them."""
         return self.clash and mtime_ns <= self.latest_ns
 
-    def later_than_all(self, mtime_ns: int) -> int:
-        """An mtime that is later than theirs and the given one on every file system."""
-        return max(time.time_ns(), TIME_STEP_NS_MAX + max(mtime_ns, self.latest_ns))
+    def later_than_all(self, earliest_ns: int) -> int:
+        """The first mtime from ``earliest_ns`` on that their file system tells from theirs.
+
+        A later one could pass the source's next version, which ``--update`` would then skip.
+        """
+        step_ns = time_step_ns(self.latest_ns)
+        return max(earliest_ns, (self.latest_ns // step_ns + 1) * step_ns)
 
 
 class Place:
@@ -82,15 +89,18 @@ class Place:
     def directory(self) -> bytes:
         return os.path.dirname(self.path) or b"."
 
-    def recheck(self, source: Source) -> None:
-        """Look for a file that another writer has put there. Raises CopyFailed."""
+    def recheck(self, source: os.stat_result) -> None:
+        """Look for a file that another writer has put there. Raises CopyFailed.
+
+        ``source``: the status of the version that is being copied.
+        """
 
 
 class Target(Place):
     """A place that other writers can reach: a name in an existing directory, which is kept open.
 
     With ``follow``, a symbolic link stays and its target is replaced, as with /bin/cp. Otherwise
-    the link itself is replaced.
+    the link itself is replaced. With ``is_update``, each look at the name may raise UpToDate.
     """
 
     def __init__(
@@ -98,7 +108,7 @@ class Target(Place):
     ) -> None:
         """Open the destination's directory. Raises CopyFailed if no file can be created there."""
         super().__init__(destination)
-        self.predecessors = Predecessors(is_update)
+        self._is_update = is_update
         if follow:
             current_names().revalidate(destination)
         else:
@@ -133,10 +143,14 @@ class Target(Place):
 
     def _compare(self, there: os.stat_result, source: os.stat_result) -> None:
         """Record a file at the destination as a predecessor of the copy."""
+        if self._is_update and stays_for_file(source, self.path, there):
+            raise UpToDate(source, there)
         if stat.S_ISLNK(there.st_mode):  # the link's target is cached under another path
             return
+
         self.former = there
-        self.predecessors.add(there, source)
+        if not self._is_update:  # an update replaces no file that a cache could take it for
+            self.predecessors.add(there, source)
 
     def check_rights(self) -> None:
         """Raise CopyFailed now, before the wait for a slot, if the directory is not writable."""
@@ -146,10 +160,10 @@ class Target(Place):
         if not os.access(b".", rights, dir_fd=self.directory_fd, effective_ids=True):
             raise CopyFailed("the destination directory is not writable")
 
-    def recheck(self, source: Source) -> None:
+    def recheck(self, source: os.stat_result) -> None:
         with copy_errors("use the destination"), suppress(FileNotFoundError):
             there = os.stat(self.name, dir_fd=self.directory_fd, follow_symlinks=False)
-            self._compare(there, os.fstat(source.fd))
+            self._compare(there, source)
 
     def open(self) -> int:
         """Open the existing destination, for writing if its mode allows. Raises OSError."""

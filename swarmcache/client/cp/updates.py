@@ -6,23 +6,57 @@ import math
 import os
 import stat
 
-from swarmcache.client.calls.threads import check_cancelled, current_names
+from swarmcache.client.calls.threads import current_names
 
+NEWER = "left as it is, because it is newer than its source, which differs from it"
 _SECOND_NS = 10**9
 
 
 def is_up_to_date(source: os.stat_result, there: os.stat_result | None) -> bool:
-    """Whether the destination is another file of the source's size that is not older."""
+    """Whether the destination is another file that is newer, or has the same age and size."""
     if there is None or not (stat.S_ISREG(source.st_mode) and stat.S_ISREG(there.st_mode)):
         return False
-    if there.st_size != source.st_size or os.path.samestat(source, there):
+    if os.path.samestat(source, there):
         return False
+    if _is_newer(there, source):
+        return True
 
-    step_ns = resolution_ns(there)
-    return there.st_mtime_ns >= source.st_mtime_ns // step_ns * step_ns
+    step_ns = _resolution_ns(there)
+    has_same_age = there.st_mtime_ns >= source.st_mtime_ns // step_ns * step_ns
+    return has_same_age and there.st_size == source.st_size
 
 
-def resolution_ns(status: os.stat_result) -> int:
+def stays_for_file(source: os.stat_result, target: bytes, there: os.stat_result) -> bool:
+    """Whether a file must not replace the entry ``target``, whose own status is ``there``."""
+    if stat.S_ISLNK(there.st_mode):
+        return _is_newer(status_of(target, follow=True), source)
+    return is_up_to_date(source, there)
+
+
+def stays_for_link(link: os.stat_result, end: bytes, target: bytes, there: os.stat_result) -> bool:
+    """Like ``stays_for_file``, for a symbolic link that leads to the path ``end``.
+
+    The copy of a link has the time at which it was made, which may be after the job's next move of
+    that link. So a link at the destination stays only if it also leads to something newer.
+    """
+    if not _is_newer(there, link):
+        return False
+    if not stat.S_ISLNK(there.st_mode):
+        return True
+    return _is_newer(status_of(target, follow=True), status_of(end, follow=True) or link)
+
+
+def notes_on_skip(source: os.stat_result, there: os.stat_result) -> list[str]:
+    """The notes for a skipped source. A file of the same size is usually its copy, and has none."""
+    may_be_copy = stat.S_ISREG(source.st_mode) and there.st_size == source.st_size
+    return [] if may_be_copy else [NEWER]
+
+
+def _is_newer(there: os.stat_result | None, source: os.stat_result) -> bool:
+    return there is not None and there.st_mtime_ns > source.st_mtime_ns
+
+
+def _resolution_ns(status: os.stat_result) -> int:
     """The step in which a file's file system stores times: a power of ten, up to a second.
 
     A program may have set a round mtime, but none can choose the ctime.
@@ -37,7 +71,6 @@ def resolution_ns(status: os.stat_result) -> int:
 
 def status_of(path: bytes, *, follow: bool) -> os.stat_result | None:
     """The status of a path, or None after an error, which the copy will meet and report."""
-    check_cancelled()
     try:
         status = current_names().lstat(path)
         return os.stat(path) if follow and stat.S_ISLNK(status.st_mode) else status

@@ -30,7 +30,7 @@ def cp(
         typer.Option(
             "--update",
             "-u",
-            help="Skip a file whose destination has the same size and is not older."
+            help="Skip a file whose destination is newer, or has the same mtime and size."
             " Use it for periodic syncs.",
         ),
     ] = False,

@@ -10,10 +10,11 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.slot import Slot
+from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.tree import listing
-from swarmcache.client.cp.updates import is_up_to_date
+from swarmcache.client.cp.updates import NEWER, is_up_to_date
 from swarmcache.commands import fast_parser
-from tests.integration.cp.test_cp_checkpoints import append, cp, errors, save, visible
+from tests.integration.cp.test_cp_checkpoints import append, cp, errors, hidden, once_at, save, visible
 
 NO_DAEMON = "/nonexistent/daemon.sock"
 SECOND_NS = 10**9
@@ -103,7 +104,14 @@ def by_tree(source, destination):
 @pytest.mark.parametrize("copy", [by_command("-u"), by_api, by_aio, by_tree])
 @pytest.mark.parametrize(
     ("content", "later_ns", "is_skipped"),
-    [("old", 0, True), ("old", SECOND_NS, True), ("old", -(10**6), False), ("o", SECOND_NS, False)],
+    [
+        ("old", 0, True),
+        ("old", SECOND_NS, True),
+        ("old", -(10**6), False),
+        ("o", 10**6, True),
+        ("longer", 10**6, True),
+        ("o", 0, False),
+    ],
 )
 def test_size_and_mtime_decide(tmp_path, copy, content, later_ns, is_skipped):
     source, target = tmp_path / "out/file", tmp_path / "results/file"
@@ -158,3 +166,97 @@ def test_only_a_regular_file_is_up_to_date_and_only_with_another(tmp_path):
     file, link = (tmp_path / "file").lstat(), (tmp_path / "link").lstat()
 
     assert not any(is_up_to_date(*pair) for pair in [(file, None), (file, link), (link, file)])
+
+
+def put(path, text, mtime_s, *, is_link=False):
+    path.parent.mkdir(exist_ok=True)
+    path.unlink(missing_ok=True)
+    (path.symlink_to if is_link else path.write_text)(text)
+    os.utime(path, (0, mtime_s), follow_symlinks=False)
+
+
+def notes(outcomes):
+    return [note for each in outcomes for note in each.notes]
+
+
+@pytest.mark.parametrize("name", [".", "latest"])
+@pytest.mark.parametrize(("text", "expected"), [("step9", []), ("step10", [NEWER])])
+def test_a_newer_file_of_another_size_gets_a_note(out, synced, name, text, expected):
+    (synced / "latest").write_text(text)
+
+    assert notes(cp(f"{out}/{name}", synced, update=True)) == expected
+
+
+@pytest.mark.parametrize("name", [".", "latest"])
+def test_a_file_that_is_overwritten_after_its_read_arrives_next(out, synced, name, monkeypatch):
+    put(out / "latest", "step2", 2000)
+    with monkeypatch.context() as patch:
+        patch.setattr(FileCopy, "_keep_mode", lambda *_: (out / "latest").write_text("step3"))
+        cp(f"{out}/{name}", synced, update=True)
+
+    cp(f"{out}/{name}", synced, update=True)
+
+    assert (synced / "latest").read_text() == "step3"
+
+
+@pytest.mark.parametrize("text", ["v3", "v300"])
+@pytest.mark.parametrize("directory", ["step1", "new"])
+@pytest.mark.parametrize(("name", "moment"), [(".", b"/a"), (".", b"/z"), ("{}/a", b"/a")])
+def test_a_slow_sync_does_not_undo_a_later_one(
+    out, synced, monkeypatch, text, directory, name, moment
+):
+    monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
+    for file in "az":
+        put(out / directory / file, "v2", 2000)
+    result = synced / directory / "a" if name == "." else synced / "a"
+    overtake = once_at(moment, lambda: put(result, text, 3000))
+
+    outcomes = cp(f"{out}/{name.format(directory)}", synced, update=True, on_progress=overtake)
+
+    assert (errors(outcomes), hidden(synced)) == ({}, [])
+    assert (result.read_text(), result.stat().st_mtime) == (text, 3000)
+    assert notes(outcomes) == ([] if text == "v3" else [NEWER])
+
+
+@pytest.mark.parametrize("step_ns", [1, pytest.param(SECOND_NS, marks=pytest.mark.slow)])
+def test_a_moved_mtime_does_not_hide_the_next_version(out, synced, step_ns):
+    (out / "latest").write_text("step2")
+    (synced / "latest").write_text("other")
+    former_ns = (synced / "latest").stat().st_mtime_ns // step_ns * step_ns
+    os.utime(synced / "latest", ns=(0, former_ns))
+    cp(f"{out}/.", synced)
+    assert (synced / "latest").stat().st_mtime_ns >= former_ns + step_ns
+
+    append(out / "latest", b"0")
+    cp(f"{out}/.", synced, update=True)
+
+    assert (synced / "latest").read_text() == "step20"
+
+
+@pytest.mark.parametrize(
+    ("link_s", "end_s", "stays"), [(3000, 3000, True), (3000, 1, False), (1000, 3000, False)]
+)
+def test_a_link_stays_if_it_is_newer_and_leads_to_something_newer(
+    out, synced, link_s, end_s, stays
+):
+    put(out / "best", "step1", 2000, is_link=True)
+    put(synced / "other", "other", end_s)
+    put(synced / "best", "other", link_s, is_link=True)
+
+    outcomes = cp(f"{out}/.", synced, update=True)
+
+    assert os.readlink(synced / "best") == ("other" if stays else "step1")
+    assert notes(outcomes) == [NEWER] * stays
+
+
+@pytest.mark.parametrize(("later_s", "stays"), [(1, True), (-1, False)])
+def test_between_a_file_and_a_link_the_newer_stays(out, synced, later_s, stays):
+    put(out / "best", "step1", 2000, is_link=True)
+    put(synced / "best", "theirs", 2000 + later_s)
+    put(out / "latest", "ours", 2000)
+    put(synced / "latest", "best", 1, is_link=True)
+
+    assert errors(cp(f"{out}/.", synced, update=True)) == {}
+
+    assert (synced / "best").is_symlink() != stays
+    assert (synced / "latest").is_symlink() == stays

@@ -114,7 +114,7 @@ class TreeCopy:
             self._publishing = True
             on_renamed = publishing.enter_context(deferred_signals())
             check_cancelled()  # for the last time: half a publication is worse than a whole one
-            failures += publish(ledger, on_renamed)
+            failures += publish(ledger, on_renamed, is_update=self._run.update)
 
             self._record_publication()
             if not (self._passes.goes_on or failures):
@@ -125,7 +125,7 @@ class TreeCopy:
                 unclosed = close_directories(ledger)
 
         self._publishing = False
-        yield from failures + unclosed
+        yield from ledger.notes + failures + unclosed
 
     def _weigh(self, outcomes: Iterator[CopyOutcome]) -> Iterator[CopyOutcome]:
         """Make notes of the failures of a further pass. What stays owed gets an error of its own.

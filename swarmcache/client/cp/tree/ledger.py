@@ -101,6 +101,7 @@ class Ledger:
 
         self.listed: dict[bytes, os.stat_result] = {}  # the status of each file and link
         self.growing: set[bytes] = set()  # the sources that grow and are not logs
+        self.notes: list[CopyOutcome] = []  # about the links that ``--update`` has skipped
         self.is_marked = False  # the new destination has the mark of an unfinished copy
         self._has_skipped = False
         self.missing = b""  # a named source that does not exist

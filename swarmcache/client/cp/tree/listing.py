@@ -94,6 +94,7 @@ def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
     """The status of each existing target of the files among some entries, by its real path."""
 
     def examine(entry: Entry) -> os.stat_result | None:
+        check_cancelled()
         return status_of(entry.paths.target, follow=entry.parent is None)
 
     walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 
+from swarmcache.client.calls.names import Names
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.pipeline import for_each
@@ -18,6 +19,7 @@ from swarmcache.client.cp.publication import Publication, newest_file, sync
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.target import LATER_MTIME
 from swarmcache.client.cp.tree.ledger import Directory, Ledger, withheld_outcome
+from swarmcache.client.cp.updates import notes_on_skip, stays_for_file, stays_for_link
 
 
 def seal(ledger: Ledger) -> list[CopyOutcome]:
@@ -49,7 +51,43 @@ def _seal_directory(directory: Directory) -> str:
     return ""
 
 
-def publish(ledger: Ledger, on_progress: Callable[[], None]) -> list[CopyOutcome]:
+class _LastLook:
+    """The check of ``--update`` before each rename, since a later sync may have ended first."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._leaves = {leaf.staged: leaf for leaf in ledger.leaves.values()}
+        self._notes = ledger.notes
+        self._names = Names()
+
+    def skips(self, staged: bytes, target: bytes) -> bool:
+        """Whether a target stays. If so, its source is recorded as skipped. Raises OSError."""
+        leaf = self._leaves.get(staged)
+        if leaf is None:  # the mark of an unfinished copy
+            return False
+        try:
+            there = self._names.lstat(target)
+        except FileNotFoundError:
+            return False
+
+        file = leaf.written
+        if file and stays_for_file(file.source_status, target, there):
+            file.digest = None
+            file.outcome.notes = notes_on_skip(file.source_status, there)
+            return True
+        if file:
+            return False
+
+        end = os.path.join(os.path.dirname(leaf.source), os.readlink(staged))
+        stays = stays_for_link(leaf.status, end, target, there)
+        if stays:
+            notes = notes_on_skip(leaf.status, there)
+            self._notes.append(CopyOutcome(leaf.source, leaf.target, notes=notes))
+        return stays
+
+
+def publish(
+    ledger: Ledger, on_progress: Callable[[], None], *, is_update: bool = False
+) -> list[CopyOutcome]:
     """Rename the units that are not withheld, and return the failures."""
     files = {file.staged: file for file in ledger.written()}
 
@@ -57,7 +95,8 @@ def publish(ledger: Ledger, on_progress: Callable[[], None]) -> list[CopyOutcome
         files[staged].status = status
         files[staged].outcome.notes.append(LATER_MTIME)
 
-    publication = Publication(on_new_mtime, on_progress)
+    skips = _LastLook(ledger).skips if is_update else None
+    publication = Publication(on_new_mtime, on_progress, skips)
     newest = newest_file({unit.staged: unit.key for unit in ledger.units if unit.staged})
 
     failures = []

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Set
 from contextlib import closing, suppress
 from functools import partial
 
-from swarmcache.client.calls.threads import Cancelled, current_names
+from swarmcache.client.calls.threads import Cancelled, check_cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import capture
 from swarmcache.client.cp.file import FileCopy
@@ -42,7 +42,7 @@ from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
 from swarmcache.client.cp.tree.listing import Entry, Paths
-from swarmcache.client.cp.updates import is_up_to_date, status_of
+from swarmcache.client.cp.updates import is_up_to_date, notes_on_skip, status_of
 from swarmcache.client.files.source import is_directory, lexists
 from swarmcache.core.finished_results import parents
 from swarmcache.core.late_entries import Change, File, is_within, may_copy
@@ -245,21 +245,23 @@ class Stager:
             return None
         if leaf.unit.is_directory:  # the directory has a temporary name, so the file needs none
             return copy.stage_at(leaf.path)
-        return copy.stage(leaf.path, self._staging.path_for)
+
+        written = copy.stage(leaf.path, self._staging.path_for)
+        return _record_of_skip(leaf, copy.kept) if copy.kept else written
 
     def _skipped(self, leaf: Leaf) -> Written | None:
-        """The record of a file that ``--update`` skips. The later steps treat it as identical."""
+        """The record of a file that ``--update`` skips without opening it."""
         there = self._targets.get(leaf.entry.paths.real_target)
         if there is None or leaf.unit.is_directory or not is_up_to_date(leaf.status, there):
             return None
+
+        check_cancelled()
 
         # The job may have written the file between its listing and that of a marker for it.
         present = status_of(leaf.source, follow=leaf.unit.is_named)
         if change_of(leaf.source, leaf.status, present) not in (Change.NONE, Change.REMOVED):
             return None
-
-        outcome = CopyOutcome(leaf.source, leaf.target, leaf.status.st_size)
-        return Written(outcome, leaf.target, b"", there, leaf.status, digest=None)
+        return _record_of_skip(leaf, there)
 
     def _stage_file(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
@@ -348,6 +350,13 @@ class Stager:
         """Count a link to its own target as copied."""
         self._linked.add(leaf.entry.paths.real_target)
         return CopyOutcome(leaf.source, leaf.target, notes=[note])
+
+
+def _record_of_skip(leaf: Leaf, there: os.stat_result) -> Written:
+    """The record of a file that ``--update`` skips. The later steps treat it as identical."""
+    notes = notes_on_skip(leaf.status, there)
+    outcome = CopyOutcome(leaf.source, leaf.target, leaf.status.st_size, notes=notes)
+    return Written(outcome, leaf.target, b"", there, leaf.status, digest=None)
 
 
 def _is_second_name(leaf: Leaf) -> bool:
