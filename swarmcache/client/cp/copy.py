@@ -17,6 +17,8 @@ from swarmcache.client.cp.deferred_signals import await_publications
 from swarmcache.client.cp.file_list import ListCopy
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.tree.copy import TreeCopy
+from swarmcache.client.cp.tree.listing import Entry
+from swarmcache.client.cp.tree.named import named_entries
 from swarmcache.client.cp.tree.unfinished import is_unfinished_copy, names_content
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import is_directory
@@ -128,14 +130,26 @@ def _copy_all(
     if on_target is not None:
         for _, target in pairs:
             on_target(target)
-    for source, target in pairs:
-        if recursive and source in named and os.path.islink(source) and os.path.exists(source):
-            yield CopyOutcome(source, target, notes=[FOLLOWED])  # /bin/cp -r would copy the link
 
-    if recursive and (several or any(map(is_directory, sources))):
-        yield from TreeCopy(run, pairs, destination).copy()
+    may_be_tree = recursive and (several or any(map(_is_directory_or_link, sources)))
+    tops = named_entries(run, pairs, destination) if may_be_tree else []
+    for top in tops:
+        if top.paths.source in named and _is_followed_link(top):  # /bin/cp -r would copy the link
+            yield CopyOutcome(top.paths.source, top.paths.target, notes=[FOLLOWED])
+
+    if any(several or top.is_directory or top.replaces_link or top.skip_note for top in tops):
+        yield from TreeCopy(run, tops, destination).copy()
     else:
         yield from ListCopy(run, pairs, destination).copy()
+
+
+def _is_directory_or_link(source: bytes) -> bool:
+    return is_directory(source) or os.path.islink(source)
+
+
+def _is_followed_link(top: Entry) -> bool:
+    is_copied = top.follows_source and not top.skip_note
+    return top.is_named_link and is_copied and os.path.exists(top.paths.source)
 
 
 def _not_begun(sources: list[bytes], destination: bytes, reason: str) -> list[CopyOutcome]:

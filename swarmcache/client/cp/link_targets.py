@@ -1,4 +1,4 @@
-"""Recognises a source that is a link to its own destination, which a copy must leave alone.
+"""Recognises the links whose plain copy would replace their data, or would dangle.
 
 A job often links an input into its work directory, and later copies that directory back to where
 the input lies. A copy of the link would replace the input with a link to itself.
@@ -12,9 +12,13 @@ import stat
 from collections.abc import Callable, Iterator
 
 from swarmcache.base.linux import MAXSYMLINKS
+from swarmcache.base.paths import is_within
+from swarmcache.client.cp.captures import Capture
+from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.target import real_place
 
 LINKED = "left as it is, because its source is a link to it"
+UNEDITED = "left as it is, because its source is a link to an unedited cached copy of it"
 DANGLING = "left as it is, because its source is a link to a copy that run has removed"
 # The directories of ``run`` on a node, for its cache and for the links to its inputs.
 _DIRECTORY_OF_RUN = re.compile(rb"/swarmcache-\d+-")
@@ -48,7 +52,35 @@ def leads_to(
                 return True
             if status is not None and os.path.samestat(status, there):  # as through a bind mount
                 return True
-    return False
+
+    # A copy is named after the real path of its original, to which the target may be a link.
+    end = os.path.realpath(os.path.join(os.path.dirname(real_source), text))
+    original = original_of(end)
+    return bool(original) and original == os.path.realpath(real_target)
+
+
+def lasting_text(link: Capture, real_source: bytes, real_top: bytes, modes: Modes) -> bytes:
+    """The text for the copy of a link below the named source ``real_top``.
+
+    That is the link's own text, unless swarmcache has made the link to lead to another place in a
+    cache. Such a text would dangle elsewhere, so the copy leads to the original instead. Raises
+    OSError.
+    """
+    text = link.content
+    original = modes.original_of(real_source)
+    if not original:
+        return text
+
+    next_step = os.path.normpath(os.path.join(os.path.dirname(real_source), text))
+    if not modes.original_of(next_step):
+        return text
+    if is_within(next_step, real_top) and not os.path.isabs(text):
+        return text
+    if modes.is_of_job(real_source, link.status) or not os.path.exists(original):
+        return text
+
+    has_own_text = os.path.islink(original) and os.readlink(original) == text
+    return text if has_own_text else os.path.realpath(original)
 
 
 def leads_into_ended_job(text: bytes, real_source: bytes) -> bool:

@@ -11,7 +11,7 @@ import stat
 import threading
 from contextlib import suppress
 
-from swarmcache.base.copies import is_user_directory
+from swarmcache.base.copies import is_alike, is_user_directory
 from swarmcache.base.job_mounts import own_points
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
@@ -74,6 +74,19 @@ class Modes:
         top = self._top(os.path.dirname(real_path))
         return behind_view(real_path)[len(top) :] if top else b""
 
+    def is_of_job(self, real_path: bytes, status: os.stat_result) -> bool:
+        """Whether a job has made or changed a file or link in a cache. In doubt it has."""
+        top = self._top(os.path.dirname(real_path))
+        with suppress(OSError):
+            if not self._is_unrecorded(top, real_path, status):
+                return False
+
+            # A private copy has no record, but the shared copy that it was made from has.
+            shared = behind_view(real_path)
+            if shared != real_path and is_alike(status, os.stat(shared)):
+                return self._is_unrecorded(top, shared, os.lstat(shared))
+        return True
+
     def _of_mounted(self, path: bytes, mode: int) -> tuple[int, str] | None:
         """The result of ``of`` if ``run --mount`` hides the original at a path."""
         if path in self._mounted:
@@ -87,14 +100,19 @@ class Modes:
         if stat.S_IMODE(status.st_mode) in _SHARED_MODES or status.st_uid != os.geteuid():
             return True
 
+        with suppress(OSError):
+            return not self._is_unrecorded(top, path, status)
+        return True
+
+    def _is_unrecorded(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
+        """Whether no record of its cache describes a file or link. Raises OSError."""
         with IMPORTING:
             from swarmcache.records.reader import RecordReader
 
-        with self._reading, suppress(OSError):
+        with self._reading:
             if top not in self._readers:
                 self._readers[top] = RecordReader(top)
-            return not self._readers[top].is_of_job(path, status)
-        return True
+            return self._readers[top].is_of_job(path, status)
 
     def close(self) -> None:
         """Close the records of caches. ``of`` opens them again if it needs them."""

@@ -277,3 +277,62 @@ def test_a_relative_link_is_followed_from_its_destination_too(tmp_path):
 
     assert errors(cp(f"{deeper}/.", tmp_path / "project")) == {}
     assert file.read_text() == INPUT
+
+
+def put(path, is_directory, text):
+    """Make a file, or a directory with the file ``data``."""
+    file = path / "data" if is_directory else path
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
+
+
+def text_at(path):
+    return (path / "data" if path.is_dir() else path).read_text()
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+@pytest.mark.parametrize("text", ["2", "steps/2", "{out}/2"])
+@pytest.mark.parametrize("pattern", ["*", "last"])
+@pytest.mark.parametrize("update", [False, True])
+def test_a_named_link_replaces_a_link(tmp_path, is_directory, text, pattern, update):
+    out, run = tmp_path / "out", tmp_path / "run"
+    put(run / "1", is_directory, "epoch 1")
+    (run / "last").symlink_to("1")
+    put(out / text.format(out=out), is_directory, "epoch 2")
+    (out / "last").symlink_to(text.format(out=out))
+
+    for _ in range(2):
+        assert errors(cp(*out.glob(pattern), run, update=update)) == {}
+    shutil.rmtree(out)
+
+    assert (text_at(run / "1"), text_at(run / "last")) == ("epoch 1", "epoch 2")
+    assert ((run / "last").is_symlink(), hidden(run)) == (pattern == "*", [])
+
+
+@pytest.mark.parametrize("is_directory", [False, True])
+@pytest.mark.parametrize("pattern", ["*", "last"])
+def test_an_update_keeps_a_newer_link_from_a_named_one(tmp_path, is_directory, pattern):
+    for number, top in enumerate([tmp_path / "out", tmp_path / "run"]):
+        put(top / str(number), is_directory, "weights")
+        (top / "last").symlink_to(str(number))
+        for path in top.iterdir():
+            os.utime(path, (0, number), follow_symlinks=False)
+
+    assert errors(cp(*tmp_path.glob(f"out/{pattern}"), tmp_path / "run", update=True)) == {}
+    assert os.readlink(tmp_path / "run/last") == "1"
+
+
+def test_a_named_link_does_not_replace_a_link_that_it_leads_through(tmp_path):
+    links = {"work/input": "{top}/project/input/data", "project/input": "../store"}
+    file = build(tmp_path, links, is_directory=True)
+
+    assert errors(cp(*tmp_path.glob("work/*"), tmp_path / "project")) == {}
+    assert file.read_text() == INPUT
+
+
+@pytest.mark.parametrize("text", ["gone", "input", "result/below"])
+def test_a_named_link_that_dangles_withholds_nothing(tmp_path, text):
+    file = build(tmp_path, {"work/input": text})
+
+    assert set(errors(cp(*tmp_path.glob("work/*"), tmp_path / "project"))) == {"input"}
+    assert (file.read_text(), (tmp_path / "project/result").read_text()) == (INPUT, "result")

@@ -9,8 +9,8 @@ source that failed. A binary file that merely grows, and is not named like a che
 less: see ``core/finished_results.py``.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
-link named on the command line is followed, as source or destination. A link below it is not,
-because another user may have planted it.
+link named on the command line is followed, as source or destination, with the exceptions of
+``named.py``. A link below it is not, because another user may have planted it.
 
 Invariant: no file or link is published before all data of its pass is on the file server,
 except for the finished results beside such a file.

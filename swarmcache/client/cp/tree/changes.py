@@ -78,7 +78,8 @@ def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
     if entry.capture is None:
         return b""
 
-    path = os.path.join(os.path.dirname(entry.paths.real_target), entry.capture.content.strip())
+    text = entry.link_text or entry.capture.content.strip()
+    path = os.path.join(os.path.dirname(entry.paths.real_target), text)
     return path if path in listed else b""
 
 

@@ -23,7 +23,7 @@ from swarmcache.client.cp.tree.changes import (
     withhold_unfinished,
 )
 from swarmcache.client.cp.tree.ledger import Ledger
-from swarmcache.client.cp.tree.listing import Entry, find_targets, list_consistently, named_entries
+from swarmcache.client.cp.tree.listing import Entry, find_targets, list_consistently
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
 from swarmcache.client.cp.tree.unfinished import mark_unfinished, unmark
@@ -46,12 +46,14 @@ NAMED_LIKE_CHECKPOINT = (
 class TreeCopy:
     """One recursive copy.
 
-    ``pairs``: each source with its target. ``destination``: the path that the user named.
+    ``tops``: the named sources. ``destination``: the path that the user named.
     """
 
-    def __init__(self, run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes) -> None:
+    def __init__(self, run: Run, tops: list[Entry], destination: bytes) -> None:
         self._run = run
-        self._ledger = Ledger(list(dict.fromkeys(pairs)), destination)  # of the current pass
+        self._tops = tops
+        pairs = [(top.paths.source, top.paths.target) for top in tops]
+        self._ledger = Ledger(pairs, destination)  # of the current pass
         self._first_ledger = self._ledger
         self._passes = Passes()
         self._entries: dict[bytes, Entry] = {}  # by real target, as are the next three
@@ -75,7 +77,7 @@ class TreeCopy:
         run.on_progress = on_progress
         run.abandoned = self._abandoned
 
-        tops = named_entries(ledger.pairs, ledger.destination)
+        tops = self._tops
         if run.update:  # before the listing, which a slow file server must not draw out
             self._targets = find_targets(tops)
 

@@ -39,6 +39,7 @@ class Unit:
     lacks: bytes = b""
     newest_ns: int = 0
     is_named: bool = False  # by the user
+    replaces_link: bool = False  # a directory, for a named link whose target is a link
     published: bool = False
 
     @property

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import heapq
 import os
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
-from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -14,16 +14,13 @@ from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
-from swarmcache.client.cp.link_targets import LINKED, is_other_link
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
-from swarmcache.client.cp.target import real_place
-from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache, is_cache_dir
+from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache_dir
 from swarmcache.client.cp.updates import is_up_to_date, status_of
-from swarmcache.client.files.source import is_directory, real_path_of
 from swarmcache.client.files.transient import is_transient
 
-INTO_ITSELF = "a directory cannot be copied into itself"
+_DANGLES = (errno.ELOOP, errno.ENOTDIR)  # besides ENOENT
 CAPTURES_MAX = 1024  # the newest, in 4 MiB at most; another that changes costs a further pass
 
 
@@ -64,30 +61,20 @@ class Entry(NamedTuple):
     is_fresh: bool = False
     capture: Capture | None = None
 
+    # For a link that the user has named; see ``named.py``.
+    is_named_link: bool = False
+    replaces_link: bool = False  # its target is a link too, which must not be written through
+    link_text: bytes = b""  # it stays a link, with this text
+    link_end: bytes = b""  # the real source whose copy that text leads to
+    unedited: frozenset[bytes] = frozenset()  # real paths below it that are not listed
 
-def named_entries(pairs: list[tuple[bytes, bytes]], destination: bytes) -> list[Entry]:
-    """The sources that the user has named, from which a listing starts."""
-    return for_each(partial(_named_entry, destination), pairs)
+    @property
+    def follows_source(self) -> bool:
+        return self.parent is None and not self.link_text
 
-
-def _named_entry(destination: bytes, pair: tuple[bytes, bytes]) -> Entry:
-    source, target = pair
-    paths = Paths(source, target, real_path_of(source), real_path_of(target))
-    entry = Entry(paths, None, is_directory(source))
-
-    is_at_target = paths.real_source == paths.real_target and os.path.exists(source)
-    if is_at_target and is_other_link(source, target):
-        return entry._replace(skip_note=LINKED)
-    if not entry.is_directory:
-        return entry
-
-    if is_cache(paths.real_source):
-        return entry._replace(skip_note=LEFT_OUT)
-    if os.path.commonpath([paths.real_target, paths.real_source]) == paths.real_source:
-        return entry._replace(error=INTO_ITSELF)
-
-    real_target = real_place(target.rstrip(b"/") or target, follow=target == destination)
-    return entry._replace(paths=paths._replace(real_target=real_target))
+    @property
+    def follows_target(self) -> bool:
+        return self.parent is None and not self.replaces_link
 
 
 def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
@@ -95,7 +82,7 @@ def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
 
     def examine(entry: Entry) -> os.stat_result | None:
         check_cancelled()
-        return status_of(entry.paths.target, follow=entry.parent is None)
+        return status_of(entry.paths.target, follow=entry.follows_target)
 
     walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))
     files = [entry for entry in walked if not entry.is_directory]
@@ -173,9 +160,10 @@ def _examine(entry: Entry) -> Entry:
         return entry
 
     try:
-        status = os.stat(entry.paths.source, follow_symlinks=entry.parent is None)
+        status = os.stat(entry.paths.source, follow_symlinks=entry.follows_source)
     except (OSError, ValueError) as error:
         is_gone = isinstance(error, FileNotFoundError | ValueError)
+        is_gone |= entry.is_named_link and getattr(error, "errno", 0) in _DANGLES
         return entry._replace(status=None, error=reason_of(error), is_gone=is_gone)
     return entry._replace(status=status, is_fresh=is_fresh(status))
 
@@ -209,6 +197,9 @@ def _walk(top: Entry) -> Iterator[Entry]:
                 continue
 
             entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory)
+            if entry.paths.real_source in top.unedited:
+                continue
+
             if name in of_cache:
                 yield entry._replace(skip_note=LEFT_OUT)
             elif is_subdirectory:

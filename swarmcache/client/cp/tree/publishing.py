@@ -77,7 +77,8 @@ class _LastLook:
         if file:
             return False
 
-        end = os.path.join(os.path.dirname(leaf.source), os.readlink(staged))
+        text = os.readlink(staged)
+        end = leaf.entry.link_end or os.path.join(os.path.dirname(leaf.source), text)
         stays = stays_for_link(leaf.status, end, target, there)
         if stays:
             notes = notes_on_skip(leaf.status, there)
@@ -111,6 +112,8 @@ def publish(
             if unit.staged:
                 file = files.get(unit.staged)
                 status = file.status if file else os.lstat(unit.staged)
+                if unit.replaces_link:
+                    _remove_link(unit.path)
                 publication.publish(unit.staged, unit.path, status, is_newest=unit.staged == newest)
             unit.published = True
         except OSError as error:
@@ -123,6 +126,13 @@ def publish(
         reason = f"cannot sync the directory after the final rename: {reason_of(error)}"
         failures.append(CopyOutcome(ledger.pairs[0][0], ledger.destination, error=reason))
     return failures
+
+
+def _remove_link(path: bytes) -> None:
+    """Make way for a directory, which no rename can put over a link. Raises OSError."""
+    with suppress(FileNotFoundError, IsADirectoryError):  # another rank has been quicker
+        if os.path.islink(path):
+            os.unlink(path)
 
 
 def close_directories(ledger: Ledger) -> list[CopyOutcome]:

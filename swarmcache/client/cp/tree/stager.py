@@ -19,12 +19,13 @@ from functools import partial
 
 from swarmcache.client.calls.threads import Cancelled, check_cancelled, current_names
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.cp.captures import capture
+from swarmcache.client.cp.captures import Capture, capture
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.link_targets import (
     DANGLING,
     LINKED,
     is_other_link,
+    lasting_text,
     leads_into_ended_job,
     leads_to,
 )
@@ -155,8 +156,9 @@ class Stager:
         if parent is not None and unit is not None:
             path = os.path.join(parent.path, os.path.basename(target))
             os.mkdir(path, mode | stat.S_IRWXU)
-        elif not lexists(path):
+        elif not lexists(path) or (entry.replaces_link and os.path.islink(path)):
             unit = Unit(source, target, status, path, self._staging.path_for(path))
+            unit.replaces_link = entry.replaces_link
             path = unit.staged
             os.mkdir(path, mode | stat.S_IRWXU)
             self._ledger.units.append(unit)
@@ -182,7 +184,8 @@ class Stager:
         if status is None:
             position.wait_for(Step.ENDED)
             if entry.is_gone:
-                self._ledger.missing = self._ledger.missing or source
+                if not entry.is_named_link:  # no marker waits for a link that dangles
+                    self._ledger.missing = self._ledger.missing or source
                 yield self._ledger.skip(source, target, entry.error)
             else:
                 yield self._ledger.fail(
@@ -258,21 +261,22 @@ class Stager:
         check_cancelled()
 
         # The job may have written the file between its listing and that of a marker for it.
-        present = status_of(leaf.source, follow=leaf.unit.is_named)
+        present = status_of(leaf.source, follow=leaf.entry.follows_source)
         if change_of(leaf.source, leaf.status, present) not in (Change.NONE, Change.REMOVED):
             return None
         return _record_of_skip(leaf, there)
 
     def _stage_file(self, leaf: Leaf, position: Position) -> Iterator[CopyOutcome]:
         unit = leaf.unit
+        follow = leaf.entry.follows_target
         number = next(self._run.file_numbers)
         new_copy = partial(FileCopy, self._run, position, number, leaf.source, leaf.target)
 
         position.admit(leaf.status.st_size)
-        copy = new_copy(follow=unit.is_named, accepts=partial(self._accepts, leaf))
+        copy = new_copy(follow=follow, accepts=partial(self._accepts, leaf))
         written = self._skipped(leaf) or self._write(leaf, copy)
         if copy.source_moved_on and leaf.entry.capture:
-            copy = new_copy(follow=unit.is_named, capture=leaf.entry.capture)
+            copy = new_copy(follow=follow, capture=leaf.entry.capture)
             written = self._write(leaf, copy)
         leaf.staged = written.staged if written else b""
 
@@ -310,21 +314,34 @@ class Stager:
             leaf.miss()
             return
 
-        text = link.content
+        if leaf.entry.link_end and not os.path.lexists(leaf.entry.link_end):
+            leaf.miss()
+            return
+
         try:
+            text = leaf.entry.link_text or self._lasting_text(leaf.entry, link)
             if unit.is_directory:
                 os.symlink(text, leaf.path)
                 leaf.staged = leaf.path
             else:
-                yield from self._stage_link_over_target(leaf, text, position)
+                yield from self._stage_link_over_target(leaf, link.content, text, position)
         except OSError as error:
             position.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, leaf.target, reason_of(error), unit)
 
+    def _lasting_text(self, entry: Entry, link: Capture) -> bytes:
+        top = entry
+        while top.parent:
+            top = self._entered[top.parent].entry
+        return lasting_text(link, entry.paths.real_source, top.paths.real_source, self._run.modes)
+
     def _stage_link_over_target(
-        self, leaf: Leaf, text: bytes, position: Position
+        self, leaf: Leaf, own_text: bytes, text: bytes, position: Position
     ) -> Iterator[CopyOutcome]:
-        """Stage a link for an existing directory, unless its target must stay. Raises OSError."""
+        """Stage a link for an existing directory, unless its target must stay. Raises OSError.
+
+        ``own_text``: that of the source. ``text``: that of its copy.
+        """
         _, target, real_source, real_target = leaf.entry.paths
 
         current_names().enter(os.path.dirname(target))
@@ -332,7 +349,12 @@ class Stager:
             there = os.lstat(target)
             if stat.S_ISLNK(there.st_mode) and os.readlink(target) == text:
                 return
-            is_linked = leads_to(text, real_source, real_target, there, self._run.modes.original_of)
+
+            original_of = self._run.modes.original_of
+            is_linked = any(
+                leads_to(each, real_source, real_target, there, original_of)
+                for each in {own_text, text}
+            )
             if is_linked or leads_into_ended_job(text, real_source):
                 position.wait_for(Step.ENDED)
                 yield self._leave_linked(leaf, LINKED if is_linked else DANGLING)
