@@ -16,6 +16,7 @@ import math
 from collections.abc import Set
 from enum import Enum, auto
 
+from swarmcache.base.paths import parent_of
 from swarmcache.core.late_entries import Change, Verdict, is_within, outermost
 
 PASSES_MAX = 4  # the second is the last, unless the job's next save disturbs it too
@@ -44,6 +45,7 @@ class Passes:
         self.from_start: Set[bytes] = frozenset()
         self.goes_on = False
         self.saves: Set[bytes] = frozenset()
+        self._saving_runs: Set[bytes] = frozenset()
         self._count = 0
         self._fates: dict[bytes, Fate] = {}
         self._left_out: Set[bytes] = frozenset()  # by the current pass
@@ -69,6 +71,7 @@ class Passes:
         self._left_out = verdict.left_out
         self._incomplete = verdict.incomplete | self._busy
         self.saves = verdict.saves
+        self._saving_runs = verdict.saving_runs
         self._checkpoints_ns = {
             path: file.mtime_ns for path, file in verdict.data.items() if file.suggests_checkpoint
         }
@@ -113,10 +116,13 @@ class Passes:
             self._lacks_successor = False
             self._successor_from_ns = None
 
-    @property
-    def pauses_max(self) -> int:
-        """How often to wait for ``saves``, for a second each and with the slot idle."""
-        return PAUSES_MAX if self.owed else PAUSES_MAX_UNOWED
+    def pauses_max(self, grown: Set[bytes]) -> int:
+        """How often to wait for ``saves``, for a second each and with the slot idle.
+
+        ``grown``: the binary files that have grown during these pauses.
+        """
+        is_run_saving = not self._saving_runs.isdisjoint(map(parent_of, grown))
+        return PAUSES_MAX if self.owed or is_run_saving else PAUSES_MAX_UNOWED
 
     def end_wait(self, busy: Set[bytes]) -> bool:
         """Record which ``saves`` have not ended, and return whether to make the next pass."""

@@ -56,6 +56,8 @@ class Directory(NamedTuple):
     suggests_checkpoint: bool = False  # by its path
     is_checkpoint: bool = False  # a single one, by its name
     has_checkpoints: bool = False  # an entry in it has such a name
+    may_be_checkpoint: bool = False  # by its name, although it is taken for a run
+    is_saving: bool = False  # a binary file directly in it is late, or has grown
 
 
 class Verdict(NamedTuple):
@@ -66,6 +68,7 @@ class Verdict(NamedTuple):
     waiting: Set[bytes] = frozenset()  # must not arrive before that data, or its successor
     saves: Set[bytes] = frozenset()  # should have stopped changing before a further pass
     incomplete: Set[bytes] = frozenset()  # directories that lack one of their own entries
+    saving_runs: Set[bytes] = frozenset()  # the ``saves`` that may be checkpoints after all
     data: Mapping[bytes, File] = {}  # the listed files that are neither markers nor logs
 
     @property
@@ -117,10 +120,26 @@ def decide(
     saves = overwritten | _possible_saves(directories, late, changed)
     saves |= {path for path in checkpoints if directories[path].suggests_checkpoint}
     saves |= {path for path in outdated if _is_half_saved(kept[path])}
+    runs = {path for path, each in directories.items() if _is_saving_run(each)}
 
     incomplete = set(map(parent_of, late | unfinished))
     data = {path: file for path, file in files.items() if _is_data(file)}
-    return Verdict(removed, unfinished, waiting - unfinished, saves, incomplete, data)
+    return Verdict(removed, unfinished, waiting - unfinished, saves | runs, incomplete, runs, data)
+
+
+def await_growing(verdict: Verdict, growing: Set[bytes], withheld: Set[bytes]) -> Verdict | None:
+    """The verdict that leaves growing files, and what they withhold, to a further pass.
+
+    None if they are errors: ``best_model/ema.bin`` is awaited, but ``out/data.h5`` may never end.
+    """
+    if not growing or not verdict.saving_runs >= set(map(parent_of, growing)):
+        return None
+
+    return verdict._replace(
+        unfinished=verdict.unfinished | growing,
+        waiting=verdict.waiting | (withheld - growing),
+        saves=verdict.saves | growing,
+    )
 
 
 def is_within(path: bytes, tops: Set[bytes]) -> bool:
@@ -156,6 +175,10 @@ def _removed(files: Mapping[bytes, File], directories: Mapping[bytes, Directory]
 
 def _is_data(file: File) -> bool:
     return not file.may_be_marker and file.change is not Change.LOGGED
+
+
+def _is_saving_run(directory: Directory) -> bool:
+    return directory.is_new and directory.may_be_checkpoint and directory.is_saving
 
 
 def _is_half_saved(file: File) -> bool:

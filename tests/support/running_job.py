@@ -220,8 +220,7 @@ class Sync:
         if self._cut and is_due:
             self._is_cut = True
             self._cut()
-        if source.name != "latest":  # a file fails if it is rewritten in place while it is read
-            self._job.advance(self._chance.randint(0, self._pace))
+        self._job.advance(self._chance.randint(0, self._pace))
 
     def _terminate(self):
         raise SystemExit  # as the command's handler of SIGTERM does

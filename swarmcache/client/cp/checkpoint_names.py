@@ -2,7 +2,9 @@
 
 A directory's name usually speaks for all below it, as ``step-200`` or ``optimizer`` do. But users
 also name a *run*, the directory with all results of a job, after its model or its epochs. The name
-of a run says nothing, so ``bert_epoch3`` and ``model_a`` are copied like ``out``.
+of a run says nothing, so ``bert_epoch3`` and ``model_a`` are published like ``out``. Names cannot
+tell them from the checkpoints ``global_step500`` and ``best_model``, so ``cp`` then waits for a
+save in such a directory.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from enum import Enum, auto
 _NUMBER = rb"[-_=]?(\d+)(?![\dd])"  # "Step2D" has a dimension, and no number of a step
 _ONE_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt|step|epoch|iter)" + _NUMBER, re.IGNORECASE)
 _CHECKPOINT_WORD = re.compile(rb"checkpoint|ckpt", re.IGNORECASE)
+_BEGINS_AS_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt)(?!s)", re.IGNORECASE)
 _PART_OF_CHECKPOINT = re.compile(
     rb"checkpoint|ckpt|model|optim|weights|shard|\.(pt|pth|safetensors|distcp|chk|cpt)\b"
     rb"|(step|epoch|iter|rank)" + _NUMBER,
@@ -27,6 +30,7 @@ class Meaning(Enum):
     """What the name of a directory says."""
 
     NOTHING = auto()
+    RUN = auto()  # it suggests a checkpoint or a model, but is taken for a run
     CHECKPOINT_DATA = auto()  # all below it may belong to checkpoints
     ONE_CHECKPOINT = auto()  # and it must arrive whole
 
@@ -80,13 +84,15 @@ def meaning_of(names: Iterable[bytes], contents: Contents, *, is_named: bool) ->
 def _meaning_of(name: bytes, contents: Contents, *, is_named: bool) -> Meaning:
     if names_one_checkpoint(name):
         is_run = _holds_other_checkpoints(name, contents)
-        return Meaning.NOTHING if is_run else Meaning.ONE_CHECKPOINT
+        return Meaning.RUN if is_run else Meaning.ONE_CHECKPOINT
     if _CHECKPOINT_WORD.search(name):
         return Meaning.CHECKPOINT_DATA
+    if not names_checkpoint(name):
+        return Meaning.NOTHING
 
     # A word such as "model" counts only inside a tree, and where no name below it is more exact.
     may_be_run = is_named or contents.has_checkpoint_data
-    return Meaning.CHECKPOINT_DATA if names_checkpoint(name) and not may_be_run else Meaning.NOTHING
+    return Meaning.RUN if may_be_run else Meaning.CHECKPOINT_DATA
 
 
 def _holds_other_checkpoints(name: bytes, contents: Contents) -> bool:
@@ -94,7 +100,9 @@ def _holds_other_checkpoints(name: bytes, contents: Contents) -> bool:
     is_plain = _ONE_CHECKPOINT.match(name) is not None  # "step-200", unlike "bert_step200"
     if is_plain and _CHECKPOINT_WORD.match(name):  # no run is called "checkpoint-9"
         return False
-    if contents.has_unnumbered_checkpoints and not is_plain:
+
+    has_ckpt_parts = is_plain or _BEGINS_AS_CHECKPOINT.match(name)  # "CKPT+epoch_3/model.ckpt"
+    if contents.has_unnumbered_checkpoints and not has_ckpt_parts:
         return True
 
     own = _numbers_in(name)

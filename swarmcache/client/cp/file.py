@@ -40,7 +40,13 @@ from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
-from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES, has_grown, is_log
+from swarmcache.client.cp.source_changes import (
+    GROWN,
+    MARKER_MAX_BYTES,
+    has_grown,
+    is_log,
+    is_rewritten,
+)
 from swarmcache.client.cp.target import LATER_MTIME, Place, SameFile, Target, UpToDate
 from swarmcache.client.cp.temp_files import (
     make_beside,
@@ -89,6 +95,7 @@ class FileCopy:
         self.source_grew = False  # and that is why the copy failed
         self.source_moved_on = False  # likewise: it is gone, or its version is not accepted
         self.is_same_file = False  # likewise: the source leads to the destination
+        self.changed_to: os.stat_result | None = None  # the source, if it was written meanwhile
         self.kept: os.stat_result | None = None  # the destination, if it proved to be up to date
         self._accepts = accepts
         self._capture = capture
@@ -460,7 +467,10 @@ class FileCopy:
         self._show(offset)
         self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
         if offset != source.size_bytes or self._is_changed(slot, source):
-            self.source_grew = has_grown(self._found, os.fstat(source.fd))
+            present = os.fstat(source.fd)
+            self.source_grew = has_grown(self._found, present)
+            if self.source_grew or is_rewritten(self._found, present):
+                self.changed_to = present
             raise CopyFailed("the source was changed while it was copied")
 
     def _is_changed(self, slot: Slot, source: Source) -> bool:

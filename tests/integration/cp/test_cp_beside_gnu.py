@@ -10,6 +10,8 @@ import random
 import shutil
 import stat
 import subprocess
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -123,6 +125,19 @@ def may_be_replaced(top, form, options):
             yield target.resolve()
 
 
+@contextmanager
+def noting_overwritten_sources(top, form, excepted):
+    """Except the target of each source that the block's command writes too, as through a link."""
+
+    def read(path):
+        return path.is_file() and path.read_text()
+
+    followed = list((top / SOURCE).iterdir()) if form == "out/*" else []
+    before = [(each, read(each), os.path.realpath(top / TARGET / each.name)) for each in followed]
+    yield
+    excepted.update(Path(target) for source, text, target in before if read(source) != text)
+
+
 def kept_by_gnu(top, seed, form, options):
     """The files that GNU ``cp`` does not write, with their contents.
 
@@ -131,9 +146,11 @@ def kept_by_gnu(top, seed, form, options):
     build(top, seed)
     before = {path: path.stat().st_mtime_ns for path in contents(top)}
 
-    subprocess.run(["cp", *options, *operands(top, form)], check=False, capture_output=True)
+    excepted = set()
+    with noting_overwritten_sources(top, form, excepted):
+        subprocess.run(["cp", *options, *operands(top, form)], check=False, capture_output=True)
 
-    after = contents(top).items()
+    after = [(path, text) for path, text in contents(top).items() if path not in excepted]
     kept = {path: text for path, text in after if path.stat().st_mtime_ns == before.get(path)}
     shutil.rmtree(top)
     return kept
@@ -155,7 +172,8 @@ def test_what_gnu_cp_keeps_survives(tmp_path, seed):
         named = operands(top, form)
         dangling = {os.fsencode(path) for path in named if not os.path.exists(path)}
 
-        outcomes = copy(top, form, options)
+        with noting_overwritten_sources(top, form, excepted):
+            outcomes = copy(top, form, options)
 
         lost = {path for path, _ in kept.items() - contents(top).items()}
         assert lost - excepted == set(), (form, options)

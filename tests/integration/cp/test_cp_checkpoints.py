@@ -400,7 +400,8 @@ def test_a_save_that_pauses_during_the_whole_copy_is_noticed(local, tmp_path, mo
 
 @pytest.mark.parametrize("content", ["f", "first", "other", "another run"])
 def test_a_log_that_is_rewritten_while_it_is_read_fails(local, remote, content):
-    (log := local / "train.log").write_text("first")
+    content *= SHARD_BYTES
+    (log := local / "train.log").write_text("first" * SHARD_BYTES)
     os.utime(log, (1, 1))
 
     outcomes = cp(local, remote, on_progress=once_at(b".log", lambda: log.write_text(content)))

@@ -12,6 +12,7 @@ import pytest
 
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.tree import listing
+from swarmcache.core.copy_passes import PAUSES_MAX
 from tests.integration.cp.test_cp_checkpoints import (
     SHARD_BYTES,
     append,
@@ -440,3 +441,59 @@ def test_a_later_save_that_the_further_pass_divides_gets_a_note(out, solving, tm
     outcomes = cp(f"{out}/.", target, on_progress=lambda at: [each(at) for each in callbacks])
 
     assert (errors(outcomes), incomplete(outcomes)) == ({}, ["0.3"])
+
+
+@pytest.mark.parametrize(
+    ("later", "captures_max"),
+    [*itertools.product([b"", b"step 2", b"step 10"], [0, 1]), (b"\0step 10", 1)],
+)
+def test_a_status_file_that_is_rewritten_withholds_nothing(
+    out, target, monkeypatch, later, captures_max
+):
+    monkeypatch.setattr(listing, "CAPTURES_MAX", captures_max)
+    (out / "last.ckpt").write_bytes(DATA)
+    (status := out / "status").write_bytes(b"step 1")
+    os.utime(status, (1, 1))
+
+    rewrite = once_at(b"/status", lambda: status.write_bytes(later))
+    outcomes = cp(f"{out}/.", target, on_progress=rewrite)
+
+    assert (errors(outcomes), (target / "last.ckpt").read_bytes()) == ({}, DATA)
+    assert (target / "status").read_bytes() in (b"step 1", later)
+
+
+@pytest.mark.parametrize(
+    ("name", "finished", "growing", "is_late"),
+    [
+        ("best_model", "model.safetensors", "ema.bin", False),
+        ("best_model", "model.safetensors", "ema.bin", True),
+        ("global_step500", "model.ckpt", "optimizer.ckpt", True),
+        ("epoch_3", "model_step500.pt", "optimizer_step500.pt", True),
+    ],
+)
+@pytest.mark.parametrize("save_s", [10, 100])
+def test_a_save_in_what_is_taken_for_a_run_is_awaited(
+    out, target, pauses, name, finished, growing, is_late, save_s
+):
+    (run := out / name).mkdir()
+    (run / finished).write_bytes(DATA)
+    os.utime(run / finished, (1, 1))
+    if not is_late:
+        (run / growing).write_bytes(DATA)
+    seen_in_pauses = []
+
+    def save_on():
+        seen_in_pauses.append((target / name / finished).exists())
+        if len(seen_in_pauses) < save_s:
+            append(run / growing, DATA)
+
+    pauses.append(save_on)
+    begin = once_at(finished.encode(), lambda: append(run / growing, DATA))
+    outcomes = cp(f"{out}/.", target, on_progress=begin)
+
+    assert all(seen_in_pauses) and len(seen_in_pauses) <= PAUSES_MAX
+    if save_s < PAUSES_MAX:
+        assert (errors(outcomes), incomplete(outcomes), visible(target)) == ({}, [], visible(out))
+    else:
+        assert (incomplete(outcomes), os.listdir(target / name)) == ([name], [finished])
+        assert set(errors(outcomes)) == (set() if is_late else {growing})

@@ -3,7 +3,15 @@
 import pytest
 
 from swarmcache.core.finished_results import parents
-from swarmcache.core.late_entries import Change, Directory, File, decide, may_copy
+from swarmcache.core.late_entries import (
+    Change,
+    Directory,
+    File,
+    Verdict,
+    await_growing,
+    decide,
+    may_copy,
+)
 
 NONE, LOGGED, GROWN, REWRITTEN, REMOVED = Change
 CHECKPOINT = Directory(is_checkpoint=True, suggests_checkpoint=True)
@@ -271,3 +279,25 @@ def test_a_newer_marker_declares_none_of_several_half_saved_files_complete():
     tree = {"model.pt": HALF_SAVED, "optimizer.pt": HALF_SAVED, "notes": marker(at=9)}
 
     assert "waiting" not in judge(tree)
+
+
+SAVING_RUN = Directory(may_be_checkpoint=True, is_saving=True)
+
+
+def test_each_new_run_that_may_be_a_checkpoint_is_awaited_while_it_saves():
+    facts = ["is_new", "may_be_checkpoint", "is_saving"]
+    others = {fact: SAVING_RUN._replace(**{fact: False}) for fact in facts}
+
+    verdict = judge({**others, "a": SAVING_RUN, "b": SAVING_RUN})
+
+    assert verdict == {"saves": "a b", "saving_runs": "a b"}
+
+
+def test_growing_files_are_awaited_only_if_all_are_directly_in_such_runs():
+    verdict = Verdict(unfinished={b"/u"}, waiting={b"/w"}, saves={b"/a"}, saving_runs={b"/a"})
+
+    assert await_growing(verdict, set(), set()) is None
+    assert await_growing(verdict, {b"/a/x", b"/a/b/x"}, set()) is None
+    assert await_growing(verdict, {b"/a/x"}, {b"/a/x", b"/done"}) == verdict._replace(
+        unfinished={b"/u", b"/a/x"}, waiting={b"/w", b"/done"}, saves={b"/a", b"/a/x"}
+    )

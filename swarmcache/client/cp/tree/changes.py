@@ -6,8 +6,10 @@ directory, or a file or link in an existing one.
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Generator, Iterator, Mapping, Set
+import stat
+from collections.abc import Callable, Generator, Iterator, Mapping, Set
 from contextlib import suppress
 
 from swarmcache.base.clock import now_s
@@ -20,6 +22,7 @@ from swarmcache.client.cp.source_changes import (
     GROWN,
     MARKER_MAX_BYTES,
     change_of,
+    is_log,
     outwait_pause,
     wait_for_writers,
 )
@@ -45,11 +48,7 @@ def check_sources(
     for path, leaf in ledger.leaves.items():
         status = present[leaf.entry.paths].status if leaf.entry.paths in present else None
         read = leaf.written.source_status if leaf.written else leaf.status
-        change = change_of(leaf.source, read, status)
-
-        capture = leaf.entry.capture
-        if change is Change.LOGGED and capture and not capture.is_start_of(leaf.source):
-            change = Change.REWRITTEN
+        change = _change_since(read, leaf, status)
 
         if leaf.written and status:
             is_in_place = change is Change.REWRITTEN and status.st_ino == read.st_ino
@@ -57,8 +56,8 @@ def check_sources(
                 overwritten.append(leaf)
             elif change is Change.LOGGED:
                 leaf.written.outcome.note(GROWN)
-            elif change is Change.GROWN and ledger.note_growth(leaf):
-                yield CopyOutcome(leaf.source, leaf.target, error=GROWING)
+            elif change is Change.GROWN:
+                ledger.note_growth(leaf)
 
         replaces = leaf.written is not None and leaf.written.replaces
         points_to = _named_by(leaf.entry, listed)
@@ -68,9 +67,39 @@ def check_sources(
         for leaf in overwritten:
             yield ledger.fail(leaf.source, leaf.target, OVERWRITTEN, leaf.unit)
 
-    directories = _describe_directories(ledger, present)
     late = {paths.real_target for paths, each in present.items() if not each.skip_note} - listed
-    return late_entries.decide(files, directories, late)
+    grown = {path for path, file in files.items() if file.change is Change.GROWN}
+    directories = _describe_directories(ledger, present, late | grown)
+
+    verdict = _await_growing(ledger, late_entries.decide(files, directories, late))
+    yield from ledger.growing.values()
+    return verdict
+
+
+def _change_since(read: os.stat_result, leaf: Leaf, present: os.stat_result | None) -> Change:
+    """``change_of``, which knows from a capture whether a longer file has been rewritten."""
+    change = change_of(leaf.source, read, present)
+    capture = leaf.entry.capture
+    if capture is None or present is None:
+        return change
+
+    is_small = present.st_size <= MARKER_MAX_BYTES  # a large binary file may update its header
+    may_be_rewritten = change is Change.LOGGED or (change is Change.GROWN and is_small)
+    return Change.REWRITTEN if may_be_rewritten and not capture.is_start_of(leaf.source) else change
+
+
+def _await_growing(ledger: Ledger, verdict: Verdict) -> Verdict:
+    """Move the growing files from the ledger to the verdict, if a further pass is to copy them."""
+    growing = {real for real, leaf in ledger.leaves.items() if leaf.source in ledger.growing}
+    if ledger.failed or not (growing and verdict.saving_runs):
+        return verdict
+
+    awaiting = late_entries.await_growing(verdict, growing, _withheld_beside(growing, ledger))
+    if awaiting is None:
+        return verdict
+
+    ledger.growing.clear()
+    return awaiting
 
 
 def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
@@ -84,14 +113,22 @@ def _named_by(entry: Entry, listed: Set[bytes]) -> bytes:
 
 
 def _describe_directories(
-    ledger: Ledger, present: Mapping[Paths, Entry]
+    ledger: Ledger, present: Mapping[Paths, Entry], written: Set[bytes]
 ) -> dict[bytes, late_entries.Directory]:
+    """The facts of each directory. ``written``: the entries that are late, or have grown."""
+
     def is_checkpoint(listed: Entry) -> bool:
         """A run can be told from a checkpoint as soon as it has saved its first."""
         return listed.is_checkpoint and present.get(listed.paths, listed).is_checkpoint
 
     targets = {paths.real_target for paths in present}.union(ledger.leaves, ledger.directories)
     holders = {parent for parent, name in map(os.path.split, targets) if names_one_checkpoint(name)}
+
+    runs = {paths for paths, each in present.items() if each.may_be_checkpoint}
+    in_runs = (each for each in present.values() if each.parent in runs)
+    saving = {
+        each.parent for each in in_runs if each.paths.real_target in written and _is_binary(each)
+    }
     return {
         path: late_entries.Directory(
             is_new=directory.unit is not None,
@@ -100,21 +137,34 @@ def _describe_directories(
             suggests_checkpoint=directory.entry.suggests_checkpoint,
             is_checkpoint=is_checkpoint(directory.entry),
             has_checkpoints=path in holders,
+            may_be_checkpoint=directory.entry.paths in runs,
+            is_saving=directory.entry.paths in saving,
         )
         for path, directory in ledger.directories.items()
     }
 
 
-def wait_for_saves(saves: list[Entry], pauses_max: int, end_s: float) -> set[bytes]:
-    """Wait until only logs change in these entries. Returns the real targets of the busy ones."""
+def _is_binary(entry: Entry) -> bool:
+    is_file = entry.status is not None and stat.S_ISREG(entry.status.st_mode)
+    return is_file and not is_log(entry.paths.source)
+
+
+def wait_for_saves(
+    saves: list[Entry], pauses_max: Callable[[Set[bytes]], int], end_s: float
+) -> set[bytes]:
+    """Wait until only logs change in these entries. Returns the real targets of the busy ones.
+
+    ``pauses_max``: see ``Passes.pauses_max``.
+    """
 
     def versions() -> dict[Paths, os.stat_result]:
         return {entry.paths: entry.status for entry in list_entries(saves) if entry.status}
 
     busy = targets = {entry.paths.real_target for entry in saves}
     after = versions()
-    for _ in range(pauses_max):
-        if not (busy and outwait_pause(end_s - now_s())):
+    grown: set[bytes] = set()
+    for pause in itertools.count():
+        if not (busy and pause < pauses_max(grown) and outwait_pause(end_s - now_s())):
             break
 
         before, after = after, versions()
@@ -123,6 +173,8 @@ def wait_for_saves(saves: list[Entry], pauses_max: int, end_s: float) -> set[byt
             change = change_of(paths.source, status, after.get(paths))
             if change not in (Change.NONE, Change.LOGGED):
                 changed.add(paths)
+            if change is Change.GROWN:
+                grown.add(paths.real_target)
         busy = targets & {each for paths in changed for each in with_ancestors(paths.real_target)}
     return busy
 
@@ -135,16 +187,19 @@ def withhold_unfinished(ledger: Ledger) -> Iterator[CopyOutcome]:
             ledger.fail(leaf.source, leaf.target, GROWING, leaf.unit)
         return
 
-    entries = dict(zip(ledger.leaves, side_by_side(_entry_of, ledger.leaves.values()), strict=True))
-    new_directories = {real for real, directory in ledger.directories.items() if directory.unit}
-    withheld = finished_results.withheld(entries, new_directories, growing.keys())
-
+    withheld = _withheld_beside(growing.keys(), ledger)
     for real in outermost(withheld):
         entry = ledger.leaves.get(real) or ledger.directories[real]
         is_identical = entry.unit is not None and not entry.unit.staged
         if real not in growing and not is_identical:  # the growing have their outcomes already
             yield withheld_outcome(entry.source, entry.target, min(ledger.growing))
     yield from leave_out(ledger, withheld)
+
+
+def _withheld_beside(growing: Set[bytes], ledger: Ledger) -> set[bytes]:
+    entries = dict(zip(ledger.leaves, side_by_side(_entry_of, ledger.leaves.values()), strict=True))
+    new_directories = {real for real, directory in ledger.directories.items() if directory.unit}
+    return finished_results.withheld(entries, new_directories, growing)
 
 
 def leave_out(ledger: Ledger, paths: Set[bytes]) -> Iterator[CopyOutcome]:

@@ -101,7 +101,7 @@ class Ledger:
         self.leaves: dict[bytes, Leaf] = {}  # by real path
 
         self.listed: dict[bytes, os.stat_result] = {}  # the status of each file and link
-        self.growing: set[bytes] = set()  # the sources that grow and are not logs
+        self.growing: dict[bytes, CopyOutcome] = {}  # by source: those that grow and are not logs
         self.notes: list[CopyOutcome] = []  # about the links that ``--update`` has skipped
         self.is_marked = False  # the new destination has the mark of an unfinished copy
         self._has_skipped = False
@@ -151,14 +151,12 @@ class Ledger:
             unit.lacks = unit.lacks or source
         return self.skip(source, target, error)
 
-    def note_growth(self, leaf: Leaf) -> bool:
-        """Record a growing file that is not a log, and return whether that is an error."""
+    def note_growth(self, leaf: Leaf, error: str = GROWING) -> None:
+        """Record a growing file that is not a log, with the error that it may end in."""
         if is_awaited(leaf.facts):
             leaf.miss()
-            return False
-
-        self.growing.add(leaf.source)
-        return True
+        else:
+            self.growing[leaf.source] = CopyOutcome(leaf.source, leaf.target, error=error)
 
     def withheld_by(self, unit: Unit) -> bytes:
         """The failed source because of which a unit is not published, if any."""

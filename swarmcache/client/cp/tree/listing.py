@@ -54,6 +54,7 @@ class Entry(NamedTuple):
     is_directory: bool
     suggests_checkpoint: bool = False  # by the names from those that the user gave down to its own
     is_checkpoint: bool = False  # a directory that is a single one, by its name
+    may_be_checkpoint: bool = False  # a directory with such a name, which is taken for a run
     status: os.stat_result | None = None
     error: str = ""
     skip_note: str = ""
@@ -145,12 +146,16 @@ def _interpret_names(walked: list[Entry]) -> list[Entry]:
         else:
             meaning = Meaning.NOTHING
 
-        suggests = meaning is not Meaning.NOTHING or entry.parent in suggestive
+        suggests = meaning not in (Meaning.NOTHING, Meaning.RUN) or entry.parent in suggestive
         if suggests and entry.is_directory:
             suggestive.add(entry.paths)
 
-        is_checkpoint = meaning is Meaning.ONE_CHECKPOINT
-        result.append(entry._replace(suggests_checkpoint=suggests, is_checkpoint=is_checkpoint))
+        interpreted = entry._replace(
+            suggests_checkpoint=suggests,
+            is_checkpoint=meaning is Meaning.ONE_CHECKPOINT,
+            may_be_checkpoint=meaning is Meaning.RUN,
+        )
+        result.append(interpreted)
     return result
 
 

@@ -275,7 +275,7 @@ class Stager:
         position.admit(leaf.status.st_size)
         copy = new_copy(follow=follow, accepts=partial(self._accepts, leaf))
         written = self._skipped(leaf) or self._write(leaf, copy)
-        if copy.source_moved_on and leaf.entry.capture:
+        if _has_moved_on(leaf, copy) and leaf.entry.capture:
             copy = new_copy(follow=follow, capture=leaf.entry.capture)
             written = self._write(leaf, copy)
         leaf.staged = written.staged if written else b""
@@ -291,13 +291,13 @@ class Stager:
             return
 
         if written is None:
-            if copy.source_moved_on:
+            if _has_moved_on(leaf, copy):
                 leaf.miss()
             elif not copy.source_grew or is_log(leaf.source):
                 self._ledger.fail(leaf.source, leaf.target, copy.outcome.error, unit)
                 yield copy.outcome
-            elif self._ledger.note_growth(leaf):
-                yield copy.outcome
+            else:
+                self._ledger.note_growth(leaf, copy.outcome.error)
             return
 
         leaf.written = written
@@ -372,6 +372,16 @@ class Stager:
         """Count a link to its own target as copied."""
         self._linked.add(leaf.entry.paths.real_target)
         return CopyOutcome(leaf.source, leaf.target, notes=[note])
+
+
+def _has_moved_on(leaf: Leaf, copy: FileCopy) -> bool:
+    """Whether a copy has failed only because the job has written a later version.
+
+    A job may overwrite a small file at any moment. Its capture, in this pass or the next, is whole.
+    """
+    is_still_small = copy.changed_to is not None and copy.changed_to.st_size <= MARKER_MAX_BYTES
+    is_small = leaf.status.st_size <= MARKER_MAX_BYTES
+    return copy.source_moved_on or (is_small and is_still_small)
 
 
 def _record_of_skip(leaf: Leaf, there: os.stat_result) -> Written:

@@ -4,7 +4,7 @@ import pytest
 
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of
 
-NOTHING, DATA, ONE = Meaning
+NOTHING, RUN, DATA, ONE = Meaning
 
 
 def meaning(names, below="", *, is_named=False):
@@ -24,15 +24,18 @@ def meaning(names, below="", *, is_named=False):
         ("checkpoint-9", "step2 step3", ONE),
         ("epoch=3-step=500", "global_step500", ONE),
         ("bert_epoch3", "model.pt samples", ONE),
-        ("bert_epoch3", "checkpoint-500", NOTHING),
-        ("bert_epoch3", "epoch2 epoch3", NOTHING),
-        ("bert_epoch3", "last.ckpt", NOTHING),
-        ("bert_epoch3", "checkpoints", NOTHING),
-        ("iter1", "checkpoint-500", NOTHING),
+        ("bert_epoch3", "checkpoint-500", RUN),
+        ("bert_epoch3", "epoch2 epoch3", RUN),
+        ("bert_epoch3", "last.ckpt", RUN),
+        ("bert_epoch3", "checkpoints", RUN),
+        ("iter1", "checkpoint-500", RUN),
+        ("CKPT+epoch_3", "model.ckpt", ONE),
+        ("ckpt_bert_epoch3", "epoch1.pt epoch2.pt", RUN),
+        ("checkpoints_epoch3", "last.ckpt", RUN),
         ("backwardFacingStep2D", "0.1", NOTHING),
         ("checkpoints", "last.ckpt", DATA),
         ("optimizer", "0.bin", DATA),
-        ("model_a", "model.pt", NOTHING),
+        ("model_a", "model.pt", RUN),
         ("out", "model.pt", NOTHING),
     ],
 )
@@ -42,7 +45,7 @@ def test_the_contents_tell_a_run_from_a_checkpoint(name, below, expected):
 
 @pytest.mark.parametrize(
     ("names", "expected"),
-    [("ocean_model", NOTHING), ("out checkpoints", DATA), ("step-2 checkpoints out", ONE)],
+    [("ocean_model", RUN), ("out checkpoints", DATA), ("step-2 checkpoints out", ONE)],
 )
 def test_on_the_command_line_only_the_name_of_a_checkpoint_counts(names, expected):
     assert meaning(names, is_named=True) == expected
