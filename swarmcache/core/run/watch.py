@@ -2,15 +2,17 @@
 
 Linux removes all mounts below a directory whose lookup fails once, as in an outage of the file
 server. And a cache disk that fails hides healthy originals. An inspection finds both without a
-request to the file server. ``run/watch/watcher.py`` is the driver.
+request to the file server. A cache that has been removed is given up like one on a failed disk.
+``run/watch/watcher.py`` is the driver.
 
-Invariant: only a mount that has vanished costs the file server anything, and no copy on a failed
-disk, or at or below a dropped point, is mounted again.
+Invariant: only a mount that has vanished costs the file server anything, and no copy in a lost
+cache, or at or below a dropped point, is mounted again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from enum import Enum, auto
 from random import Random
 
 from msgspec import Struct
@@ -22,16 +24,24 @@ from swarmcache.protocol.run import Link, Mount
 INSPECTION_PERIOD_S = 2.0
 
 
+class Loss(Enum):
+    """Why the copies in a cache are of no more use."""
+
+    DISK_FAILED = auto()
+    REMOVED = auto()
+
+
 class Added(Struct):
     """The fetcher has made these mounts and links."""
 
     switches: Sequence[Mount | Link]
 
 
-class DiskFailed(Struct):
-    """A cache disk returns errors."""
+class CacheLost(Struct):
+    """A cache disk returns errors, or the cache on it has been removed."""
 
     disk: bytes
+    cause: Loss
 
 
 class Dropped(Struct):
@@ -73,9 +83,10 @@ class Abandon(Struct):
     disk: bytes
     mounts: list[Mount]
     links: list[Link]
+    cause: Loss
 
 
-Event = Added | DiskFailed | Dropped | MountsListed | Remounted | TimePassed
+Event = Added | CacheLost | Dropped | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Abandon
 
 
@@ -100,8 +111,8 @@ class Watch:
             case Dropped():
                 self.dropped.update(event.points)
                 self._vanished -= {point for point in self._vanished if self._is_dropped(point)}
-            case DiskFailed():
-                return [self._abandon(event.disk)]
+            case CacheLost() if event.disk in self.disks:  # an archive has no switch to undo
+                return [self._abandon(event.disk, event.cause)]
             case MountsListed():
                 self._note_vanished(event.points, now_s)
             case Remounted():
@@ -131,8 +142,8 @@ class Watch:
             else:
                 self.links[switch.index] = switch
 
-    def _abandon(self, disk: bytes) -> Abandon:
-        """Forget the mounts and links on a failed disk, and return the effect that undoes them."""
+    def _abandon(self, disk: bytes, cause: Loss) -> Abandon:
+        """Forget the mounts and links of a lost cache, and return the effect that undoes them."""
         mounts = [mount for mount in self.mounts.values() if mount.disk == disk]
         links = [link for link in self.links.values() if link.disk == disk]
         in_place = [mount for mount in mounts if mount.point not in self._vanished]
@@ -143,7 +154,7 @@ class Watch:
             self._vanished.discard(mount.point)
         for link in links:
             del self.links[link.index]
-        return Abandon(disk, in_place, links)
+        return Abandon(disk, in_place, links, cause)
 
     def _note_vanished(self, points: Collection[bytes], now_s: float) -> None:
         """Note the mounts that are missing from ``points``. A new loss restarts the backoff."""

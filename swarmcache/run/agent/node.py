@@ -227,6 +227,8 @@ class Node:
         """Keep a copy for the job, and let its containers reach it."""
         if self._observer is not None:
             self._observer.add(self._announcement_of(copy))
+        if self._watcher is not None and copy.input.is_linked:
+            self._watcher.add(copy.path)
 
         view = view_of(copy.path)
         if view:

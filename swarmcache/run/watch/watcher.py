@@ -1,7 +1,10 @@
 """The driver of ``core/run/watch.py`` and ``name_watch.py``: repairs mounts and links.
 
-Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails,
-the job gets the originals back. So it does where a mount keeps a stale name alive.
+Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails
+or a cache is removed, the job gets the originals back. So it does where a mount keeps a stale name
+alive.
+
+The agent writes the ``Mount.disk`` of each removed cache to stdin, with a NUL after it.
 """
 
 from __future__ import annotations
@@ -31,6 +34,10 @@ from swarmcache.run.writes import paths_open_for_writing
 # The kernel announces changes to the mount table, but not a mount point that has lost its name.
 _LISTING_PERIOD_S = 60.0
 _DISK_ERRORS = (errno.EIO, errno.ENXIO, errno.ENODEV, errno.ENOTCONN, errno.EUCLEAN)
+_LOSSES = {
+    watch.Loss.DISK_FAILED: "the disk of the cache {} has failed",
+    watch.Loss.REMOVED: "the copies in {} are gone",
+}
 
 
 class Watcher:
@@ -57,7 +64,16 @@ class Watcher:
             self._handle_names(name_watch.TimePassed())
 
             wake_at_s = min(self._watch.wake_at_s(), self._name_watch.wake_at_s())
-            time.sleep(max(0.0, wake_at_s - time.monotonic()))
+            if select.select([0], [], [], max(0.0, wake_at_s - time.monotonic()))[0]:
+                self._read_removals()
+
+    def _read_removals(self) -> None:
+        """Give up the caches that the agent has named. A path is written to a pipe in one piece."""
+        *disks, _ = os.read(0, 1 << 16).split(b"\0")
+
+        self._handle(watch.Added(self._journal.read_new()))
+        for disk in disks:
+            self._handle(watch.CacheLost(disk, watch.Loss.REMOVED))
 
     def _handle(self, event: watch.Event) -> None:
         for effect in self._watch.handle(event, time.monotonic()):
@@ -84,7 +100,7 @@ class Watcher:
         self._handle(watch.Added(self._journal.read_new()))
 
         for disk in filter(self._has_failed, sorted(self._watch.disks)):
-            self._handle(watch.DiskFailed(disk))
+            self._handle(watch.CacheLost(disk, watch.Loss.DISK_FAILED))
 
         is_listing_due = self._table_changes.poll(0) or time.monotonic() >= self._list_at_s
         if self._namespace is not None and is_listing_due:
@@ -163,7 +179,7 @@ class Watcher:
             )
 
     def _abandon(self, effect: watch.Abandon) -> None:
-        """Give the job the originals in place of its copies on a failed disk."""
+        """Give the job the originals in place of its copies in a lost cache."""
         result = "the job uses the originals from now on"
         if effect.links:
             result += ", also for writing"
@@ -177,7 +193,8 @@ class Watcher:
             result = f"the job cannot be given the originals: {error.strerror}"
 
         cache = os.fsdecode(os.path.dirname(effect.disk))
-        send_problem(f"the disk of the cache {cache} has failed; {result}", kind="failed disk")
+        loss = _LOSSES[effect.cause].format(cache)
+        send_problem(f"{loss}; {result}", kind=effect.cause.name)
 
     def _point_at_original(self, link: Link) -> None:
         inputs = self._order.options.inputs

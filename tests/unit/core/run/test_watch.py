@@ -50,8 +50,12 @@ def test_a_changed_original_is_given_up(machine):
     assert len(remounts_in_an_hour(machine, {b"/b"}, outdated={b"/a"})) == 1
 
 
-def test_only_the_copies_on_a_failed_disk_go_and_they_never_return(machine):
-    assert machine.handle(watch.DiskFailed(b"/1"), 0) == [watch.Abandon(b"/1", [A], [LINK])]
+@pytest.mark.parametrize("cause", watch.Loss)
+def test_only_the_copies_in_a_lost_cache_go_and_they_never_return(machine, cause):
+    lost = watch.CacheLost(b"/1", cause)
+
+    assert machine.handle(lost, 0) == [watch.Abandon(b"/1", [A], [LINK], cause)]
+    assert machine.handle(lost, 0) == []
     assert [points for _, points in remounts_in_an_hour(machine, set())] == [{b"/b"}]
 
 
