@@ -165,15 +165,25 @@ def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Dire
         if (cache := NodeCache(path, key, plan.name, kept=kept)).join(stack):
             if plan.options.keep_cache:
                 _warn_unless_kept(base, taken=kept)
-            elif places.is_tmpdir_of_job(base, plan.job, os.environ):
+            elif _is_private_to_job(base, plan):
                 send_problem(
-                    "--share: each job on this node makes its own copies in its $TMPDIR:"
-                    " name a common directory with --cache-dir"
+                    "--share: each job on this node makes its own copies in its scratch"
+                    " directory: name a common directory with --cache-dir"
                 )
             (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
             (own / SWARM_SOCKET_NAME).symlink_to(path / SWARM_SOCKET_NAME)
             return Directories(own, path / "files", kept, False, cache)
     return None
+
+
+def _is_private_to_job(base: places.Place, plan: Plan) -> bool:
+    """Whether the other jobs on this node have another directory in place of ``base``."""
+    if not plan.options.cache_dir:
+        return base.per_job
+
+    # A common directory may be named after an array, whose number is also that of one task.
+    is_tmpdir = places.is_tmpdir_of_job(base, plan.job, os.environ)
+    return is_tmpdir or places.is_in_job_scratch(base.path, os.environ)
 
 
 def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:

@@ -189,7 +189,7 @@ def is_tmpdir_of_job(place: Place, job: str, environ: Mapping[str, str]) -> bool
     """Whether a place is a TMPDIR such as /scratch/7.1.all.q, as Grid Engine and PBS make them."""
     if place.path != Path(environ.get("TMPDIR", "")):
         return False
-    return names_job(place.path.name, job) and not _is_in_job_scratch(place.path, environ)
+    return names_job(place.path.name, job) and not is_in_job_scratch(place.path, environ)
 
 
 def common_place(
@@ -294,14 +294,14 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
 
     # Slurm's job_container/tmpfs mounts a directory that is named after the job on /tmp.
     is_named_after_job = names_job(real, job) or names_job(os.fsdecode(mount.root), job)
-    per_job = is_named_after_job or _is_in_job_scratch(Path(path), environ)
+    per_job = is_named_after_job or is_in_job_scratch(Path(path), environ)
 
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
     free_bytes = disk.f_bavail * disk.f_frsize
     return Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
 
 
-def _is_in_job_scratch(path: Path, environ: Mapping[str, str]) -> bool:
+def is_in_job_scratch(path: Path, environ: Mapping[str, str]) -> bool:
     """Whether a path is in a scratch directory that always ends with the job."""
     entries = [entry for entry, ends_with_job in _SCRATCH.items() if ends_with_job]
     directories = [_expanded(entry, environ) for entry in entries]

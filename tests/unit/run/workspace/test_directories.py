@@ -1,0 +1,74 @@
+"""The name of a job's cache, and what ``run`` says about its place."""
+
+import glob
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarmcache.base.locations import swarm_prefix
+from swarmcache.protocol.run import Options, Plan
+from swarmcache.run.workspace.directories import make_directories
+from swarmcache.run.workspace.places import Place, is_for_all_users
+
+SWARM = f"{swarm_prefix(os.geteuid())}47-ab"
+
+
+@pytest.fixture
+def scratch(tmp_path):
+    (tmp_path / "47").mkdir(0o700)
+    return tmp_path / "47"
+
+
+@pytest.fixture
+def make(tmp_path, scratch):
+    def make(*, per_job, share=None, cache_dir=None):
+        options = Options([], cache_dir, False, None, share)
+        plan = Plan(SWARM, "47", b"", options, True, [], None, 1, meeting_root=share and b"/")
+        base = Place(scratch, per_job=per_job)
+        return make_directories(plan, [Place(tmp_path)], [base], lambda _: False, stack)
+
+    with ExitStack() as stack:
+        yield make
+
+
+@pytest.mark.parametrize("per_job", [True, False])
+def test_a_star_matches_no_temporary_cache_where_jobs_work(make, scratch, per_job):
+    assert make(per_job=per_job).cache.is_relative_to(scratch)
+    assert glob.glob(f"{scratch}/*") == []
+
+
+@pytest.mark.parametrize(
+    ("mode", "uid", "per_job", "expected"),
+    [
+        (0o1777, 0, False, True),
+        (0o1777, 0, True, False),
+        (0o1777, 1000, False, False),
+        (0o770, 0, False, False),
+    ],
+)
+def test_only_a_directory_like_tmp_is_for_all_users(monkeypatch, mode, uid, per_job, expected):
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", lambda _: os.stat_result([mode, 0, 0, 0, uid, 0, 0, 0, 0, 0]))
+        found = is_for_all_users(Place(Path("/scratch"), per_job=per_job))
+
+    assert found == expected
+
+
+@pytest.mark.parametrize("per_job", [True, False])
+def test_share_warns_of_a_place_that_ends_with_the_job(make, capfd, per_job):
+    assert make(per_job=per_job, share="s").shared
+    assert ("makes its own copies" in capfd.readouterr().out) == per_job
+
+
+@pytest.mark.parametrize("variable", ["SLURM_TMPDIR", "TMPDIR", None])
+def test_share_warns_of_a_named_directory_only_if_it_is_the_schedulers(
+    make, scratch, capfd, monkeypatch, variable
+):
+    if variable:
+        monkeypatch.setenv(variable, str(scratch))
+
+    make(per_job=True, share="s", cache_dir=bytes(scratch))
+
+    assert ("makes its own copies" in capfd.readouterr().out) == bool(variable)
