@@ -173,9 +173,7 @@ class Requests:
             case Kind.ENVIRONMENT:
                 return [_get_environment(request, stale_s)]
             case Kind.PACKED_ENVIRONMENT:
-                # Without a value, the call would rely on the site list.
-                stale_s = stale_s or 0.0
-                return [client.env(query.paths[0], None, request.on_progress, max_stale_s=stale_s)]
+                return [_get_packed_environment(client, request, stale_s)]
             case Kind.ARCHIVE:
                 return [self._extract(request)]
 
@@ -203,6 +201,16 @@ class Requests:
         for answer in answers:
             if answer.cached:
                 self._cached[answer.asked] = answer.size_bytes
+
+
+def _get_packed_environment(client: Client, request: Request, stale_s: float | None) -> Answer:
+    """The answer with the environment's layer. Its ``copy_path`` is the extraction around that."""
+    # Without a value, the call would rely on the site list.
+    answer = client.env(request.paths[0], None, request.on_progress, max_stale_s=stale_s or 0.0)
+
+    # After a miss it names the copy of the archive, which the job does not read.
+    answer.copy_path = os.path.dirname(os.fsencode(answer))
+    return answer
 
 
 def _get_environment(request: Request, stale_s: float | None) -> Answer:

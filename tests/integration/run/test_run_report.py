@@ -1,7 +1,9 @@
 """`run` says in the end what its job has opened, and has freed its buffers by the start."""
 
 import os
+import shutil
 import sys
+import venv
 
 import pytest
 
@@ -58,6 +60,16 @@ def test_each_kind_of_input_is_reported_with_what_the_job_has_opened(tmp_path):
         "used: opened 2 of 3 files",
     ]
     assert str(tmp_path) not in done.stderr.partition("the job waited")[2]
+
+
+def test_all_files_of_a_packed_environment_are_counted(tmp_path):
+    venv.create(tmp_path / "env", symlinks=True)
+    write(tmp_path, "env/share/a", "env/share/b", "env/share/c")
+    shutil.make_archive(tmp_path / "env", "tar", tmp_path / "env")
+
+    done = run(tmp_path, "--env=env.tar", "sh", "-c", "cksum $VIRTUAL_ENV/share/*")
+
+    assert closing_lines(done, tmp_path)[1].startswith("env.tar: opened 3 of ")
 
 
 def test_a_setting_turns_the_observer_off(tmp_path, node):  # noqa: F811
