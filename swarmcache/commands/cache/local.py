@@ -13,6 +13,7 @@ import msgspec
 import typer
 
 from swarmcache.base.console import EXIT_FAILED, report
+from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.cache.table import FileTable
@@ -55,6 +56,7 @@ PATH_HELP = (
     "The path of a source or of its local copy. A directory, even a deleted one, selects all cached"
     " files below it. An archive also selects what was unpacked from it."
 )
+_PATH_EXPECTED = "expected a path, not an hf:// name: give the one that 'swarmcache ls -d' shows"
 
 app = typer.Typer()
 
@@ -217,7 +219,7 @@ def _run(
 def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json: bool) -> int:
     """List cached files on stdout and return the exit code."""
     replies = _Replies()
-    files = replies.files(ask(client.connections, request))
+    files = replies.files(_ask(client, request))
     if sort != "none":
         files = iter(sorted(files, key=SORT_KEYS[sort], reverse=reverse))
     with printing(), ExitStack() as stack:
@@ -238,7 +240,7 @@ def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json
 def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
     """Send a request, report its failures on stderr, and return the exit code."""
     replies = _Replies()
-    outcomes = replies.outcomes(ask(client.connections, request))
+    outcomes = replies.outcomes(_ask(client, request))
     try:
         with ExitStack() as stack:
             if as_json or isinstance(request, Verify):  # other requests print nothing
@@ -256,6 +258,18 @@ def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
                 pass
         raise
     return replies.code
+
+
+def _ask(client: Client, request: AboutCache) -> Iterator[AboutFile]:
+    """The daemon's replies. It knows only paths, and would call any ``hf://`` name not cached."""
+    answers = ask(client.connections, request)
+    return map(_with_advice, answers)
+
+
+def _with_advice(answer: AboutFile) -> AboutFile:
+    if isinstance(answer, Outcome) and is_hub_name(answer.path):
+        return msgspec.structs.replace(answer, note=_PATH_EXPECTED)
+    return answer
 
 
 class _Replies(ExitStatus):

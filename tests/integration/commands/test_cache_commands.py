@@ -709,3 +709,17 @@ def test_without_a_daemon_there_is_one_line_on_stderr(tmp_path: Path) -> None:
         )
         assert (done.returncode, done.stdout) == (1, b"")
         assert done.stderr.startswith(b"swarmcache: no daemon answers")
+
+
+@pytest.mark.parametrize("command", ["ls", "rm"])
+def test_a_hub_name_is_not_said_to_be_uncached(tmp_path: Path, command: str) -> None:
+    def answer(asked):
+        return [*(Outcome(path, False, "not cached") for path in asked.request.paths), End()]
+
+    tmp_path.chmod(0o700)
+    with ScriptedDaemon(tmp_path, answer) as daemon:
+        done = ask(daemon, command, "hf://org/model", "/other")
+
+    assert done.returncode == 1
+    assert b"'hf://org/model': expected a path" in done.stderr
+    assert b"'/other': not cached" in done.stderr
