@@ -696,12 +696,14 @@ class Space(Struct, tag_field="answer", tag="space", omit_defaults=True):
 
     ``free_bytes``: the most that eviction could make available. ``held_bytes``: the space that
     copies of these paths occupy in addition to that. ``block_bytes``: the block size of the cache,
-    which daemons up to 0.7.0 do not send.
+    which daemons up to 0.7.0 do not send. ``is_capped``: ``cache.max_usage`` limits the space,
+    and not the disk, which daemons up to 0.11.0 do not say.
     """
 
     free_bytes: int
     held_bytes: int
     block_bytes: int = USUAL_BLOCK_BYTES
+    is_capped: bool = False
 
 
 class Slot(Struct, tag_field="answer", tag="slot"):

@@ -85,7 +85,7 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
             if not isinstance(answer, Space):
                 raise BadMessage("the daemon's reply does not state the free space")
             held_bytes = total.held_bytes + answer.held_bytes
-            total = Space(answer.free_bytes, held_bytes, answer.block_bytes)
+            total = Space(answer.free_bytes, held_bytes, answer.block_bytes, answer.is_capped)
     return total
 
 

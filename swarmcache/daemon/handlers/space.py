@@ -6,6 +6,7 @@ The answer has two parts. The *free* room is what is available after evicting al
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Sequence
 
@@ -14,6 +15,7 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.read_access import ReadAccess
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.disk import Cache, User
+from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.protocol.local import Answer, End, Space, SpaceAt
 from swarmcache.storage.cache_dir import CacheDir
 
@@ -25,11 +27,12 @@ async def answer_space(
     free_bytes, held = await context.threads.examine.run(
         user.uid, None, _measure, context.cache, user, request.paths
     )
+    is_capped = await context.threads.examine.run(user.uid, None, _is_capped, context.cache)
 
     # A replica may be another user's, of a file about which this one must learn nothing.
     denied = await ReadAccess(context, connection).denied(list(held))
     held_bytes = sum(size_bytes for path, size_bytes in held.items() if path not in denied)
-    return [Space(free_bytes, held_bytes, context.cache.trees.block_bytes()), End()]
+    return [Space(free_bytes, held_bytes, context.cache.trees.block_bytes(), is_capped), End()]
 
 
 def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Counter[bytes]]:
@@ -42,6 +45,20 @@ def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Cou
             with directory.gate.visit():
                 held += _held_on(directory, user, set(paths))
     return free_bytes, held
+
+
+def _is_capped(cache: Cache) -> bool:
+    """Whether a higher ``cache.max_usage`` would give more room. Slow. Raises LocalError."""
+    usable = cache.trees.disks()
+    return any(_is_capped_on(each) for each in cache.all_directories if each.registry in usable)
+
+
+def _is_capped_on(directory: CacheDir) -> bool:
+    account = directory.partials.account
+    with directory.gate.visit(), disk_errors("query free space"):
+        disk = os.fstatvfs(directory.partials.fd)
+        may_fill_disk = account.usage_max_bytes() >= disk.f_blocks * disk.f_frsize
+        return not (may_fill_disk or account.min_free_binds())
 
 
 def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[bytes]:
