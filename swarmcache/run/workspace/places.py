@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarmcache.base.linux import MAXSYMLINKS
-from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, scheduler_and_id
+from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, job_of, scheduler_and_id
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
@@ -216,7 +216,16 @@ def is_temporary(real_path: str, environ: Mapping[str, str]) -> bool:
         with suppress(OSError, SourceUnreadable):
             if not _foreign_type(top, mounts, strict=False):
                 tops.append(os.path.realpath(top))
+            elif _is_lasting_tmpdir(top, environ):  # such as the user's space on a file server
+                tops.remove(top)
     return any(map(Path(real_path).is_relative_to, tops)) or _SHADOW_DIRECTORY in real_path
+
+
+def _is_lasting_tmpdir(path: str, environ: Mapping[str, str]) -> bool:
+    """Whether only TMPDIR calls a directory temporary, and it was not made for the job."""
+    if path in _DEFAULTS or is_in_job_scratch(Path(path), environ):
+        return False
+    return not names_job(path, job_of(environ))
 
 
 def _expanded(entry: str, environ: Mapping[str, str]) -> str:

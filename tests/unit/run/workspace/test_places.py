@@ -2,6 +2,7 @@
 
 import pytest
 
+from swarmcache.run.workspace import places
 from swarmcache.run.workspace.places import is_temporary
 
 
@@ -24,3 +25,18 @@ def test_tmpdir_may_be_a_link(tmp_path):
     (tmp_path / "link").symlink_to("/usr")
 
     assert is_temporary("/usr/saved", {"TMPDIR": f"{tmp_path}/link"})
+
+
+@pytest.mark.parametrize(
+    ("variable", "top", "expected"),
+    [
+        ("TMPDIR", "/nfs/ann", False),
+        ("TMPDIR", "/nfs/ann/47", True),
+        ("TMPDIR", "/tmp", True),
+        ("SLURM_TMPDIR", "/nfs/ann", True),
+    ],
+)
+def test_a_users_tmpdir_on_a_file_server_lasts(monkeypatch, variable, top, expected):
+    monkeypatch.setattr(places, "_foreign_type", lambda *_, **__: "nfs")
+
+    assert is_temporary(f"{top}/saved", {"SLURM_JOB_ID": "47", variable: top}) == expected
