@@ -88,7 +88,10 @@ def _this_node(node: Fields, limits: Limits) -> Iterator[Line]:
     if node.get("stand_in"):
         tracker = f"unreachable (acting tracker: {node['stand_in']})"
     address = node.get("address", "?")
-    yield from limits.text(f"This node: {address}, tracker {tracker}, {_count(connected, 'peer')}")
+    # A node connects to a peer only when it needs to, so having no connection says nothing.
+    connections = f", {_count(connected, 'peer')} connected" if connected else ""
+    yield from limits.text(f"This node: {address}, tracker {tracker}{connections}")
+
     directories = node.get("directories", [])
     yield from limits.text(f"Cache: {_disk_text(node, directories)}")
     for each in directories:

@@ -599,7 +599,7 @@ def test_status_shows_nodes_torrents_slots_and_distrusted_peers(run_dir: Path) -
     text = done.stdout.decode()
     assert done.returncode == 0
     for expected in (
-        "This node: 127.0.0.1:7381, tracker connected, 1 peer\n",
+        "This node: 127.0.0.1:7381, tracker connected, 1 peer connected\n",
         "7 files, 5.0 GiB; disk: 50.0 GiB free of 100.0 GiB",
         "Temporarily avoided after sending corrupt chunks: 127.0.0.1:7401",
         "/nfs/[data]/train.hdf",
