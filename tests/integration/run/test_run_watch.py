@@ -8,7 +8,7 @@ import pytest
 
 from swarmcache.base.job_mounts import find_record
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.integration.run.test_run_inputs import SWARMCACHE, pack, run
 from tests.integration.run.test_run_mount import put
 from tests.integration.run.test_run_node_cache import Job
 
@@ -49,3 +49,27 @@ def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_rep
         said = job.end()
 
     assert f"{nfs}/edited, {nfs}/hidden changed on the file server while the job ran" in said
+
+
+def test_a_job_that_removes_its_cache_gets_the_originals_and_is_told_once(tmp_path):
+    put(tmp_path / "nfs", "image/.singularity.d/a", "data/b")
+    listing = "echo $(ls nfs/image/.singularity.d; ls $D)"
+
+    with started(tmp_path, "--mount=nfs/image", "--data=D=nfs/data") as job:
+        assert job.ask(f"rm -rf cache/*; {listing}") == "a b"
+
+        job.ask("rm -rf cache")
+
+        wait_until(lambda: job.ask(f"exec 2>&-; {listing}") == "a b", 100, "the originals")
+        said = job.end()
+
+    assert said.count("the job may have missed files") == 1
+
+
+def test_a_job_that_ends_with_the_removal_is_told_and_keeps_its_exit_code(tmp_path):
+    pack(tmp_path)
+
+    done = run(tmp_path, "--extract=X=images.tar", "sh", "-c", "rm -rf cache; exit 7")
+
+    assert done.returncode == 7
+    assert "the job may have missed files" in done.stderr

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.base.locations import swarm_prefix
+from swarmcache.client.cp.tree.own_cache import is_cache
 from swarmcache.protocol.run import Options, Plan
 from swarmcache.run.workspace.directories import make_directories
 from swarmcache.run.workspace.places import Place, is_for_all_users
@@ -37,6 +38,7 @@ def make(tmp_path, scratch):
 def test_a_star_matches_no_temporary_cache_where_jobs_work(make, scratch, per_job):
     assert make(per_job=per_job).cache.is_relative_to(scratch)
     assert glob.glob(f"{scratch}/*") == []
+    assert all(is_cache(bytes(path)) for path in scratch.iterdir())
 
 
 @pytest.mark.parametrize(
