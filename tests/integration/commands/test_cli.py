@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 import typer.main
 from rich.console import Console
@@ -610,6 +611,15 @@ def test_status_shows_nodes_torrents_slots_and_distrusted_peers(run_dir: Path) -
         "cdcdcdcdcdcd",
     ):
         assert expected in text
+
+
+@pytest.mark.slow
+def test_status_counts_no_peers_on_an_idle_node(run_dir: Path) -> None:
+    idle = msgspec.structs.replace(STATUS, node=STATUS.node | {"peers": []})
+    with ScriptedDaemon(run_dir, lambda _: [idle]) as daemon:
+        done = run("status", "--socket", daemon.path)
+
+    assert b"tracker connected\n" in done.stdout
 
 
 @pytest.mark.slow
