@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 
 from swarmcache.base.copies import user_directory_of
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.paths import is_within
 
@@ -34,7 +35,7 @@ class HeldCaches:
         self._fds[disk] = []
         for directory in (disk, of_daemon):
             with suppress(OSError):
-                self._fds[disk].append(os.open(directory, os.O_PATH))
+                self._fds[disk].append(os.open(directory, O_PATH))
 
     def take_removed(self) -> list[bytes]:
         """The caches that have been removed since the last call."""
