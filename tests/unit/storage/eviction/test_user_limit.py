@@ -13,6 +13,7 @@ def test_the_unfinished_download_of_another_user_stays(tmp_path):
         node.open(6, limit=2)
         write(node.cache.begin(version, CHUNK_BYTES, BEN.name), data, 0)
 
+        node.cache.hold(file(2)[0].version_id)  # only an awaited file evicts a download
         node.get(ANN, 0, 1, 2)
 
         assert node.cached() == [1, 2]
