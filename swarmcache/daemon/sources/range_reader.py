@@ -30,7 +30,7 @@ from swarmcache.daemon.sources.reader import (
     SourceAccess,
     direct_io,
     prepare,
-    reopened_for_direct_io,
+    reopened,
     stream_threads,
 )
 from swarmcache.errors import LeaseExpired, NoThread
@@ -64,14 +64,14 @@ def read_range(
     window: ReadWindow | None = None,
     spare: SpareMemory | None = None,
     direct: bool = False,
-    reopen: bool = False,
+    reopen_flags: int | None = None,
     client: Credentials | None = None,
     threads: BulkheadPool | None = None,
 ) -> int:
     """Read ``count`` chunks from ``first`` on, and return the number of bytes read.
 
     Without a ``window`` there is one stream. ``direct``: use O_DIRECT if the file system accepts
-    it. ``reopen``: open the file again for that. ``client``: as whom to ask the file server.
+    it. ``reopen_flags``: those of a second open. ``client``: as whom to ask the file server.
 
     Raises SourceChanged, SourceFailed, LeaseExpired, or what the sink raises. No thread uses ``fd``
     or the sink after the call has ended.
@@ -86,8 +86,8 @@ def read_range(
         access = SourceAccess(threads, sink.lease_valid, sink.progressed)
         if direct:
             stack.enter_context(direct_io(fd))
-        if reopen:
-            source = replace(source, direct_fd=stack.enter_context(reopened_for_direct_io(source)))
+        if reopen_flags is not None:
+            source = replace(source, second_fd=stack.enter_context(reopened(source, reopen_flags)))
 
         window = window or ReadWindow(1)
         plan = RangePlan(begin, end, window, spare or SpareMemory(0))

@@ -23,32 +23,33 @@ LAYOUT = ChunkLayout(len(DATA), 256 << 10)
 
 
 class Mock:
-    """A file that records which descriptors were opened with O_DIRECT, and which are read."""
+    """A file that records which descriptors were opened again, and which are read."""
 
     def __init__(self, file, monkeypatch):
         self.fd = file.fileno()
-        self.direct_fds, self.read_fds, self.refused = [], set(), None
+        self.second_fds, self.read_fds, self.refused = [], set(), None
         self.on_open = lambda: None
         self._open, self._preadv = os.open, os.preadv
         monkeypatch.setattr(os, "open", self.open)
         monkeypatch.setattr(os, "preadv", self.preadv)
 
     def open(self, path, flags, *arguments, **options):
-        if not flags & os.O_DIRECT:
+        if path != f"/proc/self/fd/{self.fd}":
             return self._open(path, flags, *arguments, **options)
         self.on_open()
+        self.flags = flags & ~os.O_CLOEXEC
         if self.refused == "open":
             raise PermissionError(errno.EACCES, "refused")
-        self.direct_fds.append(self._open(path, flags & ~os.O_DIRECT))
-        return self.direct_fds[-1]
+        self.second_fds.append(self._open(path, flags & ~os.O_DIRECT))
+        return self.second_fds[-1]
 
     def preadv(self, fd, buffers, offset):
-        if self.refused == "read" and fd in self.direct_fds:
+        if self.refused == "read" and fd in self.second_fds:
             raise OSError(errno.EINVAL, "refused")
         self.read_fds.add(fd)
         return self._preadv(fd, buffers, offset)
 
-    def read(self, **options):
+    def read(self, flags=os.O_DIRECT, **options):
         version = FileVersion(b"/beegfs/file", len(DATA), os.fstat(self.fd).st_mtime_ns)
         copy = bytearray(len(DATA))
 
@@ -56,7 +57,7 @@ class Mock:
             copy[offset : offset + len(piece)] = piece
 
         sink = RangeSink(lambda: True, write, lambda _: None)
-        read_range(self.fd, version, LAYOUT, 0, 2, sink, direct=True, reopen=True, **options)
+        read_range(self.fd, version, LAYOUT, 0, 2, sink, direct=True, reopen_flags=flags, **options)
         return copy
 
 
@@ -67,13 +68,15 @@ def mock(tmp_path, monkeypatch):
         yield Mock(file, monkeypatch)
 
 
-def test_the_source_is_read_through_a_second_descriptor_which_is_then_closed(mock):
-    assert mock.read() == DATA
+@pytest.mark.parametrize("flags", [os.O_RDONLY, os.O_DIRECT])
+def test_the_source_is_read_through_a_second_descriptor_which_is_then_closed(mock, flags):
+    assert mock.read(flags) == DATA
+    assert mock.flags == flags
 
-    (direct_fd,) = mock.direct_fds
-    assert mock.read_fds == {direct_fd}
+    (second_fd,) = mock.second_fds
+    assert mock.read_fds == {second_fd}
     with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(direct_fd)
+        os.fstat(second_fd)
 
 
 @pytest.mark.parametrize("refused", ["open", "read"])
@@ -92,25 +95,25 @@ def test_the_source_is_opened_as_its_client(mock):
 
     assert mock.read(client=client) == DATA
     assert as_client == [True]
-    assert mock.read_fds == set(mock.direct_fds)
+    assert mock.read_fds == set(mock.second_fds)
 
 
 @pytest.mark.parametrize(
-    ("fs_type", "size_bytes", "reopens"),
+    ("fs_type", "size_bytes", "flags"),
     [
-        ("beegfs", 1 << 30, True),
-        ("gpfs", 1 << 30, True),
-        ("nfs4", 1 << 30, False),
-        ("gpfs", 9, False),
+        ("beegfs", 1 << 30, os.O_RDONLY),  # O_DIRECT would break the other readers of the file
+        ("gpfs", 1 << 30, os.O_DIRECT),
+        ("nfs4", 1 << 30, None),
+        ("gpfs", 9, None),
     ],
 )
 def test_only_large_files_on_those_file_systems_are_opened_again(
-    monkeypatch, fs_type, size_bytes, reopens
+    monkeypatch, fs_type, size_bytes, flags
 ):
     monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
 
     with closing(reader.SourceReader(load({}, {}, Path(os.devnull)))) as sources:
-        assert sources.must_reopen(FileVersion(b"/file", size_bytes, 1)) == reopens
+        assert sources.reopen_flags(FileVersion(b"/file", size_bytes, 1)) == flags
 
 
 @pytest.mark.parametrize(("limit_bytes", "is_enough"), [(512 << 20, False), (4 << 30, True)])
