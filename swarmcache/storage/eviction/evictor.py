@@ -146,11 +146,10 @@ class Evictor:
             return 0 if self._uses.held(version_id) else self._old_bytes(version_id, newest_s)
 
         # Held replicas stay although they are old, and unpacked packs go although they are young.
-        held = as_version_ids(self._uses.all_held())
-        old_held_bytes = sum(self._old_bytes(key, newest_s) for key in held)
+        old_bytes, old_count = self._unprotected()
+        old_held_bytes = sum(self._search(newest_s).old_held(old_count).values())
         packs = self._registry.packs.spare.sizes()
         young_pack_bytes = sum(size - self._old_bytes(key, newest_s) for key, size in packs)
-        old_bytes, _ = self._unprotected()
         return old_bytes - old_held_bytes + young_pack_bytes
 
     def _old_bytes(self, version_id: VersionId, newest_s: float) -> int:

@@ -69,6 +69,11 @@ class Uses:
         with self._lock:
             return self._held[copy_id]
 
+    def held_count(self) -> int:
+        """The length of ``all_held``."""
+        with self._lock:
+            return len(self._held)
+
     def all_held(self) -> list[CopyId]:
         """The file versions that are held, cached or not."""
         with self._lock:
