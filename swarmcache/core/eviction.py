@@ -31,7 +31,8 @@ class Candidate:
 
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
     ``replicas_elsewhere``: how many other nodes are known to have it. ``users``: who is charged for
-    it, and ``young``: it was used within ``cache.min_age``; both matter only to ``shares``.
+    it. ``young``: it was used within ``cache.min_age``. ``unfinished``: it is a partial file.
+    The last three matter only to ``shares``.
     """
 
     copy_id: CopyId
@@ -40,6 +41,7 @@ class Candidate:
     replicas_elsewhere: int = 0
     users: tuple[str, ...] = ()
     young: bool = False
+    unfinished: bool = False
 
 
 Worth = tuple[float, ...]

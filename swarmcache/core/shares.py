@@ -51,6 +51,9 @@ def choose_fairly(
 
     Old copies that no user is charged for go with the first. If no user is above the share, the
     order is the usual one, and charges do not affect it.
+
+    A partial file is never young, even while it is written. So that it does not go before all
+    older copies, it ranks with those within the share, by its last use.
     """
     worths = {copy: replicas_elsewhere_first(copy, now_s) for copy in candidates}
     old_first = sorted(worths, key=lambda copy: (copy.young, worths[copy], copy.copy_id))
@@ -68,6 +71,8 @@ def choose_fairly(
         if copy.young:
             if is_above_share:
                 ranks[copy] = (_YOUNG_ABOVE_SHARE, -least_excess_bytes, *worths[copy])
+        elif copy.unfinished and shares.above:
+            ranks[copy] = (_OLD_WITHIN_SHARE, *worths[copy])
         elif is_above_share or not copy.users or not shares.above:
             ranks[copy] = (_OLD_ABOVE_SHARE, *worths[copy])
         else:
