@@ -324,7 +324,7 @@ class Build:
             record.inodes -= plan.missing_inodes.total()
             record.pinned_by, record.used_s = old.pinned_by, old.used_s
             if not self._reuses_room:
-                record.guests = list(cached.kept - {old.snapshot_id, *held_replicas(record)})
+                record.guests = self._former_replicas()
             if self._old_snapshot and old.digest != record.digest:
                 former = (old, Listing.in_memory(old, self._old_snapshot))
                 cached.superseded = [former, *cached.superseded][:SUPERSEDED_MAX]
@@ -353,6 +353,16 @@ class Build:
             disk.editor.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
                 writer.clear(entry, clearing)
+
+    def _former_replicas(self) -> list[VersionId]:
+        """The replicas that the copy holds, and that its new record does not list.
+
+        A partial file is among them only if it is a file of the copy that is being checked. Any
+        other must give way to other requests when the build is aborted.
+        """
+        unfinished = set(self._plan.resumed).difference(held_replicas(self._old))
+        listed = {self._old.snapshot_id, *held_replicas(self._record)}
+        return list(self._cached.kept - listed - unfinished)
 
     # --- fill ---------------------------------------------------------------------------------
 
