@@ -463,15 +463,24 @@ class Cache:
         within its limits, DiskFailed if all are lost, LocalError.
         """
         self._disks.probe_suspects()
-        reserved_on = self.trees.place_download(version)
-        places = sorted(
-            self._placement.candidates(version), key=lambda disk: disk is not reserved_on
-        )
+        places = self._placement.candidates(version)
+        earmarks = self.trees.earmarks(version)
+        if earmarks:
+            places.sort(key=lambda disk: disk.account is not earmarks[0].account)
 
         def begin_on(directory: CacheDir, may_evict: bool) -> Partial:
-            return directory.begin(version, chunk_size_bytes, user, may_evict=may_evict)
+            return directory.begin(
+                version, chunk_size_bytes, user, may_evict=may_evict, earmarks=earmarks
+            )
 
-        begun = self._reserve(begin_on, places, [version], chunk_size_bytes, user)
+        try:
+            has_place = any(earmark.size_bytes for earmark in earmarks)
+            begun = self._reserve(
+                begin_on, places, [version], chunk_size_bytes, user, keeps_order=has_place
+            )
+        finally:
+            for earmark in earmarks:  # also those on the disks that did not take the file
+                earmark.release()
         self._note_fetching([version])
         return begun
 
@@ -486,13 +495,18 @@ class Cache:
         versions: Sequence[FileVersion],
         chunk_size_bytes: int,
         user: str,
+        *,
+        keeps_order: bool = False,
     ) -> Result:
-        """Begin files on the first disk that has room, or else where the oldest copies are."""
+        """Begin files on the first disk that has room, or else where the oldest copies are.
+
+        ``keeps_order``: evict on the first disk that can, whatever the age of its copies.
+        """
         no_space: NoSpace | None = None
         failed: DiskFailed | None = None
         for may_evict in (False, True):
             no_space = None
-            if may_evict:
+            if may_evict and not keeps_order:
                 places = self._placement.for_eviction(places, versions, chunk_size_bytes, user)
             for directory in places:
                 try:

@@ -74,7 +74,7 @@ from swarmcache.storage.replicas.index_rebuild import IndexRebuild
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
 from swarmcache.storage.replicas.uses import PathUses
-from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
+from swarmcache.storage.space import Demand, Earmark, SpaceAccount, SpaceLimits, UserLimits
 from swarmcache.storage.views import Views
 
 log = logging.getLogger(__name__)
@@ -498,13 +498,19 @@ class CacheDir:
     # --- downloads and space ----------------------------------------------------------------------
 
     def begin(
-        self, version: FileVersion, chunk_size_bytes: int, user: str = "", *, may_evict: bool = True
+        self,
+        version: FileVersion,
+        chunk_size_bytes: int,
+        user: str = "",
+        *,
+        may_evict: bool = True,
+        earmarks: Sequence[Earmark] = (),
     ) -> Partial:
         """Reserve space for a file and open it, or resume its partial file.
 
         An unverified replica is resumed too: ``Partial.recover`` checks its chunks. A version can
-        be open only once. ``user`` is charged for it. Raises NoSpace if the limits do not allow the
-        file, and LocalError.
+        be open only once. ``user`` is charged for it. ``earmarks``: the room that builds have
+        reserved for it. Raises NoSpace if the limits do not allow the file, and LocalError.
         """
         self.root.check_alive()
         if is_of_a_directory(version):
@@ -512,7 +518,9 @@ class CacheDir:
         taken_back = self.store.take_back(version.version_id)
         if taken_back is not None:
             chunk_size_bytes = taken_back.chunk_size_bytes
-        return self.downloads.begin(version, chunk_size_bytes, user, may_evict=may_evict)
+        return self.downloads.begin(
+            version, chunk_size_bytes, user, may_evict=may_evict, earmarks=earmarks
+        )
 
     def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
         """The files of which this directory has no trace. Raises LocalError.

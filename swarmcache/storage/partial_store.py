@@ -54,6 +54,7 @@ from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,
     Demand,
+    Earmark,
     Measure,
     Reservation,
     allocated_bytes,
@@ -86,7 +87,13 @@ class PartialStore:
         self._eviction_lock = threading.Lock()
 
     def begin(
-        self, version: FileVersion, chunk_size_bytes: int, user: str, *, may_evict: bool = True
+        self,
+        version: FileVersion,
+        chunk_size_bytes: int,
+        user: str,
+        *,
+        may_evict: bool = True,
+        earmarks: Sequence[Earmark] = (),
     ) -> Partial:
         """Reserve space for a file, and open or resume its partial file; see ``CacheDir.begin``."""
         layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
@@ -107,11 +114,17 @@ class PartialStore:
             return Demand(version, size_bytes, 0, 0, user, exempt_bytes, is_awaited)
 
         def attempt() -> Partial:
-            return self._begin(version, layout, demand)
+            with self.account.taking_over(earmarks):
+                return self._begin(version, layout, demand)
 
-        return self._with_eviction(demand, attempt) if may_evict else attempt()
+        return self._with_eviction(demand, attempt, earmarks) if may_evict else attempt()
 
-    def _with_eviction(self, demand: Callable[[], Demand], attempt: Callable[[], Result]) -> Result:
+    def _with_eviction(
+        self,
+        demand: Callable[[], Demand],
+        attempt: Callable[[], Result],
+        earmarks: Sequence[Earmark] = (),
+    ) -> Result:
         """Call ``attempt``; if it raises NoSpace, evict for ``demand`` and retry once."""
         try:
             return attempt()
@@ -119,7 +132,8 @@ class PartialStore:
             refusal = error
         self._evictor.recount()
         with self._eviction_lock:
-            with self.account.lock:  # or ``excess_bytes`` could count the demand as used space
+            # Under the lock, or ``excess_bytes`` could count the demand as used space.
+            with self.account.taking_over(earmarks):
                 self.account.evicting_for = wanted = demand()
             try:
                 self._keep_user_limit(wanted)

@@ -13,7 +13,8 @@ import os
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
 
@@ -129,6 +130,30 @@ class Reservation:
     user: str = ""
 
 
+@dataclass(slots=True, eq=False)
+class Earmark:
+    """The part of a directory's reservation in ``account`` that is for one download.
+
+    ``spend`` subtracts bytes and inodes from that reservation.
+    """
+
+    account: SpaceAccount
+    size_bytes: int
+    spend: Callable[[int, int], None]
+    is_released: bool = False
+
+    def release(self) -> None:
+        """Make the room free, unless that has been done."""
+        if not self.is_released:
+            self.is_released = True
+            self.spend(self.size_bytes, INODES_PER_COPY)
+
+    def restore(self) -> None:
+        """Undo ``release``. The account must have been locked since then."""
+        self.is_released = False
+        self.spend(-self.size_bytes, -INODES_PER_COPY)
+
+
 class SpaceAccount:
     """The reservations on one disk. ``PartialStore`` and ``PartialFiles`` change them under
     ``lock``."""
@@ -151,6 +176,23 @@ class SpaceAccount:
         # What each cached directory takes besides its replicas: user, number of copies, bytes.
         self.directory_usage: Callable[[], list[tuple[str, int, int]]] = list
         self.listed_replicas: Callable[[], set[VersionId]] = set  # those that the site list pins
+
+    @contextmanager
+    def taking_over(self, earmarks: Collection[Earmark]) -> Iterator[None]:
+        """Lock the account, and free its earmarked room for the block, which claims that room.
+
+        If the block is refused, the room stays earmarked. So no other request ever finds it free.
+        """
+        own = [each for each in earmarks if each.account is self and not each.is_released]
+        with self.lock:
+            for earmark in own:
+                earmark.release()
+            try:
+                yield
+            except NoSpace:
+                for earmark in own:
+                    earmark.restore()
+                raise
 
     def reserved_bytes(self) -> int:
         """The total of all reservations, used or not."""

@@ -42,7 +42,7 @@ from swarmcache.storage.directories.surplus import Census, Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.ledgers.owners import ScanView
-from swarmcache.storage.space import OVERHEAD_BYTES
+from swarmcache.storage.space import OVERHEAD_BYTES, Earmark
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 
@@ -448,10 +448,10 @@ class DirectoryStore:
             for disk in self.disks():
                 single_files.hold_prefetched(disk, version, replica)
 
-    def place_download(self, version: FileVersion) -> Disk | None:
-        """The disk that has reserved room for a file, if a build is waiting for it."""
+    def earmarks(self, version: FileVersion) -> list[Earmark]:
+        """The room that the waiting builds have reserved for a file. The caller must release it."""
         for key, build in list(self._builds.items()):
             if build.ended and self._builds.get(key) is build:
                 self._builds.pop(key, None)
-        found = [build for build in list(self._builds.values()) if build.expects(version)]
-        return found[0].directory if found else None
+        found = [build.earmark(version) for build in list(self._builds.values())]
+        return list(filter(None, found))

@@ -10,7 +10,7 @@ from swarmcache.errors import NoSpace
 from swarmcache.protocol.directories import Need
 from swarmcache.records.record import Record, copies_for
 from swarmcache.storage.directories.disk import Disk
-from swarmcache.storage.space import OVERHEAD_BYTES, Demand
+from swarmcache.storage.space import OVERHEAD_BYTES, Demand, Earmark
 
 
 class NoRoom(NoSpace):
@@ -67,6 +67,10 @@ class Allowance:
             batches = self._partials.account.batches
             if self._reservation in batches:
                 batches[self._reservation] = (self.size_bytes, copies_for(self.inodes))
+
+    def earmark(self, size_bytes: int) -> Earmark:
+        """The part of the reservation that is for one download of this size."""
+        return Earmark(self._partials.account, size_bytes, self.spend)
 
     def close(self) -> None:
         """Release what is left of the reservation."""

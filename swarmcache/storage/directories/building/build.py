@@ -59,7 +59,7 @@ from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.ledgers.charges import Sharer
-from swarmcache.storage.space import Demand
+from swarmcache.storage.space import Demand, Earmark
 
 # The earlier snapshots that an unfinished copy remembers: one for each attempt of a request.
 SUPERSEDED_MAX = 5
@@ -370,19 +370,17 @@ class Build:
         """The files that the client must get singly."""
         return list(self._plan.fetched.values())
 
-    def expects(self, version: FileVersion) -> bool:
-        """Whether a download is for this build.
+    def earmark(self, version: FileVersion) -> Earmark | None:
+        """The room that is reserved for a download; None if that is not for this build.
 
-        If it is, the copy holds the file from now on, and the build releases the room reserved for
-        it so that the download can take that room.
+        The copy holds the file from now on. The caller must release the room.
         """
         with self._lock:
             if self.ended or self._allowance is None or version.path not in self._downloads:
-                return False
+                return None
             self._disk.holds.add(self._cached, [version.version_id])
-            self._allowance.spend(self._downloads[version.path], INODES_PER_COPY)
-            self._downloads[version.path] = 0
-            return True
+            size_bytes, self._downloads[version.path] = self._downloads[version.path], 0
+            return self._allowance.earmark(size_bytes)
 
     @property
     def files_to_unpack(self) -> int:
