@@ -21,13 +21,12 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from swarmcache import api
 from swarmcache.client.answers import Answer, Progress
-from swarmcache.client.call_hold import CallHold
 from swarmcache.client.calls.names import absolute, mount_points_of
 from swarmcache.client.calls.threads import (
     CLEANUP_S,
@@ -42,7 +41,7 @@ from swarmcache.client.daemon_client import AnyPath, all_answers, names_of
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.holds import Hold, HoldRequest
 from swarmcache.client.lanes import Lane
-from swarmcache.client.request import Request, SiblingCheck, originals
+from swarmcache.client.request import Held, Request, SiblingCheck, originals
 from swarmcache.client.route import needs_lanes, tries_files_first
 
 if TYPE_CHECKING:
@@ -127,9 +126,8 @@ class Client:
             return all_answers(part, max_stale_s, writable)
 
         forward = report if on_progress else None
-        request = Request(self._blocking.connections, names_of(paths), timeout_s, forward)
-        with CallHold(request.connections) if len(request.paths) > 1 else nullcontext() as hold:
-            request.hold = hold
+        asked = Request(self._blocking.connections, names_of(paths), timeout_s, forward)
+        with Held(asked) as request:
             if not tries_files_first(request):
                 answers = await _in_thread(lambda _: get_blocking(request), request.end_s)
             elif needs_lanes(request):

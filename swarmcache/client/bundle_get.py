@@ -10,18 +10,17 @@ For ``--all-or-nothing``, see ``all_or_nothing.py``.
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
 from functools import partial
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer, MountedAnswer
 from swarmcache.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
-from swarmcache.client.call_hold import CallHold
 from swarmcache.client.calls.threads import GRACE_S, enter_directories_of, side_by_side
 from swarmcache.client.connection.local_socket import Connections, reason_of
 from swarmcache.client.files.exchanges import reported
 from swarmcache.client.files.source import lexists, real_path_of, requested_path
+from swarmcache.client.request import Held
 from swarmcache.errors import ReasonCode, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -88,8 +87,8 @@ def get_with_bundles(request: Request, stage: Stage) -> Iterator[Answer]:
 
     get = _get_all_or_nothing if request.all_or_nothing else _get_members
     connections = request.connections
-    with nullcontext(request.hold) if request.hold else CallHold(connections) as hold:
-        for item, found in get(request.replace(hold=hold), items, stage):
+    with Held(request, expands=True) as held:
+        for item, found in get(held, items, stage):
             yield _answer(connections, item, found) if isinstance(item, Bundle) else found[0]
 
 

@@ -19,7 +19,7 @@ _NUMBER_BYTES = 7
 
 
 class CallHold:
-    """A context manager for the hold of one call. Thread-safe."""
+    """The hold of one call, which ``request.Held`` begins and ends. Thread-safe."""
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
@@ -28,12 +28,6 @@ class CallHold:
         self._lock = allocate_lock()
         self._carrier: Connection | None = None  # keeps the hold alive between requests
         self._ended = False
-
-    def __enter__(self) -> CallHold:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.end()
 
     @property
     def number(self) -> int | None:

@@ -149,21 +149,36 @@ class SiblingCheck:
         Siblings(self._request.connections, new, self._current, self._request.end_s).check()
 
 
-def holding(request: Request, stage: Stage) -> Iterator[Answer]:
-    """Run a stage, and keep its copies from being evicted until the last answer has been taken.
+class Held:
+    """A context manager that gives a request the hold of its call, unless it has one already.
 
-    A single path needs no hold, since its call fetches nothing after it.
+    A single path needs no hold, since its call fetches nothing after it. ``expands``: a path may
+    stand for several, as a bundle or an environment does.
     """
-    if request.hold is not None or len(request.paths) < 2:
-        return stage(request)
-    with IMPORTING:
-        from swarmcache.client.call_hold import CallHold
 
-    def answers() -> Iterator[Answer]:
-        with CallHold(request.connections) as hold:
-            yield from stage(request.replace(hold=hold))
+    def __init__(self, request: Request, *, expands: bool = False) -> None:
+        self._request = request
+        self._has_several = expands or len(request.paths) > 1
+        self._own: CallHold | None = None
 
-    return answers()
+    def __enter__(self) -> Request:
+        if self._request.hold is not None or not self._has_several:
+            return self._request
+        with IMPORTING:
+            from swarmcache.client.call_hold import CallHold
+
+        self._own = CallHold(self._request.connections)
+        return self._request.replace(hold=self._own)
+
+    def __exit__(self, *_: object) -> None:
+        if self._own is not None:
+            self._own.end()
+
+
+def holding(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage, and keep its copies from being evicted until the last answer has been taken."""
+    with Held(request) as held:
+        yield from stage(held)
 
 
 def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
