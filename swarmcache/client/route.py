@@ -35,7 +35,7 @@ import os
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import MOUNTS_VARIABLE
-from swarmcache.client.calls.names import is_hub_name, may_be_bundle
+from swarmcache.client.calls.names import absolute, is_hub_name, may_be_bundle
 from swarmcache.client.calls.threads import TimedOut, call
 from swarmcache.client.files.source import NoFile, directories_among
 from swarmcache.client.request import Request, SiblingCheck, get_files, holding, in_time, originals
@@ -143,16 +143,50 @@ def _get_mixed(
     """Send the paths that are not ``selected`` by their routes, and merge the answers in order."""
     rest = [index for index in range(len(request.paths)) if index not in selected]
     directories = {index for index in rest if request.paths[index] in directory_paths}
-    file_answers = get_files(request.part([index for index in rest if index not in directories]))
+    files = set(rest) - directories
+    postponed = files & _postponed(request) if directories else set()
+
     directory_answers = _get_directories(request.part(sorted(directories)))
+    routes: dict[int, Iterator[Answer]] = dict.fromkeys(directories, directory_answers)
+    for indexes in (files - postponed, postponed):
+        routes |= dict.fromkeys(indexes, get_files(request.part(sorted(indexes))))
+
+    turns = iter(sorted(rest, key=lambda index: index in postponed))
+    ready = dict(selected)
     try:
         for index in range(len(request.paths)):
-            if index in selected:
-                yield selected[index]
-            else:
-                yield next(directory_answers if index in directories else file_answers)
+            while index not in ready:
+                turn = next(turns)
+                ready[turn] = next(routes[turn])
+            yield ready.pop(index)
     finally:
         directory_answers.close()
+
+
+def _postponed(request: Request) -> set[int]:
+    """The indexes of the paths that lie, by their names, inside another path of the request.
+
+    Such a file is requested last. A hit in the outdated copy of its directory would protect that
+    copy, whose room the update may need.
+    """
+    if len(request.paths) < 2:
+        return set()
+
+    options = request.options
+    if options is not None and (options.writable or options.excluded or options.quota):
+        return set()  # such a copy could keep the file from being cached afterwards
+
+    paths = [os.path.normpath(absolute(path)) for path in request.paths]
+    parents = [path.rpartition(b"/")[0] for path in paths]
+    named = set(paths)
+    inside = {parent for parent in set(parents) if _is_within_any(parent, named)}
+    return {index for index, parent in enumerate(parents) if parent in inside}
+
+
+def _is_within_any(path: bytes, directories: set[bytes]) -> bool:
+    while path and path not in directories:
+        path = path.rpartition(b"/")[0]
+    return bool(path)
 
 
 def _get_directories(request: Request) -> Generator[Answer, None, None]:
@@ -179,7 +213,9 @@ def tries_files_first(request: Request) -> bool:
     """
     if MOUNTS_VARIABLE in os.environ:
         return False
-    return not _may_select(request) and not any(map(is_hub_name, request.paths))
+    if _may_select(request) or any(map(is_hub_name, request.paths)):
+        return False
+    return not _postponed(request)
 
 
 def _get_at_once(request: Request) -> Iterator[Answer]:
