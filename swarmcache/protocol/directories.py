@@ -220,6 +220,7 @@ class Fallback(Message):
     """There is no copy. ``per_file``: the directory is in the cache, and its files are copies.
 
     ``left_out_bytes``: the size of the directory, if its quota has room for none of it.
+    ``original``: the directory is in an unfinished copy; a request for this path completes it.
     """
 
     reason: str
@@ -228,6 +229,7 @@ class Fallback(Message):
     left_out_bytes: int = 0
     scan_s: float = 0.0
     need: Need | None = None
+    original: bytes = b""
 
 
 FromClient = Open | Alive | Reply

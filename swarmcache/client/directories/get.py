@@ -117,6 +117,8 @@ def get_tree(request: Request) -> Answer:
         if not root.is_at(asked):
             failure = SourceChanged("it keeps being replaced")
         elif isinstance(result, Fallback):
+            if result.original and result.original != asked:
+                return _get_original(request, result.original)
             if result.per_file:  # it is in the cache itself
                 return Answer(asked, root.path, cached=True, hit=True)
             if result.left_out_bytes:
@@ -132,6 +134,22 @@ def get_tree(request: Request) -> Answer:
             return fall_back(root.path, reason, ReasonCode.COPY_UNUSABLE)
     assert failure is not None
     return fall_back(real_path_of(asked), failure, failure.reason_code)
+
+
+def _get_original(request: Request, original: bytes) -> Answer:
+    """Answer for the path of an unfinished copy, by a request for its original."""
+    found = get_tree(request.replace(paths=[original]))
+    return Answer(
+        request.paths[0],
+        os.fsencode(found),
+        cached=found.cached,
+        usable=found.usable,
+        reason=found.reason,
+        reason_code=found.reason_code,
+        size_bytes=found.size_bytes,
+        from_peers_bytes=found.from_peers_bytes,
+        from_file_server_bytes=found.from_file_server_bytes,
+    )
 
 
 def snapshot_of(connections: Connections, root: Root, *, copy: bool) -> Snapshot | None:

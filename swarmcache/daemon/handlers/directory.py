@@ -26,7 +26,7 @@ from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, Swarmcac
 from swarmcache.fs.disk_calls import SharedFile
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import End, Failed, GetTree
-from swarmcache.records.record import CachedDirectory
+from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.storage.directories.registry import Registry
 
@@ -115,7 +115,7 @@ class DirectoryHandler:
 
             root = directory.source.root
             if self._context.cache.contains(root + b"/"):
-                return self._answer_in_cache(opened, root, connection, call), b""
+                return await self._answer_in_cache(opened, root, connection, call), b""
             caches = self._context.cache.all_directories
             if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
                 raise SourceUnreadable("it contains the cache directory")
@@ -130,15 +130,19 @@ class DirectoryHandler:
             log.exception("cannot cache a directory")
             return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
 
-    def _answer_in_cache(
+    async def _answer_in_cache(
         self, opened: Open, path: bytes, connection: LocalConnection, call: CallHold | None
     ) -> Done | Fallback:
-        """Answer for a directory of the cache itself. It is its own copy, and stays as it is."""
+        """Answer for a directory of the cache itself. Unless unfinished, it is its own copy."""
         cache, user = self._context.cache, connection.user
         own = [os.fsencode(f"{disk.path}/{user.name}") for disk in cache.all_directories]
         if not any(is_within(path, directory) for directory in own):
             reason = "it is inside the cache directory but is not among your copies"
             return Fallback(reason, reason_code=ReasonCode.UNCACHEABLE)
+
+        if not opened.selection and (original := await self._original_if_unfinished(path, user)):
+            reason = "this copy is unfinished: get its original"
+            return Fallback(reason, reason_code=ReasonCode.COPY_UNUSABLE, original=original)
 
         found = directory_around(cache, path, user)
         if found is not None:
@@ -155,6 +159,24 @@ class DirectoryHandler:
             done.files, done.size_bytes = record.files, record.size_bytes
         self._context.count_hits(connection, opened, 1, done.size_bytes)
         return done
+
+    async def _original_if_unfinished(self, path: bytes, user: User) -> bytes | None:
+        """The original of a directory in the cache, if only unfinished copies have it.
+
+        A directory that a job has made in a copy has no original.
+        """
+        found = (self._context.cache.trees.cached_at(each, user) for each in with_ancestors(path))
+        copies = list(filter(None, found))
+        if not copies or any(cached.record.complete for _, cached in copies):
+            return None
+
+        disk, innermost = copies[0]
+        if innermost.record.scope is not Scope.DIRECTORY:
+            return None
+
+        original = path.removeprefix(disk.replicas.tree.directory(user))
+        is_listed = await self._context.on_disk(innermost.owns, original)
+        return original if is_listed else None
 
 
 def directory_around(

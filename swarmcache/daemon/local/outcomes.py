@@ -82,7 +82,8 @@ class Outcomes:
             self._observe(HIT if answer.hit else MISS, elapsed_s)
             return
 
-        client_goes_on = answer.per_file or request.selection or answer.left_out_bytes
+        is_in_cache = answer.per_file or answer.original
+        client_goes_on = is_in_cache or request.selection or answer.left_out_bytes
         if not client_goes_on:
             self._fell_back(answer.reason_code, elapsed_s)
 
