@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from swarmcache.base import procfs
+from swarmcache.core.node import cancellations
 from swarmcache.daemon.transfers import files
 from swarmcache.daemon.upkeep import maintenance
 from swarmcache.storage.layout.cache_root import INDEX_NAME
@@ -96,6 +97,8 @@ class TightDisk:
 
         replace(maintenance, "KEEP_LIMITS_S", 0.1)
         replace(files, "SYNC_PAUSE_S", 0.0)
+        # Or the end of this time would hide what a cancelled download fails to release.
+        replace(cancellations, "CANCELLED_OPEN_S", 3600.0)
         # Each ``ls`` would scan all processes of the machine, which takes most of a test's time.
         replace(procfs, "process_ids", lambda: [os.getpid()])
 

@@ -1,7 +1,8 @@
 """The rules of the disk, on a real daemon whose cache holds a fraction of what its users want.
 
-Seeded users get files, lists and directories, cancel, pin, hold, remove and copy, while the daemon
-restarts and another program fills the disk. The model knows only what is protected from eviction:
+Seeded users get files, lists and directories, cancel, time out, pin, hold, remove and copy, while
+the daemon restarts and another program fills the disk. The model knows only what is protected from
+eviction:
 
 1. Each path that a call returns exists when the call ends, and has the content of its source.
 2. A call does not fall back if its files fit beside the protected copies.
@@ -10,6 +11,8 @@ restarts and another program fills the disk. The model knows only what is protec
    ``max_age`` leaves only the pinned ones.
 5. ``ls`` accounts for the space that the cache takes.
 6. A job that is submitted again reads no chunk twice, and checks none unless the daemon restarted.
+7. A download that outlives its timeout stays while older copies can make room, whatever the shares.
+8. A quiet daemon has no source open.
 
 ``DISK_SEEDS=100:400`` selects other seeds.
 """
@@ -19,7 +22,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -35,7 +38,7 @@ from testbed.fork_server import Forked
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.swarm_helpers import random_bytes
 from tests.support.tight_disk import CAPACITY_BYTES, TightDisk
-from tests.support.users import ANN, BEN
+from tests.support.users import ANN, BEN, OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -103,11 +106,14 @@ def eventually(difference):
 
 
 class Get:
-    """A running ``swarmcache get``. ``fits``: its files have had room ever since it began."""
+    """A running ``swarmcache get``. ``fits``: its files have had room ever since it began.
 
-    def __init__(self, node, user, paths, fits):
+    ``arguments`` replace the paths on the command line.
+    """
+
+    def __init__(self, node, user, paths, fits, arguments=None):
         self.user, self.paths, self.fits = user, paths, fits
-        command = [*COMMAND, "get", f"--socket={node.socket}", *paths]
+        command = [*COMMAND, "get", f"--socket={node.socket}", *(arguments or paths)]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         self.process = Forked(command, user=user, cwd="/", env={}, text=True, **pipes)
 
@@ -225,15 +231,23 @@ class History:
         return [row for row in self._ls(**options) if isinstance(row, CachedFile)]
 
     def settle(self):
-        """Wait until the node is quiet, and check rules 3 to 5."""
+        """Wait until the node is quiet, and check rules 3 to 5 and 8."""
         self.node.wait_until_idle()
         eventually(self._difference)
+        eventually(self._open_sources)
 
         for (_, path), copy in self.pins.items():
             require_same(copy, path)
         for path, hold in self.holds.items():
             require_same(Path(hold.answer), path)
         assert "Traceback" not in self.node.said(), self.node.said()
+
+    def _open_sources(self):
+        opened = set()
+        for link in Path(f"/proc/{self.node.process.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                opened.add(link.readlink())
+        return [f"{file} is open" for file in opened.intersection(files_of(*self.paths))]
 
     def _difference(self):
         rows = [*self._copies(), *self._copies(directories=True)]
@@ -278,9 +292,9 @@ class History:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def _begin(self, user, paths):
+    def _begin(self, user, paths, arguments=None):
         print(f"  user {user} gets", *(path.name for path in paths))
-        call = Get(self.node, user, paths, self._fits(user, paths))
+        call = Get(self.node, user, paths, self._fits(user, paths), arguments)
         self.stack.callback(call.cancel)
         self.running.append(call)
         self._note_room()
@@ -312,11 +326,21 @@ class History:
         free = [path for path in self.paths if all(path not in c.paths for c in self.running)]
         return self.rng.sample(free, min(len(free), self.rng.choice([1, 1, 1, 2, 2, 3, 4])))
 
+    def _take_room(self, user, *, without):
+        """Get as many single files as fit, which evicts most of what is not protected."""
+        files = [path for path in self.paths if path.is_file() and path not in without]
+        chosen = []
+        for file in self.rng.sample(files, len(files)):
+            if self._fits(user, [*chosen, file]):
+                chosen.append(file)
+        if chosen:
+            self._get(user, chosen)
+
     @contextmanager
-    def _stopped(self, user, paths, file):
+    def _stopped(self, user, paths, file, arguments=None):
         """Begin a call, and stop the daemon in the middle of ``file``, if it reads that."""
         with self.disk.gate(file) as is_reached:
-            call = self._begin(user, paths)
+            call = self._begin(user, paths, arguments)
             wait_until(
                 lambda: is_reached() or call.process.poll() is not None, PATIENCE_S, "a read"
             )
@@ -354,6 +378,7 @@ class History:
         steps = [self.get, self.get_many, self.pin, self.hold, self.rm, self.cp, self.stream]
         steps += [self.fill, self.restart, self.resume, self.interrupt_check]
         steps += [self.get, *3 * [self.interrupt_download]]
+        steps += [self.cancel_repeatedly, self.get_unfinished_copy, self.time_out, self.get_nested]
 
         step = self.rng.choice(steps)
         print(step.__name__)
@@ -472,9 +497,68 @@ class History:
         was_checked = any(each.name == version_id for each in read)
         assert restarts or not was_checked, "the chunks were checked again"
 
+    def _leave_unfinished(self, user, times):
+        """Begin to get a directory and cancel that, so many times. Returns the directory."""
+        path = self.rng.choice(list(filter(Path.is_dir, self.paths)))
+        file = list(filter(is_large, files_of(path)))[-1]
+        for _ in range(times):
+            with self._stopped(user, [path], file) as call:
+                self._cancel(call)
+                wait_until(lambda: not self._downloads(), PATIENCE_S, "the cancellation")
+        return path
+
+    def cancel_repeatedly(self, user):
+        self._leave_unfinished(user, self.rng.randint(2, 3))
+        self._take_room(self.rng.choice(self.users), without=[])
+
+    def get_unfinished_copy(self, user):
+        """Ask for a directory by the path of its copy, as a script that has kept that does."""
+        path = self._leave_unfinished(user, 1)
+        self.settle()
+        if (user, path) in self._directories():
+            copy = self.disk.cache_dir / str(user or OWN_NAME) / path.relative_to("/")
+            self._finish(self._begin(user, [path], [copy]))
+
+    def time_out(self, user):
+        """Let a large download go on in a full cache, while another user gets a file (rule 7)."""
+        small, *_, large = filter(Path.is_file, self.paths)
+        other = self.users[self.users.index(user) - 1]
+        self._take_room(None, without=[small, large])
+        self.node.wait_until_idle()
+
+        earlier = self.disk.first_reads()
+        with self._stopped(user, [large], large, ["--timeout=0.3", large]) as call:
+            call.fits = False  # it may fall back
+            self._finish(call)
+            before = self.disk.first_reads()
+            must_stay = before[large] > earlier[large] and self._fits(user, [small, large])
+            self._get(other, [small])
+
+        self._get(user, [large])
+        if must_stay:
+            assert self.disk.first_reads()[large] == before[large], "the download was discarded"
+
+    def get_nested(self, user):
+        """Get a file with its directory, which takes all the room and whose shard is replaced."""
+        units = int(self._room_units() - units_of(self._protected()))
+        if units < 2 or self.has_min_age:
+            return
+
+        directory = self.results / f"model-{next(self.numbers)}"
+        directory.mkdir()
+        config = directory / "config"
+        config.write_text("{}")
+        for shard in (directory / "old", directory / "new"):
+            (directory / "old").unlink(missing_ok=True)
+            shard.write_bytes(random_bytes(units * UNIT_BYTES - config.stat().st_size))
+            self._get(user, [config, directory] if shard.name == "new" else [directory])
+            self.settle()
+
+    def _downloads(self):
+        return self.node.status()["node"]["downloads"]
+
     def _download_of(self, file):
-        downloads = self.node.status()["node"]["downloads"]
-        return next(each for each in downloads if each["path"] == str(file))
+        return next(each for each in self._downloads() if each["path"] == str(file))
 
 
 def with_users(seed):
