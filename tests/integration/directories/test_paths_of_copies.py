@@ -14,7 +14,7 @@ from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.session import Session
 from swarmcache.client.directory_options import DirectoryOptions
-from swarmcache.protocol.directories import Done, Fallback
+from swarmcache.protocol.directories import Done, Fallback, GetFiles
 from swarmcache.protocol.local import Rm
 from tests.support.local_daemons import LocalDaemons
 
@@ -110,3 +110,24 @@ def test_the_daemon_leaves_earlier_clients_nothing_to_do(node, client, source):
     for not_the_users in (node.cache_dir, node.cache_dir / ".swarmcache"):
         reply = reply_for(not_the_users)
         assert isinstance(reply, Fallback) and not reply.per_file
+
+
+@pytest.mark.parametrize("name", ["", "below"])
+def test_an_unfinished_copy_is_completed(client, source, monkeypatch, name):
+    copy = Path(client.get(source, strict=True))
+    (copy / "results").mkdir()
+    (source / "below/large").write_bytes(os.urandom(2 << 20))
+    handle = Session._handle
+
+    def fail_at_large_files(session, message, payload):
+        if isinstance(message, GetFiles):
+            raise RuntimeError("cancelled")
+        handle(session, message, payload)
+
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="cancelled"):
+        patch.setattr(Session, "_handle", fail_at_large_files)
+        client.get(source)
+
+    assert_is_its_own_copy(client, copy / "results")
+    assert client.get(copy / name, strict=True) == str(copy / name)
+    assert (copy / "below/large").exists()

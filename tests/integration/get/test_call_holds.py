@@ -253,3 +253,21 @@ def test_the_hold_of_a_killed_client_ends(node, tmp_path):
             job.kill()
 
     wait_until(lambda: not held(node), PATIENCE_S, "the end of the hold")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_file_does_not_block_the_update_of_its_directory(node, client, tmp_path, is_async):
+    old = make_file(tmp_path / "model/old", 6 * MIB)
+    small = make_file(tmp_path / "model/below/small", 1000)
+    cached_beforehand(node, [old.parent])
+    old.rename(old.with_name("new"))
+    paths = [small, f"{old.parent}/"]
+
+    async def get_many():
+        async with aio.Client(node.socket) as asynchronous:
+            return await asynchronous.get_many(paths, strict=True)
+
+    file, directory = asyncio.run(get_many()) if is_async else client.get_many(paths, strict=True)
+
+    assert Path(file).read_bytes() == small.read_bytes()
+    assert sorted(os.listdir(directory)) == ["below", "new"]

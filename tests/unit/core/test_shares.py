@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import example, given, settings
@@ -97,3 +98,13 @@ def test_without_a_user_above_the_share_the_oldest_goes_whoever_is_charged():
     uncharged = Candidate(b"uncharged", 1, last_used_s=90_000.0)
 
     assert choose_fairly([uncharged, charged], 1, 100_000.0, Shares(0, {})) == [charged]
+
+
+@pytest.mark.parametrize(("age_s", "goes"), [(1.0, False), (90_000.0, True)])
+def test_a_partial_file_above_the_share_goes_by_its_last_use(age_s, goes) -> None:
+    partial = replace(copy(0, 90, age_s, "ann"), young=False, unfinished=True)
+    old = copy(1, 10, 5000.0, "cy")
+
+    victims, _ = request([partial, old], "ben", 10)
+
+    assert victims == [partial if goes else old]

@@ -5,8 +5,9 @@ import os
 import pytest
 
 from swarmcache.errors import NoSpace
+from swarmcache.storage.space import Demand
 from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import MIB, Tree, content, store
+from tests.unit.storage.directories.test_directories import MIB, Tree, content, store, version_of
 
 open_cache = test_directories.open_cache
 
@@ -53,3 +54,42 @@ def test_a_build_that_was_killed_gives_up_the_large_files_that_it_had_found(open
     cache = open_cache(room_mib=5, killed=True)
 
     assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+def begin_shard(cache, name):
+    return cache.begin(version_of(b"/nfs/data/" + name, b"x" * (2 * MIB)), MIB)
+
+
+@pytest.mark.parametrize("times", [1, 2, 3])
+def test_the_downloads_of_an_aborted_build_give_way(open_cache, times):
+    cache = open_cache(room_mib=5, min_age_s=3600)
+    for _ in range(times):
+        build = shards("a").begin(cache)
+        begin_shard(cache, b"a").close()
+        build.abort()
+
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+@pytest.mark.parametrize("another_evicts", [False, True])
+def test_the_room_of_a_build_is_never_free_before_its_download_has_it(
+    open_cache, monkeypatch, another_evicts
+):
+    cache = open_cache(room_mib=3)
+    (disk,) = cache.all_directories
+    build = shards("a").begin(cache)
+    begin, reserved = disk.begin, []
+
+    def note_and_begin(*arguments, **options):
+        reserved.append(disk.account.reserved_bytes())
+        return begin(*arguments, **options)
+
+    monkeypatch.setattr(disk, "begin", note_and_begin)
+    if another_evicts:  # which refuses the first attempt
+        disk.account.evicting_for = Demand(version_of(b"/nfs/other", b""), 2 * MIB)
+
+    begin_shard(cache, b"a").discard()
+
+    assert [size_bytes // MIB for size_bytes in reserved] == [2] * (1 + another_evicts)
+    assert disk.account.reserved_bytes() < MIB
+    build.abort()

@@ -521,3 +521,19 @@ def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeyp
         evictor.admit_unrequested(*versions[:5])
 
         assert set(evictor.hooks.streamed) == {version.version_id for version in versions[:5]}
+
+
+@pytest.mark.parametrize("absent_count", [1, 5000])
+def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch, absent_count):
+    cache, versions = three
+    stored_bytes = cache.index.find(versions[0].version_id).stored_bytes
+    cache.hold(versions[0].version_id)
+    for number in range(absent_count):
+        cache.hold(number.to_bytes(32))
+
+    rows, queries = cache.index._rows, []
+    monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))
+
+    assert cache.evictor.kept().in_use_bytes == stored_bytes
+    assert cache.evictor.spare_bytes() == 2 * stored_bytes
+    assert len(queries) < 20
