@@ -347,6 +347,31 @@ class History:
             print("  it has ended" if call.process.poll() is not None else f"  stopped in {file}")
             yield call
 
+    def _reaches(self, call, file):
+        """Whether a call comes to download ``file``. If it ends first, its answers are checked."""
+
+        def has_begun():
+            return any(it["path"] == str(file) and it["done_bytes"] for it in self._downloads())
+
+        wait_until(lambda: call.process.poll() is not None or has_begun(), PATIENCE_S, "a chunk")
+        if call.process.poll() is None:
+            return True
+        self._finish(call)
+        return False
+
+    @contextmanager
+    def _unfinished(self, user, times):
+        """Cancel the call for a directory so many times. Yields it, and a file that is stopped."""
+        path = self.rng.choice(list(filter(Path.is_dir, self.paths)))
+        *_, file = filter(is_large, files_of(path))
+        with self.disk.gate(file):
+            for _ in range(times):
+                call = self._begin(user, [path])
+                if self._reaches(call, file):
+                    self._cancel(call)
+                    wait_until(lambda: not self._downloads(), PATIENCE_S, "the cancellation")
+            yield path, file
+
     def _interrupt(self, user, paths, file):
         """Stop a call in ``file``, and end it in some way, with pressure before and after."""
         meanwhile = self.rng.choice([None, None, self.get, self.fill])
@@ -497,27 +522,19 @@ class History:
         was_checked = any(each.name == version_id for each in read)
         assert restarts or not was_checked, "the chunks were checked again"
 
-    def _leave_unfinished(self, user, times):
-        """Begin to get a directory and cancel that, so many times. Returns the directory."""
-        path = self.rng.choice(list(filter(Path.is_dir, self.paths)))
-        file = list(filter(is_large, files_of(path)))[-1]
-        for _ in range(times):
-            with self._stopped(user, [path], file) as call:
-                self._cancel(call)
-                wait_until(lambda: not self._downloads(), PATIENCE_S, "the cancellation")
-        return path
-
     def cancel_repeatedly(self, user):
-        self._leave_unfinished(user, self.rng.randint(2, 3))
-        self._take_room(self.rng.choice(self.users), without=[])
+        with self._unfinished(user, self.rng.randint(2, 3)):
+            self._take_room(self.rng.choice(self.users), without=[])
 
     def get_unfinished_copy(self, user):
         """Ask for a directory by the path of its copy, as a script that has kept that does."""
-        path = self._leave_unfinished(user, 1)
-        self.settle()
-        if (user, path) in self._directories():
+        with self._unfinished(user, 1) as (path, file):
             copy = self.disk.cache_dir / str(user or OWN_NAME) / path.relative_to("/")
-            self._finish(self._begin(user, [path], [copy]))
+            if (user, path) in self._directories() and self._fits(user, [path]):
+                self._reaches(self._begin(user, [path], [copy]), file)
+
+        if self.running:
+            self._finish(*self.running)
 
     def time_out(self, user):
         """Let a large download go on in a full cache, while another user gets a file (rule 7)."""
