@@ -97,6 +97,15 @@ def require_same(copy, source):
         assert is_same, f"{found} differs from its source"
 
 
+def open_among(node, files):
+    """Those of the files that the daemon has open."""
+    opened = set()
+    for link in Path(f"/proc/{node.process.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            opened.add(link.readlink())
+    return opened.intersection(files)
+
+
 def eventually(difference):
     """Wait until ``difference`` returns nothing."""
     end_s = time.monotonic() + PATIENCE_S
@@ -234,20 +243,13 @@ class History:
         """Wait until the node is quiet, and check rules 3 to 5 and 8."""
         self.node.wait_until_idle()
         eventually(self._difference)
-        eventually(self._open_sources)
+        eventually(lambda: open_among(self.node, files_of(*self.paths)))
 
         for (_, path), copy in self.pins.items():
             require_same(copy, path)
         for path, hold in self.holds.items():
             require_same(Path(hold.answer), path)
         assert "Traceback" not in self.node.said(), self.node.said()
-
-    def _open_sources(self):
-        opened = set()
-        for link in Path(f"/proc/{self.node.process.pid}/fd").iterdir():
-            with suppress(FileNotFoundError):
-                opened.add(link.readlink())
-        return [f"{file} is open" for file in opened.intersection(files_of(*self.paths))]
 
     def _difference(self):
         rows = [*self._copies(), *self._copies(directories=True)]
@@ -594,3 +596,24 @@ def test_limits_and_pins_hold_and_what_fits_is_cached(root, sources, seed, users
             history.settle()
         if history.rng.random() < 0.3:
             history.expire()
+
+
+def test_a_cancelled_download_closes_its_source_and_goes_on_with_the_next(root):
+    """Rule 8 for a file of several leases. One lease completes a file of ``SOURCES``."""
+    source, disk = root.parent / "source", TightDisk(root.parent)
+    source.write_bytes(random_bytes(1 << 20) * 40)
+    disk.fill(0)
+    with LocalDaemons(root.parent) as daemons:
+        daemons.start_tracker()
+        node = daemons.start_daemon("a", "", disk.cache_dir, disk.command, forked=True)
+        with disk.gate(source) as is_reached:
+            call = Get(node, None, [source], fits=True)
+            wait_until(is_reached, PATIENCE_S, "a read")
+            call.cancel()
+            eventually(lambda: node.status()["node"]["downloads"])
+
+        eventually(lambda: open_among(node, [source]))
+
+        (copy,), messages = Get(node, None, [source], fits=True).result()
+        assert copy != source, messages
+        require_same(copy, source)
