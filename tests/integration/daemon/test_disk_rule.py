@@ -20,6 +20,7 @@ eviction:
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -35,7 +36,7 @@ from swarmcache.protocol.local import CachedFile, Ls
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from testbed.fork_server import Forked
-from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 from tests.support.swarm_helpers import random_bytes
 from tests.support.tight_disk import CAPACITY_BYTES, TightDisk
 from tests.support.users import ANN, BEN, OWN_NAME
@@ -53,6 +54,28 @@ SOURCES = {
     "data/shard": 1, **{f"data/small/{name}": 0.25 for name in "abcd"},
 }  # fmt: skip
 MIN_FREE_BYTES = 10 << 20
+
+# The command, with a check of rule 1 as the last step of its call. If the disk has filled up in the
+# meantime, rule 4 makes the daemon evict the copies before the test could look at them.
+CHECKED_MAIN = """
+import sys
+from pathlib import Path
+from swarmcache.cli import main
+from swarmcache.client import route
+
+def resolve_and_check(request, resolve=route._resolve):
+    answers = list(resolve(request))
+    for answer in answers:
+        source = Path(answer.asked)
+        for file in filter(Path.is_file, [source, *source.rglob("*")]):
+            copy = Path(str(answer), file.relative_to(source))
+            assert copy.read_bytes() == file.read_bytes(), copy
+    return answers
+
+route._resolve = resolve_and_check
+sys.exit(main())
+"""
+CHECKED_COMMAND = [sys.executable, "-c", CHECKED_MAIN]
 
 
 @pytest.fixture(scope="module")
@@ -122,7 +145,7 @@ class Get:
 
     def __init__(self, node, user, paths, fits, arguments=None):
         self.user, self.paths, self.fits = user, paths, fits
-        command = [*COMMAND, "get", f"--socket={node.socket}", *(arguments or paths)]
+        command = [*CHECKED_COMMAND, "get", f"--socket={node.socket}", *(arguments or paths)]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         self.process = Forked(command, user=user, cwd="/", env={}, text=True, **pipes)
 
@@ -152,6 +175,7 @@ class History:
         self.pins = {}  # the copy, by user and source
         self.holds = {}  # the hold, by source
         self.maybe_given = set()  # the user and source of each path that a job may have got
+        self.is_overfull = False  # the disk has filled up during a call of this step
         self.running = []  # the calls that have not ended
         self.disk = TightDisk(directory)
         self._leave_free(self.usage_max_units + 2)
@@ -283,8 +307,9 @@ class History:
 
     def _check_answers(self, user, paths, answers, messages, *, fitted):
         """Check rules 1 and 2, and return the copies by source."""
-        for path, answer in zip(paths, answers, strict=True):
-            require_same(answer, path)
+        if not self.is_overfull:  # see ``CHECKED_MAIN``
+            for path, answer in zip(paths, answers, strict=True):
+                require_same(answer, path)
 
         copies = {path: each for path, each in zip(paths, answers, strict=True) if each != path}
         self.maybe_given.update((user, path) for path in copies)
@@ -410,6 +435,7 @@ class History:
         step = self.rng.choice(steps)
         print(step.__name__)
         step(self.rng.choice(self.users))
+        self.is_overfull = False
 
     def get(self, user):
         self._get(user, self._some_paths())
@@ -474,6 +500,7 @@ class History:
         self._leave_free(self.rng.randint(0, self.usage_max_units + 2))
         print(f"  min_free leaves {self.free_units} units")
         self._note_room()
+        self.is_overfull = not self.has_min_age and any(not call.fits for call in self.running)
 
     def restart(self, _):
         self._stop_daemon(kill=self.rng.random() < 0.5)
