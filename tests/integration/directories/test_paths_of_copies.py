@@ -112,11 +112,7 @@ def test_the_daemon_leaves_earlier_clients_nothing_to_do(node, client, source):
         assert isinstance(reply, Fallback) and not reply.per_file
 
 
-@pytest.mark.parametrize("name", ["", "below"])
-def test_an_unfinished_copy_is_completed(client, source, monkeypatch, name):
-    copy = Path(client.get(source, strict=True))
-    (copy / "results").mkdir()
-    (source / "below/large").write_bytes(os.urandom(2 << 20))
+def cancel_get(client, source, monkeypatch):
     handle = Session._handle
 
     def fail_at_large_files(session, message, payload):
@@ -128,6 +124,23 @@ def test_an_unfinished_copy_is_completed(client, source, monkeypatch, name):
         patch.setattr(Session, "_handle", fail_at_large_files)
         client.get(source)
 
+
+@pytest.mark.parametrize("name", ["", "below"])
+def test_an_unfinished_copy_is_completed(client, source, monkeypatch, name):
+    copy = Path(client.get(source, strict=True))
+    (copy / "results").mkdir()
+    (source / "below/large").write_bytes(os.urandom(2 << 20))
+    cancel_get(client, source, monkeypatch)
+
     assert_is_its_own_copy(client, copy / "results")
     assert client.get(copy / name, strict=True) == str(copy / name)
     assert (copy / "below/large").exists()
+
+
+def test_an_unfinished_copy_within_a_complete_one_is_its_own_copy(client, source, monkeypatch):
+    (source / "below/large").write_bytes(os.urandom(2 << 20))
+    cancel_get(client, source / "below", monkeypatch)
+
+    copy = Path(client.get(source, strict=True))
+
+    assert_is_its_own_copy(client, copy / "below")

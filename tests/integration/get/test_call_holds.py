@@ -16,7 +16,7 @@ from swarmcache.api import Client
 from swarmcache.client import route
 from swarmcache.client.directories.session import Session
 from swarmcache.client.files import exchanges
-from swarmcache.client.request import Request
+from swarmcache.client.request import Held, Request
 from swarmcache.protocol.directories import Open
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
@@ -271,3 +271,12 @@ def test_a_file_does_not_block_the_update_of_its_directory(node, client, tmp_pat
 
     assert Path(file).read_bytes() == small.read_bytes()
     assert sorted(os.listdir(directory)) == ["below", "new"]
+
+
+def test_the_stages_of_a_call_share_the_hold_of_the_outermost(client):
+    with Held(Request(client.connections, [b"a", b"b"])) as outer:
+        with Held(outer, expands=True) as inner:
+            assert inner.hold is outer.hold
+        assert outer.hold.number is not None
+
+    assert outer.hold.number is None

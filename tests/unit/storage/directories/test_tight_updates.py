@@ -5,7 +5,7 @@ import os
 import pytest
 
 from swarmcache.errors import NoSpace
-from swarmcache.storage.space import Demand
+from swarmcache.storage.space import Demand, Earmark
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import MIB, Tree, content, store, version_of
 
@@ -93,3 +93,19 @@ def test_the_room_of_a_build_is_never_free_before_its_download_has_it(
     assert [size_bytes // MIB for size_bytes in reserved] == [2] * (1 + another_evicts)
     assert disk.account.reserved_bytes() < MIB
     build.abort()
+
+
+def test_a_refusal_restores_just_the_earmarks_that_it_took_over(open_cache):
+    (disk,) = open_cache().all_directories
+    spent = []
+
+    def spend(size_bytes, _inodes):
+        spent.append(size_bytes)
+
+    own = [Earmark(disk.account, size_bytes, spend) for size_bytes in (1, 2)]
+    others = [Earmark(None, 3, spend), Earmark(disk.account, 4, spend, is_released=True)]
+
+    with pytest.raises(NoSpace), disk.account.taking_over([*own, *others]):
+        raise NoSpace("refused")
+
+    assert spent == [1, 2, -1, -2]
