@@ -17,7 +17,7 @@ from collections.abc import Set
 from enum import Enum, auto
 
 from swarmcache.base.paths import parent_of
-from swarmcache.core.late_entries import Change, Verdict, is_within, outermost
+from swarmcache.core.late_entries import Verdict, is_within, outermost
 
 PASSES_MAX = 4  # the second is the last, unless the job's next save disturbs it too
 PAUSES_MAX = 20  # enough to save about 20 GB on a local SSD
@@ -155,12 +155,11 @@ class Passes:
 
 
 def _oldest_lost_ns(verdict: Verdict) -> float | None:
-    """The mtime of the oldest finished data that was removed before it was read; None if none was.
+    """The mtime of the oldest finished data that is left out as removed; None if there is none.
 
     If only a save in progress was removed, any checkpoint makes up for it.
     """
-    missed = [file for file in verdict.data.values() if file.is_missed]
-    lost = [file for file in missed if file.change is Change.REMOVED]
+    lost = [file for path, file in verdict.data.items() if is_within(path, verdict.removed)]
     if not lost:
         return None
     return min((file.mtime_ns for file in lost if not file.is_fresh), default=-math.inf)

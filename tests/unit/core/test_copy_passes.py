@@ -124,3 +124,9 @@ def test_each_owed_entry_that_a_further_pass_finds_removed_is_no_error():
     passes = run(run(Passes(), unfinished={A, B}), removed={A, B})
 
     assert passes.fates() == {A: Fate.REMOVED, B: Fate.REMOVED}
+
+
+def test_a_removed_checkpoint_needs_a_successor_even_if_its_data_was_read():
+    passes = run(Passes(), removed={A}, data={A + b"/0.pt": ROTATED._replace(is_missed=False)})
+
+    assert run(passes, has_failed=True).errors() == {A}
