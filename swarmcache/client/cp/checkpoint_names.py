@@ -17,7 +17,7 @@ from enum import Enum, auto
 _NUMBER = rb"[-_=]?(\d+)(?![\dd])"  # "Step2D" has a dimension, and no number of a step
 _ONE_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt|step|epoch|iter)" + _NUMBER, re.IGNORECASE)
 _CHECKPOINT_WORD = re.compile(rb"checkpoint|ckpt", re.IGNORECASE)
-_BEGINS_AS_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt)(?!s)", re.IGNORECASE)
+_BEGINS_AS_CHECKPOINT = re.compile(rb"(?:checkpoint|ckpt)[-_+.]?(?:step|epoch|iter)", re.IGNORECASE)
 _PART_OF_CHECKPOINT = re.compile(
     rb"checkpoint|ckpt|model|optim|weights|shard|\.(pt|pth|safetensors|distcp|chk|cpt)\b"
     rb"|(step|epoch|iter|rank)" + _NUMBER,

@@ -33,8 +33,10 @@ def stays_for_file(source: os.stat_result, target: bytes, there: os.stat_result)
     return is_up_to_date(source, there)
 
 
-def stays_for_link(link: os.stat_result, end: bytes, target: bytes, there: os.stat_result) -> bool:
-    """Like ``stays_for_file``, for a symbolic link that leads to the path ``end``.
+def stays_for_link(
+    source: bytes, link: os.stat_result, end: bytes, target: bytes, there: os.stat_result
+) -> bool:
+    """Like ``stays_for_file``, for the link ``source``, which leads to ``end``. Raises OSError.
 
     The copy of a link has the time at which it was made, which may be after the job's next move of
     that link. So a link at the destination stays only if it also leads to something newer.
@@ -43,7 +45,13 @@ def stays_for_link(link: os.stat_result, end: bytes, target: bytes, there: os.st
         return False
     if not stat.S_ISLNK(there.st_mode):
         return True
-    return _is_newer(status_of(target, follow=True), status_of(end, follow=True) or link)
+
+    # A directory gets a new mtime when a sync adds to it, so its source tells its age better.
+    at_source = os.path.join(os.path.dirname(source), os.readlink(target))
+    theirs = status_of(target, follow=True)
+    if theirs and stat.S_ISDIR(theirs.st_mode):
+        theirs = status_of(at_source, follow=True) or theirs
+    return _is_newer(theirs, status_of(end, follow=True) or link)
 
 
 def notes_on_skip(source: os.stat_result, there: os.stat_result) -> list[str]:

@@ -1244,7 +1244,7 @@ def test_failed_entries_are_reported_and_withhold_the_files_beside_them(tmp_path
     outcomes = list(copy_files(without_daemon(tmp_path), sources, bytes(target), recursive=True))
     errors = {os.path.basename(each.destination): each.error for each in outcomes if each.error}
     assert errors == {
-        b"file": f"withheld, because '{results}/./link' was not copied",
+        b"file": f"withheld, because '{results}/./taken' was not copied",
         b"link": "Is a directory",
         b"pipe": "is neither a file nor a directory",
         b"taken": "File exists",

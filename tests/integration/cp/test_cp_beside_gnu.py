@@ -143,15 +143,18 @@ def kept_by_gnu(top, seed, form, options):
 
     An equal content is not enough: through hard links, a file can get its own content back.
     """
+
+    def versions():
+        return {(path, text, path.stat().st_mtime_ns) for path, text in contents(top).items()}
+
     build(top, seed)
-    before = {path: path.stat().st_mtime_ns for path in contents(top)}
+    before = versions()
 
     excepted = set()
     with noting_overwritten_sources(top, form, excepted):
         subprocess.run(["cp", *options, *operands(top, form)], check=False, capture_output=True)
 
-    after = [(path, text) for path, text in contents(top).items() if path not in excepted]
-    kept = {path: text for path, text in after if path.stat().st_mtime_ns == before.get(path)}
+    kept = {path: text for path, text, _ in before & versions() if path not in excepted}
     shutil.rmtree(top)
     return kept
 

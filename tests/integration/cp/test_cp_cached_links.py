@@ -2,12 +2,14 @@
 
 import os
 import shutil
+import stat
 from pathlib import Path
 
 import pytest
 
 from swarmcache import Client
 from swarmcache.base.copies import user_directory_of
+from swarmcache.run.fetcher.view import _copy_entry, entries_of
 from tests.integration.cp.test_cp_checkpoints import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
 
@@ -41,7 +43,16 @@ def private_copy_of(copy):
     top = os.fsdecode(user_directory_of(bytes(copy)))
     private = Path(top, ".swarmcache-view-0", copy.relative_to(top))
     private.parent.mkdir(parents=True)
-    return shutil.copy2(copy, private)
+    if copy.is_file():
+        return shutil.copy2(copy, private)
+
+    for entry, status in entries_of(bytes(copy)):
+        path = bytes(private) + entry.removeprefix(bytes(copy))
+        if stat.S_ISDIR(status.st_mode):
+            os.mkdir(path)
+        else:
+            _copy_entry(entry, status, path, top=bytes(copy))
+    return private
 
 
 @pytest.mark.parametrize("place", [Path, private_copy_of])
@@ -63,15 +74,18 @@ def test_a_link_to_the_copy_of_another_file_is_followed(get, work, data):
     assert (errors(cp(work / "b", data)), (data / "b").read_text()) == ({}, "first")
 
 
-def test_of_a_linked_directory_only_the_edits_arrive(get, work, data):
-    (work / "data").symlink_to(copy := get(data))
+@pytest.mark.parametrize("name", ["data", "input"])
+def test_of_a_linked_directory_only_edits_and_missing_files_arrive(get, work, data, name):
+    data.with_name("input").symlink_to("data")
+    (work / name).symlink_to(copy := get(data))
     (data / "a").write_text("user")
     (data / "c").unlink()
     replace(copy / "b", b"job")
     (copy / "new").mkdir()
 
-    assert errors(cp(work / "data", data.parent)) == {}
-    assert visible(data) == {"a": b"user", "b": b"job", "empty": False, "new": False}
+    assert errors(cp(work / name, data.parent)) == {}
+    assert data.with_name("input").is_symlink()
+    assert visible(data) == {"a": b"user", "b": b"job", "c": b"first", "empty": False, "new": False}
 
 
 @pytest.mark.parametrize("name", [".", "input"])
@@ -82,12 +96,13 @@ def test_a_link_to_the_original_stays(get, work, data, name):
     assert (errors(cp(f"{work}/{name}", data.parent)), os.readlink(link)) == ({}, "data")
 
 
-def test_a_link_of_the_cache_arrives_as_one_to_the_original(get, work, data, tmp_path):
+@pytest.mark.parametrize("place", [Path, private_copy_of])
+def test_a_link_of_the_cache_arrives_as_one_to_the_original(get, work, data, tmp_path, place):
     (mesh := tmp_path / "mesh").write_bytes(b"m" * (2 << 20))
     (data / "mesh").symlink_to(mesh)
     (data / "inner").symlink_to(data / "a")
     (data / "empty/up").symlink_to("../a")
-    copy = get(data)
+    copy = place(get(data))
     (copy / "of_job").symlink_to("../other")
 
     assert errors(cp(f"{copy}/.", work) + cp(f"{copy}/empty/.", work)) == {}

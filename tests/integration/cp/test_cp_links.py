@@ -339,3 +339,10 @@ def test_a_named_link_that_dangles_withholds_nothing(tmp_path, text):
 
     assert set(errors(cp(*tmp_path.glob("work/*"), tmp_path / "project"))) == {"input"}
     assert (file.read_text(), (tmp_path / "project/result").read_text()) == (INPUT, "result")
+
+
+def test_a_link_that_cannot_replace_a_directory_withholds_nothing(tmp_path):
+    file = build(tmp_path, {"work/input": "result", "work/last": "result"}, is_directory=True)
+
+    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {"input": "Is a directory"}
+    assert (file.read_text(), (tmp_path / "project/last").read_text()) == (INPUT, "result")

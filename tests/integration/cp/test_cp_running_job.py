@@ -497,3 +497,22 @@ def test_a_save_in_what_is_taken_for_a_run_is_awaited(
     else:
         assert (incomplete(outcomes), os.listdir(target / name)) == ([name], [finished])
         assert set(errors(outcomes)) == (set() if is_late else {growing})
+
+
+def test_a_named_link_delivers_the_successor_of_a_rotated_checkpoint(out, tmp_path):
+    def save(top, name):
+        for old in top.glob("*.ckpt"):
+            old.unlink()
+        (top / name).write_bytes(DATA + name.encode())
+        (top / "last.ckpt").symlink_to(name)
+
+    (run := tmp_path / "run").mkdir()
+    save(run, "1.ckpt")
+    save(out, "2.ckpt")
+    (out / "0.dat").write_bytes(DATA)
+
+    rotate = once_at(b"0.dat", lambda: save(out, "30.ckpt"))
+    assert errors(cp(*sorted(out.iterdir()), run, on_progress=rotate)) == {}
+
+    assert (run / "last.ckpt").read_bytes() == DATA + b"30.ckpt"
+    assert (run / "1.ckpt").read_bytes() == DATA + b"1.ckpt"

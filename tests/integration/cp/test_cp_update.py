@@ -268,3 +268,12 @@ def test_between_a_file_and_a_link_the_newer_stays(out, synced, later_s, stays):
 
     assert (synced / "best").is_symlink() != stays
     assert (synced / "latest").is_symlink() == stays
+
+
+def test_a_link_that_moved_during_the_last_sync_arrives(out, synced):
+    save(out, 2)
+    put(out / "best", "step2", 2000, is_link=True)
+    os.utime(synced / "step1")  # that sync has added a file
+
+    assert notes(cp(f"{out}/.", synced, update=True)) == []
+    assert os.readlink(synced / "best") == "step2"

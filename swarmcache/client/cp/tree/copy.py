@@ -24,6 +24,7 @@ from swarmcache.client.cp.tree.changes import (
 )
 from swarmcache.client.cp.tree.ledger import Ledger
 from swarmcache.client.cp.tree.listing import Entry, find_targets, list_consistently
+from swarmcache.client.cp.tree.named import renew_links
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
 from swarmcache.client.cp.tree.stager import Stager
 from swarmcache.client.cp.tree.unfinished import mark_unfinished, unmark
@@ -84,6 +85,7 @@ class TreeCopy:
         yield from self._pass(tops)
         while self._passes.goes_on and self._await_saves():
             self._ledger = Ledger(ledger.pairs, ledger.destination)
+            tops = renew_links(run, tops, ledger.destination)
             yield from self._pass(tops)
         run.close()
 

@@ -20,7 +20,7 @@ from swarmcache.client.cp.target import real_place
 from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, is_cache
 from swarmcache.client.cp.updates import NEWER, status_of, stays_for_link
-from swarmcache.client.files.source import is_directory, real_path_of
+from swarmcache.client.files.source import is_directory, lexists, real_path_of
 
 INTO_ITSELF = "a directory cannot be copied into itself"
 
@@ -30,6 +30,17 @@ def named_entries(run: Run, pairs: list[tuple[bytes, bytes]], destination: bytes
     entries = for_each(_followed, list(dict.fromkeys(pairs)))
     others = {entry.paths.real_source: entry for entry in entries if not entry.is_named_link}
     return for_each(partial(_decide, run, others, destination), entries)
+
+
+def renew_links(run: Run, tops: list[Entry], destination: bytes) -> list[Entry]:
+    """The sources of a further pass. A link is followed if the source that it led to is gone."""
+
+    def renew(top: Entry) -> Entry:
+        if not top.link_end or os.path.lexists(top.link_end):
+            return top
+        return _decide(run, {}, destination, _followed((top.paths.source, top.paths.target)))
+
+    return for_each(renew, tops)
 
 
 def _followed(pair: tuple[bytes, bytes]) -> Entry:
@@ -66,17 +77,31 @@ def _decide_link(run: Run, others: dict[bytes, Entry], entry: Entry) -> Entry:
     if there is None:
         return entry
 
-    is_copy_of_target = run.modes.original_of(real_source) == real_target
-    unedited = _unedited(run.modes, entry) if is_copy_of_target else frozenset()
-    if real_source in unedited:
-        return entry._replace(skip_note=UNEDITED)
+    if run.modes.original_of(real_source) == real_target:
+        return _over_original(run.modes, entry)
     if not stat.S_ISLNK(there.st_mode):
-        return entry._replace(unedited=unedited)
+        return entry
 
     try:
         return _over_link(run, others, entry, there)
     except OSError:  # the job is just moving the link
         return _replacing_link(entry)
+
+
+def _over_original(modes: Modes, entry: Entry) -> Entry:
+    """Decide about a named link to the cached copy of its target. Only the edits are delivered.
+
+    They go to the original even if the target is a link to it. A copy in the place of that link
+    would be stale, and would lack the protection of the original's directories.
+    """
+    paths = entry.paths
+    unedited = _unedited(modes, entry)
+    if paths.real_source in unedited:
+        return entry._replace(skip_note=UNEDITED)
+
+    if os.path.islink(paths.target):
+        paths = paths._replace(target=paths.real_target)
+    return entry._replace(paths=paths, unedited=unedited)
 
 
 def _over_link(run: Run, others: dict[bytes, Entry], entry: Entry, there: os.stat_result) -> Entry:
@@ -92,8 +117,7 @@ def _over_link(run: Run, others: dict[bytes, Entry], entry: Entry, there: os.sta
     if leads_to(os.readlink(source), real_link, place, there, original_of=lambda _: b""):
         return entry._replace(skip_note=LINKED)
 
-    is_edited_copy = run.modes.original_of(end) == real_path_of(target)
-    if run.update and not is_edited_copy and stays_for_link(os.lstat(source), end, target, there):
+    if run.update and stays_for_link(source, os.lstat(source), end, target, there):
         return entry._replace(skip_note=NEWER)
     return entry
 
@@ -122,17 +146,19 @@ def _text_among(others: dict[bytes, Entry], modes: Modes, link: Paths) -> bytes:
 
 
 def _unedited(modes: Modes, copy: Entry) -> frozenset[bytes]:
-    """The real paths in a cached copy at and below which no job has made or changed anything."""
+    """The real paths in a cached copy at and below which no job has made or changed anything.
+
+    What the original lacks counts as an edit, since the copy may be all that is left of it.
+    """
     entries = list_entries([copy])
-    filled = {entry.parent for entry in entries}
 
     def is_edited(entry: Entry) -> bool:
         check_cancelled()
         if entry.error or entry.status is None:  # the copy reports it
             return True
-        if entry.is_directory:
-            return entry.paths not in filled and not is_directory(entry.paths.target)
-        return modes.is_of_job(entry.paths.real_source, entry.status)
+        if not lexists(entry.paths.target):
+            return True
+        return not entry.is_directory and modes.is_of_job(entry.paths.real_source, entry.status)
 
     unedited = {entry.paths.real_source for entry in entries}
     for entry, has_edit in zip(entries, for_each(is_edited, entries), strict=True):

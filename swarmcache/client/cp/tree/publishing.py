@@ -79,7 +79,7 @@ class _LastLook:
 
         text = os.readlink(staged)
         end = leaf.entry.link_end or os.path.join(os.path.dirname(leaf.source), text)
-        stays = stays_for_link(leaf.status, end, target, there)
+        stays = stays_for_link(leaf.source, leaf.status, end, target, there)
         if stays:
             notes = notes_on_skip(leaf.status, there)
             self._notes.append(CopyOutcome(leaf.source, leaf.target, notes=notes))

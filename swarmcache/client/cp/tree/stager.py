@@ -75,7 +75,7 @@ class Stager:
         self._targets = targets
         self._entered: dict[Paths, Directory] = {}
         self._cancelled: list[bytes] = []  # the real targets of leaves
-        self._linked: set[bytes] = set()  # likewise, of those that are links to their targets
+        self._linked: set[bytes] = set()  # likewise, of the links whose targets stay
 
     def stage(self, entries: list[Entry]) -> Iterator[CopyOutcome]:
         """Stage a listing: first what is owed, before it changes again, and then small files."""
@@ -359,8 +359,11 @@ class Stager:
                 position.wait_for(Step.ENDED)
                 yield self._leave_linked(leaf, LINKED if is_linked else DANGLING)
                 return
-            if stat.S_ISDIR(there.st_mode):
-                raise OSError(errno.EISDIR, os.strerror(errno.EISDIR))
+            if stat.S_ISDIR(there.st_mode):  # as from a copy that followed it; no data is missing
+                position.wait_for(Step.ENDED)
+                self._linked.add(real_target)
+                yield self._ledger.skip(leaf.source, target, os.strerror(errno.EISDIR))
+                return
 
         unit = leaf.unit
         unit.staged = self._staging.path_for(target)
