@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from swarmcache.base.paths import with_ancestors
 from swarmcache.core.run.retries import pauses_s
-from swarmcache.protocol.run import Link, Mount
+from swarmcache.protocol.run import Input, Kind, Link, Mount
 
 INSPECTION_PERIOD_S = 2.0
 
@@ -88,6 +88,14 @@ class Abandon(Struct):
 
 Event = Added | CacheLost | Dropped | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Abandon
+
+
+def returns_to_original(linked: Input, cause: Loss) -> bool:
+    """Whether the link of an input leads to its original after the loss of its copy.
+
+    A job that removes its cache is probably cleaning up, and may go on with ``rm -r "$DATA"``.
+    """
+    return not (cause is Loss.REMOVED and linked.kind is Kind.DATA)
 
 
 class Watch:

@@ -180,6 +180,7 @@ class Watcher:
 
     def _abandon(self, effect: watch.Abandon) -> None:
         """Give the job the originals in place of its copies in a lost cache."""
+        inputs = self._order.options.inputs
         result = "the job uses the originals from now on"
         if effect.links:
             result += ", also for writing"
@@ -188,9 +189,13 @@ class Watcher:
             if self._namespace is not None:
                 self._namespace.unmount([mount.point for mount in reversed(effect.mounts)])
             for link in effect.links:
-                self._point_at_original(link)
+                if watch.returns_to_original(inputs[link.index], effect.cause):
+                    self._point_at_original(link)
         except OSError as error:
             result = f"the job cannot be given the originals: {error.strerror}"
+        else:
+            if effect.cause is watch.Loss.REMOVED:  # the agent has reported it
+                return
 
         cache = os.fsdecode(os.path.dirname(effect.disk))
         loss = _LOSSES[effect.cause].format(cache)

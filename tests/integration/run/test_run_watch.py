@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import venv
 from contextlib import contextmanager
 
 import pytest
@@ -51,19 +52,24 @@ def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_rep
     assert f"{nfs}/edited, {nfs}/hidden changed on the file server while the job ran" in said
 
 
-def test_a_job_that_removes_its_cache_gets_the_originals_and_is_told_once(tmp_path):
+def test_a_job_that_removes_its_cache_gets_the_mounted_originals_and_is_told_once(tmp_path):
     put(tmp_path / "nfs", "image/.singularity.d/a", "data/b")
+    venv.create(tmp_path / "nfs/env", symlinks=True)
+    inputs = ["--mount=nfs/image", "--data=D=nfs/data", "--env=nfs/env"]
     listing = "echo $(ls nfs/image/.singularity.d; ls $D)"
 
-    with started(tmp_path, "--mount=nfs/image", "--data=D=nfs/data") as job:
+    with started(tmp_path, *inputs) as job:
         assert job.ask(f"rm -rf cache/*; {listing}") == "a b"
 
         job.ask("rm -rf cache")
 
-        wait_until(lambda: job.ask(f"exec 2>&-; {listing}") == "a b", 100, "the originals")
+        wait_until(lambda: job.ask(f"exec 2>&-; {listing}") == "a", 100, "the originals")
+        wait_until(lambda: job.ask("ls $VIRTUAL_ENV/pyvenv.cfg"), 100, "the environment")
+        job.ask("rm -rf $D/*")
         said = job.end()
 
     assert said.count("the job may have missed files") == 1
+    assert (tmp_path / "nfs/data/b").exists()
 
 
 def test_a_job_that_ends_with_the_removal_is_told_and_keeps_its_exit_code(tmp_path):
