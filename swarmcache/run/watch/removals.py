@@ -32,10 +32,11 @@ class HeldCaches:
 
         # The user's directory outlasts ``rm -r`` if it has a mount point. The daemon's has none.
         of_daemon = os.path.join(os.path.dirname(disk), os.fsencode(OWN_DIRECTORY))
+        lock_file = os.path.join(of_daemon, b"lock")  # ``find -type f -delete`` leaves directories
         self._fds[disk] = []
-        for directory in (disk, of_daemon):
+        for path in (disk, of_daemon, lock_file):
             with suppress(OSError):
-                self._fds[disk].append(os.open(directory, O_PATH))
+                self._fds[disk].append(os.open(path, O_PATH))
 
     def take_removed(self) -> list[bytes]:
         """The caches that have been removed since the last call."""

@@ -10,8 +10,8 @@
 NAME is unique to the swarm. STABLE has the lowest number that no other job of the user has on this
 node, so that consecutive jobs get the same paths. Programs key their own caches by those paths.
 
-If BASE belongs to a job or a user, STABLE.cache and NAME.cache begin with a dot. Jobs work in such
-a directory, and empty it with ``rm -r BASE/*``.
+If BASE belongs to a job or a user, STABLE.cache and NAME.cache may begin with a dot. Jobs work in
+such a directory, and empty it with ``rm -r BASE/*``.
 
 An agent holds an ``flock`` on each, which tells them from the ``leftovers`` of a killed one.
 """
@@ -130,7 +130,7 @@ def make_directories(
             return Directories(own, kept / "files", kept=True, in_memory=bases[0].in_memory)
 
     marker = plan.name + _CACHE_SUFFIX
-    made = _temporary(bases, lambda base: _cache_prefix(base) + marker, plan.name, stack)
+    made = _temporary(bases, lambda base: _cache_prefix(base, plan) + marker, plan.name, stack)
     if made is None:
         raise DirectoryUnusable(
             "found no local disk for the cache", remedy="name one with --cache-dir"
@@ -138,13 +138,18 @@ def make_directories(
     base, _ = made
 
     (own / CACHE_BASE_LINK).symlink_to(base.path.absolute())
-    cache = stable_directory(base.path, _CACHE_SUFFIX, plan.name, stack, _cache_prefix(base))
+    cache = stable_directory(base.path, _CACHE_SUFFIX, plan.name, stack, _cache_prefix(base, plan))
     return Directories(own, cache / "files", kept=False, in_memory=base.in_memory)
 
 
-def _cache_prefix(base: places.Place) -> str:
-    """What the name of a temporary cache begins with in this place. Raises OSError."""
-    return "" if places.is_for_all_users(base) else HIDDEN_PREFIX
+def _cache_prefix(base: places.Place, plan: Plan) -> str:
+    """What the name of a temporary cache begins with in this place. Raises OSError.
+
+    Mounts and links keep the name out of the job's paths. A job without them has only the real
+    paths that ``get`` prints, and many tools skip a path with a hidden part.
+    """
+    is_hidden = plan.options.hands_over and not places.is_for_all_users(base)
+    return HIDDEN_PREFIX if is_hidden else ""
 
 
 def _shared_name(plan: Plan) -> str:
@@ -178,7 +183,7 @@ def _shared(plan: Plan, own: Path, base: places.Place, stack: ExitStack) -> Dire
 
 def _is_private_to_job(base: places.Place, plan: Plan) -> bool:
     """Whether the other jobs on this node have another directory in place of ``base``."""
-    if not plan.options.cache_dir:
+    if not (plan.options.cache_dir or _from_settings(os.environ)):
         return base.per_job
 
     # A common directory may be named after an array, whose number is also that of one task.

@@ -36,3 +36,13 @@ def test_a_job_may_remove_a_copy(tmp_path):
         shutil.rmtree(copy)
 
         assert caches.take_removed() == []
+
+
+def test_the_removal_of_all_files_is_noticed(tmp_path):
+    copy = make_copy(tmp_path)
+    (lock_file := tmp_path / OWN_DIRECTORY / "lock").touch()
+    with closing(HeldCaches()) as caches:
+        caches.add(copy)
+        lock_file.unlink()
+
+        assert caches.take_removed() == [bytes(tmp_path / "ann")]

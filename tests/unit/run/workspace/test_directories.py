@@ -9,7 +9,7 @@ import pytest
 
 from swarmcache.base.locations import swarm_prefix
 from swarmcache.client.cp.tree.own_cache import is_cache
-from swarmcache.protocol.run import Options, Plan
+from swarmcache.protocol.run import Input, Kind, Options, Plan
 from swarmcache.run.workspace.directories import make_directories
 from swarmcache.run.workspace.places import Place, is_for_all_users
 
@@ -24,8 +24,8 @@ def scratch(tmp_path):
 
 @pytest.fixture
 def make(tmp_path, scratch):
-    def make(*, per_job, share=None, cache_dir=None):
-        options = Options([], cache_dir, False, None, share)
+    def make(*, per_job, share=None, cache_dir=None, name="DATA"):
+        options = Options([Input(Kind.DATA, b"/data", name)], cache_dir, False, None, share)
         plan = Plan(SWARM, "47", b"", options, True, [], None, 1, meeting_root=share and b"/")
         base = Place(scratch, per_job=per_job)
         return make_directories(plan, [Place(tmp_path)], [base], lambda _: False, stack)
@@ -74,3 +74,16 @@ def test_share_warns_of_a_named_directory_only_if_it_is_the_schedulers(
     make(per_job=True, share="s", cache_dir=bytes(scratch))
 
     assert ("makes its own copies" in capfd.readouterr().out) == bool(variable)
+
+
+def test_a_job_that_only_has_the_paths_of_get_sees_no_hidden_name(make, scratch):
+    cache = make(per_job=True, name="").cache
+
+    assert str(cache.parent) in glob.glob(f"{scratch}/*")
+
+
+def test_a_common_directory_from_the_settings_gets_no_warning(make, scratch, monkeypatch):
+    monkeypatch.setenv("SWARMCACHE_RUN__CACHE_DIR", str(scratch))
+    monkeypatch.setattr("swarmcache.run.workspace.directories.send_problem", pytest.fail)
+
+    assert make(per_job=True, share="sweep").cache.is_relative_to(scratch)
