@@ -230,6 +230,7 @@ class Fallback(Message):
     scan_s: float = 0.0
     need: Need | None = None
     original: bytes = b""
+    writable: list[bytes] = []  # with ``original``: the globs that the copy must keep
 
 
 FromClient = Open | Alive | Reply

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from copy import copy as shallow_copy
 from itertools import accumulate
 
 from swarmcache.base.lazy_imports import IMPORTING
@@ -118,7 +119,7 @@ def get_tree(request: Request) -> Answer:
             failure = SourceChanged("it keeps being replaced")
         elif isinstance(result, Fallback):
             if result.original and result.original != asked:
-                return _get_original(request, result.original)
+                return _get_original(request, options, result.original, result.writable)
             if result.per_file:  # it is in the cache itself
                 return Answer(asked, root.path, cached=True, hit=True)
             if result.left_out_bytes:
@@ -136,14 +137,28 @@ def get_tree(request: Request) -> Answer:
     return fall_back(real_path_of(asked), failure, failure.reason_code)
 
 
-def _get_original(request: Request, original: bytes) -> Answer:
-    """Answer for the path of an unfinished copy, by a request for its original."""
-    found = get_tree(request.replace(paths=[original]))
+def _get_original(
+    request: Request, options: DirectoryOptions, original: bytes, writable: list[bytes]
+) -> Answer:
+    """Answer for the path of an unfinished copy, by a request for its original.
+
+    ``writable``: the copy's globs, without which the request would reset the job's edits.
+    """
+    (asked,) = request.paths
+    options = shallow_copy(options)
+    options.writable = writable
+
+    found = get_tree(request.replace(paths=[original], options=options))
+    if not found.usable:
+        reason = f"this copy may be incomplete, and its original is unusable: {found.reason}"
+        return Answer(
+            asked, real_path_of(asked), reason=reason, reason_code=ReasonCode.COPY_UNUSABLE
+        )
+
     return Answer(
-        request.paths[0],
+        asked,
         os.fsencode(found),
         cached=found.cached,
-        usable=found.usable,
         reason=found.reason,
         reason_code=found.reason_code,
         size_bytes=found.size_bytes,

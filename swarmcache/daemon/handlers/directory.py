@@ -140,9 +140,8 @@ class DirectoryHandler:
             reason = "it is inside the cache directory but is not among your copies"
             return Fallback(reason, reason_code=ReasonCode.UNCACHEABLE)
 
-        if not opened.selection and (original := await self._original_if_unfinished(path, user)):
-            reason = "this copy is unfinished: get its original"
-            return Fallback(reason, reason_code=ReasonCode.COPY_UNUSABLE, original=original)
+        if not opened.selection and (redirect := await self._redirect_if_unfinished(path, user)):
+            return redirect
 
         found = directory_around(cache, path, user)
         if found is not None:
@@ -160,8 +159,8 @@ class DirectoryHandler:
         self._context.count_hits(connection, opened, 1, done.size_bytes)
         return done
 
-    async def _original_if_unfinished(self, path: bytes, user: User) -> bytes | None:
-        """The original of a directory in the cache, if only unfinished copies have it.
+    async def _redirect_if_unfinished(self, path: bytes, user: User) -> Fallback | None:
+        """The reply that names the original of a directory, if only unfinished copies have it.
 
         A directory that a job has made in a copy has no original.
         """
@@ -175,8 +174,15 @@ class DirectoryHandler:
             return None
 
         original = path.removeprefix(disk.replicas.tree.directory(user))
-        is_listed = await self._context.on_disk(innermost.owns, original)
-        return original if is_listed else None
+        writable = innermost.record.writable
+        if writable and original != innermost.record.root:
+            return None  # the globs hold for the root, so a request would reset the job's edits
+        if not await self._context.on_disk(innermost.owns, original):
+            return None
+
+        reason = "this copy is unfinished: get its original"
+        code = ReasonCode.COPY_UNUSABLE
+        return Fallback(reason, reason_code=code, original=original, writable=writable)
 
 
 def directory_around(

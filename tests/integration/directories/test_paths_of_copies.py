@@ -112,7 +112,7 @@ def test_the_daemon_leaves_earlier_clients_nothing_to_do(node, client, source):
         assert isinstance(reply, Fallback) and not reply.per_file
 
 
-def cancel_get(client, source, monkeypatch):
+def cancel_get(client, source, monkeypatch, **options):
     handle = Session._handle
 
     def fail_at_large_files(session, message, payload):
@@ -122,7 +122,7 @@ def cancel_get(client, source, monkeypatch):
 
     with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="cancelled"):
         patch.setattr(Session, "_handle", fail_at_large_files)
-        client.get(source)
+        client.get(source, **options)
 
 
 @pytest.mark.parametrize("name", ["", "below"])
@@ -144,3 +144,27 @@ def test_an_unfinished_copy_within_a_complete_one_is_its_own_copy(client, source
     copy = Path(client.get(source, strict=True))
 
     assert_is_its_own_copy(client, copy / "below")
+
+
+@pytest.mark.parametrize("name", ["", "below"])
+def test_an_unfinished_copy_keeps_its_writable_files(client, source, monkeypatch, name):
+    (source / "below/db").write_text("first")
+    copy = Path(client.get(source, strict=True, writable=["below/db"]))
+    (source / "large").write_bytes(os.urandom(2 << 20))
+    cancel_get(client, source, monkeypatch, writable=["below/db"])
+    (copy / "below/db").write_text("edited")
+
+    assert client.get(copy / name, strict=True) == str(copy / name)
+    assert (copy / "below/db").read_text() == "edited"
+
+
+def test_an_unfinished_copy_without_an_original_is_a_fallback(client, source, monkeypatch):
+    copy = client.get(source, strict=True)
+    (source / "below/large").write_bytes(os.urandom(2 << 20))
+    cancel_get(client, source, monkeypatch)
+    source.rename(source.with_name("moved"))
+
+    answer = client.get(copy)
+
+    assert (answer, answer.usable, answer.cached) == (copy, True, False)
+    assert "may be incomplete" in answer.reason
