@@ -55,8 +55,7 @@ def leads_to(
 
     # A copy is named after the real path of its original, to which the target may be a link.
     end = os.path.realpath(os.path.join(os.path.dirname(real_source), text))
-    original = original_of(end)
-    return bool(original) and original == os.path.realpath(real_target)
+    return original_of(end) == os.path.realpath(real_target)
 
 
 def lasting_text(link: Capture, real_source: bytes, real_top: bytes, modes: Modes) -> bytes:

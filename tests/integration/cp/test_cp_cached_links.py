@@ -109,3 +109,9 @@ def test_a_link_of_the_cache_arrives_as_one_to_the_original(get, work, data, tmp
 
     texts = [os.readlink(work / name) for name in ("mesh", "inner", "up", "of_job")]
     assert texts == [str(mesh), "a", "../a", "../other"]
+
+
+def test_a_link_into_the_copy_of_its_destination_replaces_nothing(get, work, data):
+    (work / "data").symlink_to(get(data) / "a")
+
+    assert (errors(cp(f"{work}/.", data.parent)), data.is_dir()) == ({}, True)

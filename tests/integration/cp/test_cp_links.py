@@ -346,3 +346,13 @@ def test_a_link_that_cannot_replace_a_directory_withholds_nothing(tmp_path):
 
     assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {"input": "Is a directory"}
     assert (file.read_text(), (tmp_path / "project/last").read_text()) == (INPUT, "result")
+
+
+@pytest.mark.parametrize("name", ["input", "new"])
+def test_a_named_link_is_followed_unless_its_destination_is_a_link(tmp_path, name):
+    build(tmp_path, {f"work/{name}": "result"})
+
+    assert errors(cp(*tmp_path.glob("work/*"), tmp_path / "project")) == {}
+
+    copy = tmp_path / "project" / name
+    assert (copy.is_symlink(), copy.read_text()) == (False, "result")

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import stat
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ from swarmcache import aio
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.tree import listing
+from swarmcache.client.cp.tree.unfinished import is_unfinished_copy
 from swarmcache.client.cp.updates import NEWER, is_up_to_date
 from swarmcache.commands import fast_parser
 from tests.integration.cp.test_cp_checkpoints import (
@@ -277,3 +279,48 @@ def test_a_link_that_moved_during_the_last_sync_arrives(out, synced):
 
     assert notes(cp(f"{out}/.", synced, update=True)) == []
     assert os.readlink(synced / "best") == "step2"
+
+
+@pytest.mark.parametrize(
+    ("our_end_s", "their_end_s", "its_source_s", "make", "stays"),
+    [
+        (1000, 1500, None, Path.mkdir, True),
+        (1000, 1500, 500, Path.mkdir, False),
+        (1000, 1500, 500, Path.touch, True),
+        (1000, None, None, Path.touch, False),
+        (None, 1500, None, Path.touch, False),
+        (None, 2500, None, Path.touch, True),
+    ],
+)
+def test_the_age_of_what_two_links_lead_to(
+    out, synced, our_end_s, their_end_s, its_source_s, make, stays
+):
+    """An end without a time is missing."""
+    ends = {out / "ours": our_end_s, synced / "theirs": their_end_s, out / "theirs": its_source_s}
+    for link, mtime_s in ends.items():
+        if mtime_s:
+            make(end := out.with_name(str(mtime_s)))
+            os.utime(end, (0, mtime_s))
+            put(link, end, 5000 if link.parent == synced else 4000, is_link=True)
+    put(out / "best", "ours", 2000, is_link=True)
+    put(synced / "best", "theirs", 3000, is_link=True)
+
+    assert errors(cp(f"{out}/.", synced, update=True)) == {}
+    assert os.readlink(synced / "best") == ("theirs" if stays else "ours")
+
+
+def test_a_named_link_has_the_age_of_a_source_in_another_directory(out, synced, tmp_path):
+    put(link := tmp_path / "links/best", out / "latest", 2000, is_link=True)
+    put(synced / "other", "other", 1500)
+    put(synced / "best", "other", 3000, is_link=True)
+
+    assert notes(cp(link, out / "latest", synced, update=True)) == [NEWER]
+
+
+@pytest.mark.parametrize("make", [lambda _, new: new.mkdir(), cp])
+def test_an_incomplete_update_marks_a_destination_that_appears_meanwhile(out, tmp_path, make):
+    os.mkfifo(out / "pipe")
+    appear = once_at(b"latest", lambda: make(out, tmp_path / "new"))
+
+    assert set(errors(cp(out, tmp_path / "new", update=True, on_progress=appear))) == {"pipe"}
+    assert is_unfinished_copy(bytes(tmp_path / "new"), bytes(out))

@@ -150,12 +150,13 @@ def test_an_unfinished_copy_within_a_complete_one_is_its_own_copy(client, source
 def test_an_unfinished_copy_keeps_its_writable_files(client, source, monkeypatch, name):
     (source / "below/db").write_text("first")
     copy = Path(client.get(source, strict=True, writable=["below/db"]))
-    (source / "large").write_bytes(os.urandom(2 << 20))
+    (source / "added").write_bytes(os.urandom(2 << 20))
     cancel_get(client, source, monkeypatch, writable=["below/db"])
     (copy / "below/db").write_text("edited")
 
     assert client.get(copy / name, strict=True) == str(copy / name)
     assert (copy / "below/db").read_text() == "edited"
+    assert (copy / "added").exists() == (not name)
 
 
 def test_an_unfinished_copy_without_an_original_is_a_fallback(client, source, monkeypatch):

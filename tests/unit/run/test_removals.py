@@ -46,3 +46,12 @@ def test_the_removal_of_all_files_is_noticed(tmp_path):
         lock_file.unlink()
 
         assert caches.take_removed() == [bytes(tmp_path / "ann")]
+
+
+def test_two_caches_that_go_together_are_each_noticed_once(tmp_path):
+    with closing(HeldCaches()) as caches:
+        for name in "ab":
+            caches.add(make_copy(tmp_path / name))
+            shutil.rmtree(tmp_path / name)
+
+        assert (len(caches.take_removed()), caches.take_removed()) == (2, [])

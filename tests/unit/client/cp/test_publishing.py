@@ -110,3 +110,13 @@ def test_a_link_that_replaces_a_look_alike_file_leaves_its_target_alone(local, r
     Publication(print, print).publish(bytes(link), bytes(replaced), os.lstat(link))
 
     assert (local / "a/file").stat().st_mtime_ns == MTIME_NS
+
+
+def test_a_skipped_rename_counts_as_progress(tmp_path):
+    (staged := tmp_path / "staged").touch()
+    steps = []
+    renames = Publication(pytest.fail, lambda: steps.append(1), skips=lambda *_: True)
+
+    renames.publish(bytes(staged), bytes(tmp_path / "target"), staged.stat())
+
+    assert (steps, staged.exists()) == ([1], True)
