@@ -142,13 +142,12 @@ def _scales(axes: _Axes) -> Iterator[str]:
 
 
 def _lines(axes: _Axes, times: Times) -> Iterator[str]:
-    """Each line has its name and last time at its end. A label moves up if another is too near."""
+    """Each line has its name and last time at its end. The slowest tool is drawn last."""
     last_s = {tool: by_nodes[max(by_nodes)] for tool, by_nodes in times.items()}
-    label_y = math.inf
+    label_ys = _label_ys(axes, last_s)
     for tool in sorted(times, key=last_s.__getitem__):
         points = [(axes.x(nodes), axes.y(time_s)) for nodes, time_s in sorted(times[tool].items())]
-        last_x, last_y = points[-1]
-        label_y = min(last_y, label_y - LINE_HEIGHT)
+        last_x, label_y = points[-1][0], label_ys[tool]
         label = f"{_LABELS.get(tool, tool)}: {Spread.of([last_s[tool]]).text('s')}"
         path = " ".join(f"{x},{y}" for x, y in points)
 
@@ -157,3 +156,13 @@ def _lines(axes: _Axes, times: Times) -> Iterator[str]:
         yield from (f'  <circle cx="{x}" cy="{y}" r="3.5"/>' for x, y in points)
         yield f'  <text x="{last_x:g}" y="{label_y:g}" dx="12" dy="5">{label}</text>'
         yield "</g>"
+
+
+def _label_ys(axes: _Axes, last_s: Mapping[str, float]) -> dict[str, float]:
+    """The height of each tool's label. It moves down if that of a slower tool is too near."""
+    label_ys = {}
+    y = -math.inf
+    for tool in sorted(last_s, key=last_s.__getitem__, reverse=True):
+        y = max(axes.y(last_s[tool]), y + LINE_HEIGHT)
+        label_ys[tool] = y
+    return label_ys

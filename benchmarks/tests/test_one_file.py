@@ -93,6 +93,7 @@ def test_the_plot_joins_results_and_keeps_its_labels_apart(tmp_path):
     names = ["socket pipeline: 3.00 s", "swarmcache get: 3.10 s", "no cache: 45.0 s"]
     assert [label.text for label in labels] == names
     assert float(labels[0].get("y")) - float(labels[1].get("y")) == pytest.approx(plot.LINE_HEIGHT)
+    assert labels[1].get("y") == lines[1].findall("{*}circle")[-1].get("cy")
 
     x1, y1, x16, y16 = map(float, re.split("[ ,]", lines[2].find("{*}polyline").get("points")))
     assert (x16 - plot.LEFT) / (x1 - plot.LEFT) == pytest.approx(16, rel=0.01)
