@@ -33,13 +33,15 @@ class Fetcher:
     response = b""
 
     def fetch(self, _peer, _pipeline, _request, sections, *_, **options):
-        ((_, digest, write),) = sections
         outcome = Future()
         buffer = memoryview(bytearray(self.response))
+        rest = buffer
         try:
-            if options["digest_of"](buffer) != digest:
-                raise ChunkCorrupt("another digest")
-            write(buffer)
+            for length_bytes, digests, write in sections:
+                data, rest = rest[:length_bytes], rest[length_bytes:]
+                if options["digest_of"](data) != digests:
+                    raise ChunkCorrupt("another digest")
+                write(data)
             outcome.set_result(Timing(0.0, 0.0))
         except SwarmcacheError as error:
             outcome.set_exception(error)
@@ -114,12 +116,12 @@ class DriverBench:
         driver.reserve(events.ReserveSpace(version, chunk_size_bytes))
         await self.take(events.ChunksRecovered)
 
-    async def fetch(self, driver, version, first, data, digests):
+    async def fetch(self, driver, version, first, data, digests, **options):
         """Have the peer send ``data`` for the chunks with these digests; return the final event."""
         self._fetcher.response = data
         span = (version.version_id, first, len(data), b"".join(digests))
 
-        driver.fetch(events.FetchChunk(*span, PEER, 0, DEADLINE_S, DEADLINE_S, 0))
+        driver.fetch(events.FetchChunk(*span, PEER, 0, DEADLINE_S, DEADLINE_S, 0, **options))
         return await self.take(events.ChunkArrived | events.ChunkCorrupt | events.PeerUnreachable)
 
     async def read(self, driver, version, first, count):

@@ -239,6 +239,36 @@ async def test_a_duplicate_may_go_on_after_the_file_is_published(holder, keyring
             await late
 
 
+def test_the_file_may_be_published_during_the_last_write_of_a_duplicate(partial, monkeypatch):
+    span = (FILE.version_id, 0, len(DATA), DIGESTS, NodeAddress("a:1", 2))
+    request = FetchChunk(*span, 0, PATIENCE_S, PATIENCE_S, 0, CHUNKS * CHUNK_BYTES)
+    winner, duplicate = SpanWriter(partial, request), SpanWriter(partial, request)
+    (section,) = winner.sections
+    contents = []
+
+    def let_the_winner_finish(*_):
+        monkeypatch.undo()
+        winner.write(section, memoryview(DATA))
+        contents.append(published(partial))
+
+    monkeypatch.setattr(partial, "write_piece", let_the_winner_finish)
+    duplicate.write(section, memoryview(DATA))
+
+    assert contents == [DATA]
+
+
+async def test_the_timing_of_a_span_lies_within_its_duration(holder, keyring, partial):
+    write_s = 0.01
+    async with holder() as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            began_s = time.monotonic()
+            timing = await fetch(fetcher, peer, partial, before=lambda _: time.sleep(write_s))
+            elapsed_s = time.monotonic() - began_s
+
+    assert write_s <= timing.turnaround_s < elapsed_s
+    assert 0 < timing.receive_s < elapsed_s
+
+
 async def test_a_holder_reads_ahead_in_steps_and_reports_a_wait_between_them(
     holder, keyring, partial, monkeypatch
 ):

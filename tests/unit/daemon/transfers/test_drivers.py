@@ -104,6 +104,15 @@ async def test_fetched_spans_may_overlap_and_arrive_in_any_order(download):
     assert download.cached() == DATA
 
 
+async def test_all_sections_of_a_long_span_are_stored(bench):
+    download = await OfFile(bench).begin()
+    span = (download.version, 0, DATA, download.digests)
+
+    await bench.fetch(download.driver, *span, section_max_bytes=download.layout.chunk_size_bytes)
+
+    assert download.cached() == DATA
+
+
 async def test_a_duplicate_after_the_last_chunk_is_no_error(download):
     await download.fetch(0, 4)
     assert download.cached() == DATA
