@@ -103,6 +103,21 @@ def test_the_files_of_a_node_that_died_are_not_waited_for():
     site.run_until(site.nodes[1].disk.published, within_s=1.0)
 
 
+def test_a_group_announces_no_file_that_was_lost_with_a_disk():
+    site = Shards(1)
+    node, tracker = site.nodes[0], site.cluster.tracker.machine
+    site.get_all(node)
+    site.run_until(lambda: len(node.disk.published()) >= 2)
+    lost, kept, *_ = node.disk.published()
+
+    site.cluster.disks.lose_disk(node, [lost])
+    site.cluster.change_source(site.cluster.versions[lost].path)  # so it is not fetched again
+    site.finish()
+
+    assert not tracker._replicas.holders(lost)
+    assert list(tracker._replicas.holders(kept)) == [node.name]
+
+
 def test_a_slow_group_is_waited_for_only_so_long():
     site = Shards(2, rate=0.5e6)
     site.get_all(site.nodes[0])

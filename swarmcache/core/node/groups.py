@@ -117,7 +117,13 @@ class Groups:
         return broken
 
     def take_all(self) -> list[VersionId]:
-        """Stop serving every group, and return them."""
+        """Any replica may be gone. Stops serving every group, and returns them.
+
+        The open groups forget their complete files: a full announcement lists those that are left.
+        """
+        for found in self._open.values():
+            found.arrived.clear()
+
         served = self.served()
         self._served.clear()
         return served
