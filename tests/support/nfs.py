@@ -35,6 +35,9 @@ from tests.support.nfs_guest import TIMEOUT_S, Guest, Job
 
 MARKS = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(900)]
 MOUNT_POINTS = {"3": "/nfs3", "4.2": "/nfs"}
+# The calls that a timer of the NFS 4 client makes, about once a minute: it renews its lease, and
+# returns the delegation of each idle file, also of those from earlier tests.
+PERIODIC_CALLS = ("SEQUENCE", "DELEGRETURN")
 
 
 class Host:
@@ -78,9 +81,10 @@ class Nfs:
         return int(self.guest.run("served"))
 
     def calls(self, node: str) -> dict[str, int]:
-        """The NFS calls that a node has made on this mount, by name."""
+        """The NFS calls that a node has made on this mount, by name, except the periodic ones."""
         lines = self.guest.run(f"rpcs {node} {self.mount_point}").splitlines()
-        return {name: int(count) for name, count in map(str.split, lines)}
+        counts = map(str.split, lines)
+        return {name: int(count) for name, count in counts if name not in PERIODIC_CALLS}
 
 
 def new_guest(*, systemd: bool) -> Guest:

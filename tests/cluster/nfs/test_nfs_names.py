@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.support.nfs import MARKS, MOUNT_POINTS
+from tests.support.nfs import MARKS, MOUNT_POINTS, PERIODIC_CALLS
 
 pytestmark = MARKS
 
@@ -148,7 +148,7 @@ def test_a_relative_path_names_the_same_file_after_its_directory_was_renamed(nfs
 EDIT_AND_LOOK = """
 import json, os, sys, time, swarmcache
 
-exported, plain = sys.argv[1:]
+exported, plain, *periodic = sys.argv[1:]
 client, fadvise, readv, missed = swarmcache.Client(), os.posix_fadvise, os.readv, {}
 names = ["few/a", "some/link", *(f"some/{n}" for n in range(12))]
 names += [f"many/{name}" for name in os.listdir(f"{exported}/tree/many")[::-37]]
@@ -156,7 +156,7 @@ names += [f"many/{name}" for name in os.listdir(f"{exported}/tree/many")[::-37]]
 def calls():
     text = open("/proc/self/mountstats").read().split(f" on /{os.getcwd().split('/')[1]} ")[1]
     lines = text.split("device ")[0].split("per-op statistics")[1].strip().splitlines()
-    return sum(int(line.split()[1]) for line in lines)
+    return sum(int(line.split()[1]) for line in lines if line.split()[0][:-1] not in periodic)
 
 def edit(name):
     with open(f"{exported}/tree/{name}", "r+") as file:
@@ -222,7 +222,8 @@ def test_a_scan_takes_attributes_from_listings_and_misses_no_edit(nfs):
     """)
     nfs.n1.run(f"cat >/var/tmp/edit.py <<'END'\n{EDIT_AND_LOOK}\nEND")
 
-    output = nfs.n1.run(f"python /var/tmp/edit.py {nfs.server.directory} /run/plain{nfs.version}")
+    arguments = [nfs.server.directory, f"/run/plain{nfs.version}", *PERIODIC_CALLS]
+    output = nfs.n1.run(f"python /var/tmp/edit.py {' '.join(arguments)}")
 
     calls_of_a_hit, missed = json.loads(output)
     assert missed == {case: [] for case in missed}
