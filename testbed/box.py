@@ -1175,11 +1175,16 @@ class _Connection:
                 if packet[4] == SSH_FXP_HANDLE:
                     self._note_handle(packet)
                 try:
-                    self._client.sendall(packet)
+                    self._send_answer(packet)
                 except (ConnectionResetError, BrokenPipeError):
                     return  # the node disconnected; `serve` notices too
-                if packet[4] in (SSH_FXP_DATA, SSH_FXP_STATUS):
-                    self._note_answer(packet, time.monotonic())
+
+    def _send_answer(self, packet: bytes) -> None:
+        """Send a reply, and log it before its last byte: the log then has all that a node has."""
+        self._client.sendall(packet[:-1], socket.MSG_MORE)
+        if packet[4] in (SSH_FXP_DATA, SSH_FXP_STATUS):
+            self._note_answer(packet, time.monotonic())
+        self._client.sendall(packet[-1:])
 
     def _note_request(self, packet: bytes, now_s: float) -> None:
         kind, request = packet[4], int.from_bytes(packet[5:9], "big")
