@@ -107,6 +107,7 @@ def test_every_query_returns_data_with_the_documented_scrape(alerts, tmp_path):
             b.run("get", huge)
             for path in evicting:
                 a.get(path)
+                a.wait_until_idle()
 
             def without_data():
                 return [each for each in queries if not query(each)]

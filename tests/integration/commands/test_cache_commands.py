@@ -232,6 +232,7 @@ def test_rm_removes_copies_and_keeps_sources(node: LocalNode, sources: Path) -> 
     write(sources, "a/1", "a/2")
     single, kept = write(sources, "single", "kept")
     copies = node.get(sources / "a", single, kept)
+    node.wait_until_idle()
 
     done = node.run("rm", sources / "a", copies[1])
 

@@ -110,6 +110,7 @@ def test_evictions_reach_the_status_and_the_metrics_of_node_and_tracker(local, t
 
     for source in (*sources, sources[0]):
         node.get(source)
+        node.wait_until_idle()
 
     own = node.status()["node"]["evictions"]
     assert (own["count"], own["refetched_bytes"]) == (2, 2_000_000)
