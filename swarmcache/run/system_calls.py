@@ -55,9 +55,12 @@ def join(holder: int, namespace: str) -> None:
         _check(libc.setns(mounts.fileno(), _CLONE_NEWNS))
 
 
-def bind(source: bytes, target: bytes) -> None:
-    """Bind-mount ``source`` on ``target``. The mount is read-only if that of ``source`` is."""
-    _mount(source, target, _MS_BIND)
+def bind(source: bytes, target: bytes, *, recursive: bool = False) -> None:
+    """Bind-mount ``source`` on ``target``. The mount is read-only if that of ``source`` is.
+
+    ``recursive``: take the mounts below ``source`` along.
+    """
+    _mount(source, target, _MS_BIND | (_MS_REC if recursive else 0))
 
 
 def make_read_only(point: bytes) -> None:

@@ -85,6 +85,14 @@ class Abandon(Struct):
     links: list[Link]
     cause: Loss
 
+    @property
+    def protects_originals(self) -> bool:
+        """Whether the job may still take the originals for copies, and delete them as such.
+
+        Emptied directories then stay read-only, and the path of an input ends in a link.
+        """
+        return self.cause is Loss.REMOVED
+
 
 Event = Added | CacheLost | Dropped | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Abandon

@@ -172,9 +172,7 @@ class Mounter:
 
         with _opened(mount.point) as original:
             if self._cover(original, mount, os.stat(original)):
-                for name in mount.originals:
-                    with suppress(FileNotFoundError):
-                        bind(original + b"/" + name, mount.point + b"/" + name)
+                _mount_originals_back(original, mount)
 
     def _cover(self, original: bytes, mount: Mount, status: os.stat_result) -> bool:
         """Mount a copy, unless that would hide what the job has written. Returns whether it has."""
@@ -194,6 +192,44 @@ class Mounter:
             replace(mount, mode=mode, size_bytes=status.st_size, mtime_ns=status.st_mtime_ns)
         )
         return True
+
+
+def unmount_emptied(mounts: Sequence[Mount]) -> None:
+    """Uncover the originals of removed copies, those of whole directories read-only.
+
+    A job that has seen such a directory empty could otherwise mirror that state onto the original.
+    Call it inside the namespace. Tries all mounts, and then raises the first OSError.
+    """
+    errors = []
+    for mount in mounts:
+        with suppress(OSError):  # it has vanished
+            unmount(mount.point)
+
+        try:
+            if mount.is_whole:
+                _protect_original(mount)
+        except FileNotFoundError:
+            continue
+        except OSError as error:
+            errors.append(error)
+
+    if errors:
+        raise errors[0]
+
+
+def _protect_original(mount: Mount) -> None:
+    """Make a directory read-only, except for the entries that were writable on top of its copy."""
+    with _opened(mount.point) as original:
+        bind(original, original, recursive=True)
+        make_read_only(mount.point)
+        _mount_originals_back(original, mount)
+
+
+def _mount_originals_back(original: bytes, mount: Mount) -> None:
+    """Mount the entries of a covered directory that stay originals."""
+    for name in mount.originals:
+        with suppress(FileNotFoundError):
+            bind(original + b"/" + name, mount.point + b"/" + name)
 
 
 @contextmanager

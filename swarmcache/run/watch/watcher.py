@@ -15,6 +15,7 @@ import random
 import select
 import time
 from contextlib import suppress
+from functools import partial
 from typing import NoReturn
 
 from swarmcache.base.linux import O_TMPFILE
@@ -23,7 +24,7 @@ from swarmcache.base.procfs import unescaped
 from swarmcache.core.run import name_watch, watch
 from swarmcache.protocol.run import Fetch, Link, Mount
 from swarmcache.run.mounts import namespace
-from swarmcache.run.mounts.mounter import Mounter
+from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal
 from swarmcache.run.watch.names import CoveredInodes, examine
@@ -186,11 +187,10 @@ class Watcher:
             result += ", also for writing"
 
         try:
-            if self._namespace is not None:
-                self._namespace.unmount([mount.point for mount in reversed(effect.mounts)])
+            self._unmount(effect)
             for link in effect.links:
                 if watch.returns_to_original(inputs[link.index], effect.cause):
-                    self._point_at_original(link)
+                    self._point_at_original(link, ends_in_link=effect.protects_originals)
         except OSError as error:
             result = f"the job cannot be given the originals: {error.strerror}"
         else:
@@ -201,9 +201,19 @@ class Watcher:
         loss = _LOSSES[effect.cause].format(cache)
         send_problem(f"{loss}; {result}", kind=effect.cause.name)
 
-    def _point_at_original(self, link: Link) -> None:
+    def _unmount(self, effect: watch.Abandon) -> None:
+        if self._namespace is None:
+            return
+
+        mounts = effect.mounts[::-1]
+        if effect.protects_originals:
+            self._namespace.call_inside(partial(unmount_emptied, mounts))
+        else:
+            self._namespace.unmount([mount.point for mount in mounts])
+
+    def _point_at_original(self, link: Link, *, ends_in_link: bool) -> None:
         inputs = self._order.options.inputs
         targets = {index: kept.copy for index, kept in self._watch.links.items()}
         targets[link.index] = inputs[link.index].path
         for directory in self._order.directories:
-            links.point_at_copy(directory, inputs, targets, link.index)
+            links.point_at_copy(directory, inputs, targets, link.index, ends_in_link=ends_in_link)

@@ -52,14 +52,20 @@ def point_at_cache(directory: bytes, cache: bytes) -> None:
 
 
 def point_at_copy(
-    directory: bytes, inputs: Sequence[Input], copies: Mapping[int, bytes], index: int
+    directory: bytes,
+    inputs: Sequence[Input],
+    copies: Mapping[int, bytes],
+    index: int,
+    *,
+    ends_in_link: bool = False,
 ) -> None:
     """Turn the link of the input with this index to its copy.
 
-    ``copies``: all that this node has so far, by the index of their input. Raises OSError.
+    ``copies``: all that this node has so far, by the index of their input. ``ends_in_link``: make
+    the path's last part a link, so that ``rm -r`` of the path removes only that. Raises OSError.
     """
     if inputs[index].name:
-        _point(directory, inputs[index], copies[index])
+        _point(directory, inputs[index], copies[index], ends_in_link=ends_in_link)
     if inputs[index].pinned:
         _update_hub_cache(directory, inputs, copies)
 
@@ -73,11 +79,11 @@ def _update_hub_cache(
         update_cache(directory, inputs, copies)
 
 
-def _point(directory: bytes, each: Input, target: bytes) -> None:
+def _point(directory: bytes, each: Input, target: bytes, *, ends_in_link: bool = False) -> None:
     """Make the path of an input lead to ``target``, without looking at it. Raises OSError."""
     parent, last = os.path.split(target.rstrip(b"/"))
     private_directory = tempfile.mkdtemp(prefix=b".", dir=directory)
-    if last != _last_part(each):
+    if ends_in_link or last != _last_part(each):
         os.symlink(target, os.path.join(private_directory, _last_part(each)))
         parent = private_directory
     os.symlink(parent, private_directory + b".new")

@@ -10,7 +10,7 @@ import pytest
 from swarmcache.base.job_mounts import find_record
 from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import SWARMCACHE, pack, run
-from tests.integration.run.test_run_mount import put
+from tests.integration.run.test_run_mount import crowd, put
 from tests.integration.run.test_run_node_cache import Job
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
@@ -70,6 +70,37 @@ def test_a_job_that_removes_its_cache_gets_the_mounted_originals_and_is_told_onc
 
     assert said.count("the job may have missed files") == 1
     assert (tmp_path / "nfs/data/b").exists()
+
+
+def test_an_emptied_directory_is_read_only_but_for_its_exclusions(tmp_path):
+    crowd(tmp_path / "nfs/train")
+    put(tmp_path / "nfs", "train/results/old", "single")
+    attempts = ["rm train/0.jpg", "touch train/new", "touch train/results/new", "rm single"]
+    is_back = "test -e train/0.jpg -a ! -w train -a -w train/results -a -w single && echo yes"
+
+    with started(tmp_path, "--mount=nfs", "--exclude=results") as job:
+        job.ask("rm -rf cache/* 2>&-")
+
+        wait_until(lambda: job.ask(f"cd nfs; {is_back}"), 100, "the originals")
+        codes = [job.ask(f"cd nfs; {attempt} 2>&-; echo $?") for attempt in attempts]
+        job.end()
+
+    assert codes == ["1", "1", "0", "0"]
+    assert (tmp_path / "nfs/train/0.jpg").exists()
+    assert (tmp_path / "nfs/train/results/new").exists()
+
+
+def test_the_removal_of_an_environment_after_that_of_the_cache_spares_the_original(tmp_path):
+    venv.create(original := tmp_path / "env", symlinks=True)
+
+    with started(tmp_path, "--env=env") as job:
+        job.ask("rm -rf cache/*")
+
+        wait_until(lambda: job.ask("realpath -q $VIRTUAL_ENV") == str(original), 100, "the link")
+        job.ask("rm -rf $VIRTUAL_ENV")
+        job.end()
+
+    assert (original / "pyvenv.cfg").exists()
 
 
 def test_a_job_that_ends_with_the_removal_is_told_and_keeps_its_exit_code(tmp_path):
