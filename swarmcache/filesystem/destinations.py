@@ -105,9 +105,7 @@ def _is_link_to(source: str, destination: str) -> bool:
         return False
 
     real_link, real_target = real_place(link, follow=False), real_place(target, follow=False)
-    return leads_to(
-        os.readlink(link), real_link, real_target, os.lstat(target), Modes().original_of
-    )
+    return leads_to(os.readlink(link), real_link, real_target, os.lstat(target), Modes())
 
 
 def remove_if_empty(path: str) -> None:

@@ -12,7 +12,14 @@ from contextlib import closing
 
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.link_targets import LINKED, is_other_link
+from swarmcache.client.cp.link_targets import (
+    LINKED,
+    RELOCATED,
+    UNEDITED,
+    is_link_to_outdated_copy,
+    is_other_link,
+    is_relocated_copy,
+)
 from swarmcache.client.cp.pipeline import OrderedWrites, Position, Step
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
@@ -69,6 +76,10 @@ class ListCopy:
             copy.outcome.error = TAKEN
             return copy.outcome
 
+        if note := self._why_target_stays(source, real_source, real_target):
+            copy.outcome.note(note)
+            return copy.outcome
+
         if not (self._run.update and _skip_if_up_to_date(copy.outcome)):
             copy.copy()
         if copy.is_same_file and is_other_link(source, target):
@@ -80,6 +91,15 @@ class ListCopy:
         if not copy.outcome.error:
             self._copied[real_target] = real_source
         return copy.outcome
+
+    def _why_target_stays(self, source: bytes, real_source: bytes, real_target: bytes) -> str:
+        """The note for a source that would only spoil its own original; empty for any other."""
+        modes = self._run.modes
+        if is_relocated_copy(real_source, real_target, modes):
+            return RELOCATED
+        if is_link_to_outdated_copy(source, real_source, real_target, modes):
+            return UNEDITED
+        return ""
 
     def _abandoned(self, reason: str) -> list[CopyOutcome]:
         """The remaining outcomes if a copy is stuck now. Called in the caller's thread."""

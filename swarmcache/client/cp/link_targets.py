@@ -9,19 +9,24 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
+from swarmcache.base.copies import is_alike
+from swarmcache.base.job_mounts import LINKS_SUFFIX
 from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.base.paths import is_within
 from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.target import real_place
+from swarmcache.client.cp.updates import status_of
 
 LINKED = "left as it is, because its source is a link to it"
 UNEDITED = "left as it is, because its source is a link to an unedited cached copy of it"
+RELOCATED = "left as it is, because its source is the relocated copy of this environment"
 DANGLING = "left as it is, because its source is a link to a copy that run has removed"
 # The directories of ``run`` on a node, for its cache and for the links to its inputs.
 _DIRECTORY_OF_RUN = re.compile(rb"/swarmcache-\d+-")
+_LINKS_OF_RUN = re.compile(rb"/swarmcache-\d+-[^/]*%s/" % re.escape(LINKS_SUFFIX.encode()))
 
 
 def is_other_link(source: bytes, target: bytes) -> bool:
@@ -37,25 +42,114 @@ def leads_to(
     real_source: bytes,
     real_target: bytes,
     there: os.stat_result,
-    original_of: Callable[[bytes], bytes],
+    modes: Modes | None,
 ) -> bool:
     """Whether a link with this text, or its copy, leads to or through the entry at the target.
 
-    ``there``: the status of that entry. ``original_of`` returns the path that a cached copy stands
-    for. A link to the cached copy counts too, since the original would be lost with the cache.
+    ``there``: the status of that entry. With ``modes``, a link to its cached copy counts too, since
+    the original would be lost with the cache.
     """
     starts = [real_source] if text.startswith(b"/") else [real_source, real_target]
 
     for start in starts:
         for path, status in _entries_on_the_way(os.path.dirname(start), text):
-            if real_target in (path, original_of(path)):
+            if real_target in (path, modes and modes.original_of(path)):
                 return True
             if status is not None and os.path.samestat(status, there):  # as through a bind mount
                 return True
 
-    # A copy is named after the real path of its original, to which the target may be a link.
+    if modes is None:
+        return False
+
+    # The target may be a link to the original, or the copy may be named after such a link.
     end = os.path.realpath(os.path.join(os.path.dirname(real_source), text))
-    return original_of(end) == os.path.realpath(real_target)
+    return modes.real_original_of(end) == os.path.realpath(real_target)
+
+
+def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes:
+    """The cached file for which a cache has this link, where the original is a regular file.
+
+    A cache stores a second hard link that way, and a file on another of its disks. Returns the
+    file's real path, which is empty for any other link.
+    """
+    original = modes.original_of(real_link)
+    if not original:
+        return b""
+
+    end = os.path.realpath(real_link)
+    if not (modes.original_of(end) and os.path.isfile(end)):
+        return b""
+    if modes.is_of_job(real_link, status):
+        return b""
+
+    original_status = status_of(original, follow=False)
+    return end if original_status and stat.S_ISREG(original_status.st_mode) else b""
+
+
+def is_relocated_copy(real_source: bytes, real_target: bytes, modes: Modes) -> bool:
+    """Whether a source is what runs in place of its target, in the copy of an environment.
+
+    It has the cache's paths in its files and links, so it would break the original.
+    """
+    if not modes.is_in_layer(real_source):
+        return False
+    return modes.real_original_of(real_source) == real_target and os.path.exists(real_target)
+
+
+def leads_to_copy_of(source: bytes, real_target: bytes, modes: Modes) -> bool:
+    """Whether a chain of links ends in the cached copy of a target, under any name of that copy.
+
+    A copy can be named after a link to its original, or after another hard link.
+    """
+    path = real_place(source, follow=False)
+    has_passed_target = False
+
+    for _ in range(MAXSYMLINKS):
+        try:
+            status = os.lstat(path)
+            text = os.readlink(path) if stat.S_ISLNK(status.st_mode) else b""
+        except OSError:
+            return False
+
+        is_for_target = modes.real_original_of(path) == real_target
+        if not text:
+            return is_for_target or (has_passed_target and bool(modes.original_of(path)))
+
+        if is_for_target and not modes.is_of_job(path, status):
+            has_passed_target = True
+        path = real_place(os.path.join(os.path.dirname(path), text), follow=False)
+    return False
+
+
+def is_link_to_outdated_copy(
+    source: bytes, real_source: bytes, real_target: bytes, modes: Modes
+) -> bool:
+    """Whether a source is a job's link to an unedited copy of a target that has changed since.
+
+    A path from swarmcache does not count, even if it is a link: a job names it to restore the
+    original. Nor does a copy with the target's size and mtime, which may hide an edit.
+    """
+    if not (modes.original_of(real_source) and _is_link_of_job(source, modes)):
+        return False
+    if not leads_to_copy_of(source, real_target, modes):
+        return False
+
+    status = status_of(real_source, follow=False)
+    there = status_of(real_target, follow=False)
+    if not (status and there and stat.S_ISREG(status.st_mode)) or is_alike(status, there):
+        return False
+    return not modes.is_of_job(real_source, status)
+
+
+def _is_link_of_job(path: bytes, modes: Modes) -> bool:
+    status = status_of(path, follow=False)
+    if status is None or not stat.S_ISLNK(status.st_mode):
+        return False
+
+    place = real_place(path, follow=False)
+    if modes.original_of(place):
+        return modes.is_of_job(place, status)
+    return not _LINKS_OF_RUN.search(place)
 
 
 def lasting_text(link: Capture, real_source: bytes, real_top: bytes, modes: Modes) -> bytes:

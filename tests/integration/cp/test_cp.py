@@ -27,6 +27,7 @@ from swarmcache.client.connection import slot as write_slot
 from swarmcache.client.cp import acl
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.cp.temp_files import new_name
+from swarmcache.client.cp.tree.stager import LINK_OVER_DIRECTORY
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.errors import UsageError
@@ -1245,7 +1246,7 @@ def test_failed_entries_are_reported_and_withhold_the_files_beside_them(tmp_path
     errors = {os.path.basename(each.destination): each.error for each in outcomes if each.error}
     assert errors == {
         b"file": f"withheld, because '{results}/./taken' was not copied",
-        b"link": "Is a directory",
+        b"link": LINK_OVER_DIRECTORY,
         b"pipe": "is neither a file nor a directory",
         b"taken": "File exists",
     }

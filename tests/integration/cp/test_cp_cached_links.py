@@ -1,27 +1,37 @@
-"""``cp -r`` of links to cached copies, and of the links in them."""
+"""``cp`` of links to cached copies, and of the links in them."""
 
 import os
 import shutil
 import stat
+import venv
 from pathlib import Path
 
 import pytest
 
 from swarmcache import Client
 from swarmcache.base.copies import user_directory_of
+from swarmcache.client.cp.copy import copy_files
+from swarmcache.client.cp.link_targets import UNEDITED
+from swarmcache.client.daemon_client import Client as DaemonClient
 from swarmcache.run.fetcher.view import _copy_entry, entries_of
 from tests.integration.cp.test_cp_checkpoints import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow
+LARGE = b"x" * (2 << 20)
 
 
 @pytest.fixture(scope="module")
-def get(tmp_path_factory):
+def client(tmp_path_factory):
     with LocalDaemons(tmp_path_factory.mktemp("links")) as local:
         local.start_tracker()
         with Client(local.start_daemon().socket) as client:
-            yield lambda path: Path(client.get(path, strict=True))
+            yield client
+
+
+@pytest.fixture
+def get(client):
+    return lambda path: Path(client.get(path, strict=True))
 
 
 @pytest.fixture
@@ -37,6 +47,19 @@ def data(tmp_path):
     for name in "abc":
         (top / name).write_text("first")
     return top
+
+
+@pytest.fixture
+def twins(data):
+    """Two names of a large file, of which a copy has the second as a symbolic link."""
+    (data / "large").write_bytes(LARGE)
+    os.link(data / "large", data / "second")
+    return data
+
+
+def plain_cp(*paths):
+    *sources, destination = map(os.fsencode, paths)
+    return list(copy_files(DaemonClient(b"/nonexistent/daemon.sock"), sources, destination))
 
 
 def private_copy_of(copy):
@@ -135,3 +158,145 @@ def test_a_link_into_the_copy_of_its_destination_replaces_nothing(get, work, dat
     (work / "data").symlink_to(get(data) / "a")
 
     assert (errors(cp(f"{work}/.", data.parent)), data.is_dir()) == ({}, True)
+
+
+@pytest.mark.parametrize("place", [Path, private_copy_of])
+def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twins, place):
+    (twins / "current").symlink_to("large")
+    copy = place(get(twins))
+    (copy / "a").unlink()
+    (copy / "a").symlink_to("large")
+    assert (copy / "second").is_symlink()
+
+    assert errors(cp(f"{copy}/.", work)) == {}
+
+    assert {path.name for path in work.iterdir() if path.is_symlink()} == {"a", "current"}
+    assert (work / "second").read_bytes() == LARGE
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("source", ["{copy}/.", "{work}/data/.", "{work}/second"])
+def test_a_file_that_is_stored_as_a_link_replaces_its_original_only_if_edited(
+    get, work, twins, source, is_edited
+):
+    copy = get(twins)
+    (work / "data").symlink_to(copy)
+    (work / "second").symlink_to(copy / "second")
+    replace(twins / "second", b"user")
+    if is_edited:
+        replace(copy / "large", b"job")
+
+    assert errors(cp(source.format(copy=copy, work=work), twins)) == {}
+
+    assert not (twins / "second").is_symlink()
+    assert (twins / "second").read_bytes() == (b"job" if is_edited else b"user")
+
+
+def test_a_linked_copy_with_a_file_that_is_stored_as_a_link_is_unedited(get, work, twins):
+    (work / "data").symlink_to(get(twins))
+
+    [*_, outcome] = cp(work / "data", twins.parent)
+
+    assert (outcome.destination, outcome.notes) == (bytes(twins), [UNEDITED])
+
+
+@pytest.mark.parametrize("copy", [cp, plain_cp])
+def test_a_jobs_link_in_place_of_a_copy_is_an_edit(get, work, data, copy):
+    (cached := get(data) / "b").unlink()
+    cached.symlink_to("a")
+    (work / "b").symlink_to(cached)
+    (data / "b").write_text("by the user")
+
+    assert (errors(copy(work / "b", data)), (data / "b").read_text()) == ({}, "first")
+
+
+@pytest.fixture
+def dataset(data, tmp_path):
+    """A directory outside ``data``, of which a copy of ``data`` has a copy named ``input``."""
+    (top := tmp_path / "dataset").mkdir()
+    (top / "file").write_text("first")
+    (data / "input").symlink_to("../../dataset")
+    return top
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_projects_link_gives_way_only_to_edits(get, work, data, dataset, is_edited):
+    (work / "input").symlink_to(get(data) / "input")
+    if is_edited:
+        (work / "input/result").write_text("done")
+
+    assert errors(cp(work / "input", data)) == {}
+
+    assert (data / "input").is_symlink() != is_edited
+    assert (data / "input/result").exists() == is_edited
+
+
+@pytest.mark.parametrize(("copy", "name"), [(cp, "."), (cp, "file"), (plain_cp, "file")])
+def test_an_original_behind_a_projects_link_stays(get, work, data, dataset, copy, name):
+    (work / "file").symlink_to(get(data) / "input/file")
+    (dataset / "file").write_text("by the user")
+
+    assert errors(copy(f"{work}/{name}", data / "input")) == {}
+
+    assert (dataset / "file").read_text() == "by the user"
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_without_r_only_an_edited_copy_replaces_a_changed_original(get, work, data, is_edited):
+    (work / "a").symlink_to(copy := get(data / "a"))
+    (data / "a").write_text("by the user")
+    if is_edited:
+        replace(copy, b"by the job")
+
+    assert errors(plain_cp(work / "a", data)) == {}
+    assert (data / "a").read_text() == ("by the job" if is_edited else "by the user")
+
+
+@pytest.mark.parametrize("way", ["copy", "link of the cache", "link of run"])
+def test_without_r_a_path_from_swarmcache_restores_the_original(get, data, tmp_path, way):
+    (data / "current").symlink_to("a")
+    source = get(data) / ("a" if way == "copy" else "current")
+    if way == "link of run":
+        (links := tmp_path / "swarmcache-1000-job.paths").mkdir()
+        (links / "a").symlink_to(source)
+        source = links / "a"
+    (data / "a").write_text("half an update")
+
+    assert (errors(plain_cp(source, data / "a")), (data / "a").read_text()) == ({}, "first")
+
+
+def test_without_r_a_link_delivers_an_edit_that_keeps_size_and_mtime(get, work, data):
+    (work / "a").symlink_to(copy := get(data / "a"))
+    status = copy.stat()
+    copy.chmod(0o644)
+    copy.write_text("FIRST")
+    os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+    assert (errors(plain_cp(work / "a", data)), (data / "a").read_text()) == ({}, "FIRST")
+
+
+@pytest.mark.parametrize("is_behind_link", [False, True])
+@pytest.mark.parametrize(
+    ("copy", "source", "destination"),
+    [
+        (cp, ".", "."),
+        (cp, "venv", "."),
+        (cp, "venv/.", "venv"),
+        (cp, "venv/bin", "venv"),
+        (plain_cp, "venv/bin/activate", "venv/bin"),
+    ],
+)
+def test_the_copy_of_an_environment_never_replaces_its_original(
+    client, work, tmp_path, is_behind_link, copy, source, destination
+):
+    (project := tmp_path / "project").mkdir()
+    venv.create(original := tmp_path / ("v1" if is_behind_link else "project/venv"), symlinks=True)
+    if is_behind_link:
+        (project / "venv").symlink_to(original)
+    (work / "venv").symlink_to(client.env(project / "venv", strict=True))
+    before = (original / "bin/activate").read_text()
+
+    assert errors(copy(f"{work}/{source}", project / destination)) == {}
+
+    assert (project / "venv").resolve() == original
+    assert (original / "bin/activate").read_text() == before

@@ -12,6 +12,7 @@ import swarmcache
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.link_targets import LINKED
+from swarmcache.client.cp.tree.stager import LINK_OVER_DIRECTORY
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.cf import actions
 from tests.integration.cp.test_cp_checkpoints import cp, errors, hidden
@@ -341,7 +342,10 @@ def test_a_named_link_that_dangles_withholds_nothing(tmp_path, text):
 def test_a_link_that_cannot_replace_a_directory_withholds_nothing(tmp_path):
     file = build(tmp_path, {"work/input": "result", "work/last": "result"}, is_directory=True)
 
-    assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {"input": "Is a directory"}
+    failed = errors(cp(f"{tmp_path}/work/.", tmp_path / "project"))
+
+    assert failed == {"input": LINK_OVER_DIRECTORY}
+    assert "rename the directory" in failed["input"]
     assert (file.read_text(), (tmp_path / "project/last").read_text()) == (INPUT, "result")
 
 

@@ -17,6 +17,7 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.checkpoint_names import names_one_checkpoint
+from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.source_changes import (
     GROWN,
@@ -37,11 +38,11 @@ OVERWRITTEN = "it was overwritten during the copy"
 
 
 def check_sources(
-    ledger: Ledger, tops: list[Entry], listed: Set[bytes]
+    ledger: Ledger, tops: list[Entry], listed: Set[bytes], modes: Modes
 ) -> Generator[CopyOutcome, None, Verdict]:
     """List the sources again, yield the failures that this shows, and return what to leave out."""
     wait_for_writers((file.outcome.source, file.source_status) for file in ledger.written())
-    present = {entry.paths: entry for entry in list_entries(tops) if not entry.is_gone}
+    present = {entry.paths: entry for entry in list_entries(tops, modes) if not entry.is_gone}
 
     files = {}
     overwritten = []
@@ -150,7 +151,7 @@ def _is_binary(entry: Entry) -> bool:
 
 
 def wait_for_saves(
-    saves: list[Entry], pauses_max: Callable[[Set[bytes]], int], end_s: float
+    saves: list[Entry], pauses_max: Callable[[Set[bytes]], int], end_s: float, modes: Modes
 ) -> set[bytes]:
     """Wait until only logs change in these entries. Returns the real targets of the busy ones.
 
@@ -158,7 +159,7 @@ def wait_for_saves(
     """
 
     def versions() -> dict[Paths, os.stat_result]:
-        return {entry.paths: entry.status for entry in list_entries(saves) if entry.status}
+        return {entry.paths: entry.status for entry in list_entries(saves, modes) if entry.status}
 
     busy = targets = {entry.paths.real_target for entry in saves}
     after = versions()

@@ -150,7 +150,7 @@ class TreeCopy:
     def _stage(self, tops: list[Entry]) -> Generator[CopyOutcome, None, None]:
         """List and stage the sources, and take out what must not be published yet."""
         ledger, passes = self._ledger, self._passes
-        entries = list_consistently(tops, self._targets)
+        entries = list_consistently(tops, self._targets, self._run.modes)
         listed = {
             entry.paths.real_target: entry
             for entry in entries
@@ -168,7 +168,7 @@ class TreeCopy:
         if any(entry.is_fresh and entry.suggests_checkpoint for entry in late):
             outwait_pause(self._run.end_s - now_s())  # a short pass could fit between two writes
 
-        verdict = yield from check_sources(ledger, tops, listed.keys())
+        verdict = yield from check_sources(ledger, tops, listed.keys(), self._run.modes)
         passes.judge(verdict)
         if not passes.goes_on:
             self._run.close()
@@ -200,7 +200,7 @@ class TreeCopy:
     def _await_saves(self) -> bool:
         """Give the saves in progress time to end, and return whether to make the next pass."""
         saves = [self._entries[path] for path in self._passes.saves]
-        busy = wait_for_saves(saves, self._passes.pauses_max, self._run.end_s)
+        busy = wait_for_saves(saves, self._passes.pauses_max, self._run.end_s, self._run.modes)
         return self._passes.end_wait(busy)
 
     def _left_out(self) -> Iterator[CopyOutcome]:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import errno
 import heapq
 import os
+import stat
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -14,6 +16,8 @@ from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
+from swarmcache.client.cp.link_targets import UNEDITED, stored_file
+from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache_dir
@@ -61,6 +65,7 @@ class Entry(NamedTuple):
     is_gone: bool = False
     is_fresh: bool = False
     capture: Capture | None = None
+    stored_file: bytes = b""  # for a link that a cache has in place of a file: where it leads
 
     # For a link that the user has named; see ``named.py``.
     is_named_link: bool = False
@@ -71,7 +76,7 @@ class Entry(NamedTuple):
 
     @property
     def follows_source(self) -> bool:
-        return self.parent is None and not self.link_text
+        return bool(self.stored_file) or (self.parent is None and not self.link_text)
 
     @property
     def follows_target(self) -> bool:
@@ -91,13 +96,15 @@ def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
     return {entry.paths.real_target: status for entry, status in found if status}
 
 
-def list_consistently(tops: list[Entry], targets: Mapping[bytes, os.stat_result]) -> list[Entry]:
+def list_consistently(
+    tops: list[Entry], targets: Mapping[bytes, os.stat_result], modes: Modes
+) -> list[Entry]:
     """A listing that has all that was written before any of its files, and captures small ones.
 
     A walk takes time, so it can see a marker and overlook its data. A second walk adds that data.
     A file that is up to date among the ``targets`` is not opened.
     """
-    first = {entry.paths: entry for entry in list_entries(tops)}
+    first = {entry.paths: entry for entry in list_entries(tops, modes)}
     statuses = {paths: entry.status for paths, entry in first.items() if entry.status}
 
     small = (
@@ -113,17 +120,18 @@ def list_consistently(tops: list[Entry], targets: Mapping[bytes, os.stat_result]
             first[paths] = first[paths]._replace(status=captured.status, capture=captured)
 
     last_change_ns = max((status.st_ctime_ns for status in statuses.values()), default=0)
-    for entry in list_entries(tops, known=first):
+    for entry in list_entries(tops, modes, known=first):
         is_earlier = entry.status is None or entry.status.st_ctime_ns <= last_change_ns
         if is_earlier or entry.is_directory:
             first[entry.paths] = entry
     return list(first.values())
 
 
-def list_entries(tops: list[Entry], known: Container[Paths] = ()) -> list[Entry]:
+def list_entries(tops: list[Entry], modes: Modes, known: Container[Paths] = ()) -> list[Entry]:
     """Some entries and all below them but the ``known``, with each directory before its content."""
     walked = chain.from_iterable(for_each(lambda top: _interpret_names(list(_walk(top))), tops))
-    entries = side_by_side(_examine, (entry for entry in walked if entry.paths not in known))
+    unknown = (entry for entry in walked if entry.paths not in known)
+    entries = side_by_side(partial(_examine, modes), unknown)
     return [entry for entry in entries if entry.parent is None or not entry.is_gone]
 
 
@@ -159,7 +167,7 @@ def _interpret_names(walked: list[Entry]) -> list[Entry]:
     return result
 
 
-def _examine(entry: Entry) -> Entry:
+def _examine(modes: Modes, entry: Entry) -> Entry:
     check_cancelled()
     if entry.skip_note:
         return entry
@@ -170,7 +178,22 @@ def _examine(entry: Entry) -> Entry:
         is_gone = isinstance(error, FileNotFoundError | ValueError)
         is_gone |= entry.is_named_link and getattr(error, "errno", 0) in _DANGLES
         return entry._replace(status=None, error=reason_of(error), is_gone=is_gone)
+
+    is_inner_link = stat.S_ISLNK(status.st_mode) and not entry.link_text
+    if is_inner_link and (file := stored_file(entry.paths.real_source, status, modes)):
+        return _examine_stored(modes, entry._replace(stored_file=file))
     return entry._replace(status=status, is_fresh=is_fresh(status))
+
+
+def _examine_stored(modes: Modes, entry: Entry) -> Entry:
+    """Examine a file that a cache stores as a link. Only an edit of it replaces its original."""
+    entry = _examine(modes, entry)
+    if entry.status is None or modes.is_of_job(entry.stored_file, entry.status):
+        return entry
+
+    if modes.real_original_of(entry.paths.real_source) == entry.paths.real_target:
+        return entry._replace(status=None, skip_note=UNEDITED)
+    return entry
 
 
 def _walk(top: Entry) -> Iterator[Entry]:

@@ -12,7 +12,15 @@ from functools import partial
 
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.client.calls.threads import check_cancelled
-from swarmcache.client.cp.link_targets import LINKED, UNEDITED, is_other_link, leads_to
+from swarmcache.client.cp.link_targets import (
+    LINKED,
+    RELOCATED,
+    UNEDITED,
+    is_other_link,
+    is_relocated_copy,
+    leads_to,
+    leads_to_copy_of,
+)
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.run import Run
@@ -57,6 +65,8 @@ def _decide(run: Run, others: dict[bytes, Entry], destination: bytes, entry: Ent
         return entry._replace(skip_note=LINKED)
     if entry.is_directory and is_cache(real_source):
         return entry._replace(skip_note=LEFT_OUT)
+    if is_relocated_copy(real_source, real_target, run.modes):
+        return entry._replace(skip_note=RELOCATED)
 
     if entry.is_named_link and os.path.exists(source) and is_other_link(source, target):
         entry = _decide_link(run, others, entry)
@@ -73,15 +83,19 @@ def _decide(run: Run, others: dict[bytes, Entry], destination: bytes, entry: Ent
 
 def _decide_link(run: Run, others: dict[bytes, Entry], entry: Entry) -> Entry:
     """Decide about a named link that does not dangle."""
-    _, target, real_source, real_target = entry.paths
+    source, target, real_source, real_target = entry.paths
     there = status_of(target, follow=False)
     if there is None:
         return entry
 
     if run.modes.original_of(real_source) == real_target:
         return _over_original(run.modes, entry)
+
+    is_copy_of_target = leads_to_copy_of(source, real_target, run.modes)
     if not stat.S_ISLNK(there.st_mode):
-        return entry
+        return _over_original(run.modes, entry) if is_copy_of_target else entry
+    if is_copy_of_target and real_source in _unedited(run.modes, entry):
+        return entry._replace(skip_note=UNEDITED)
 
     try:
         return _over_link(run, others, entry, there)
@@ -118,7 +132,7 @@ def _over_link(run: Run, others: dict[bytes, Entry], entry: Entry, there: os.sta
         paths = entry.paths._replace(real_source=real_link)
         return entry._replace(paths=paths, is_directory=False, link_text=text, link_end=end)
 
-    if leads_to(os.readlink(source), real_link, place, there, original_of=lambda _: b""):
+    if leads_to(os.readlink(source), real_link, place, there, modes=None):
         return entry._replace(skip_note=LINKED)
 
     if run.update and stays_for_link(source, os.lstat(source), end, target, there):
@@ -154,15 +168,19 @@ def _unedited(modes: Modes, copy: Entry) -> frozenset[bytes]:
 
     What the original lacks counts as an edit, since the copy may be all that is left of it.
     """
-    entries = list_entries([copy])
+    entries = list_entries([copy], modes)
 
     def is_edited(entry: Entry) -> bool:
         check_cancelled()
+        if entry.stored_file and entry.skip_note:  # it is unedited
+            return False
         if entry.error or entry.status is None:  # the copy reports it
             return True
         if not lexists(entry.paths.target):
             return True
-        return not entry.is_directory and modes.is_of_job(entry.paths.real_source, entry.status)
+        if entry.is_directory:
+            return False
+        return modes.is_of_job(entry.stored_file or entry.paths.real_source, entry.status)
 
     unedited = {entry.paths.real_source for entry in entries}
     for entry, has_edit in zip(entries, for_each(is_edited, entries), strict=True):

@@ -49,6 +49,11 @@ from swarmcache.core.finished_results import parents
 from swarmcache.core.late_entries import Change, File, is_within, may_copy
 from swarmcache.errors import CopyFailed
 
+# The directory may be the only lasting copy of a job's data, so this must not suggest a removal.
+LINK_OVER_DIRECTORY = (
+    "Is a directory, but the source is a link; to copy the link, first rename the directory"
+)
+
 
 class Stager:
     """Stages the entries of one pass, and enters them in its ledger.
@@ -350,9 +355,8 @@ class Stager:
             if stat.S_ISLNK(there.st_mode) and os.readlink(target) == text:
                 return
 
-            original_of = self._run.modes.original_of
             is_linked = any(
-                leads_to(each, real_source, real_target, there, original_of)
+                leads_to(each, real_source, real_target, there, self._run.modes)
                 for each in {own_text, text}
             )
             if is_linked or leads_into_ended_job(text, real_source):
@@ -362,7 +366,7 @@ class Stager:
             if stat.S_ISDIR(there.st_mode):  # as from a copy that followed it; no data is missing
                 position.wait_for(Step.ENDED)
                 self._linked.add(real_target)
-                yield self._ledger.skip(leaf.source, target, os.strerror(errno.EISDIR))
+                yield self._ledger.skip(leaf.source, target, LINK_OVER_DIRECTORY)
                 return
 
         unit = leaf.unit
