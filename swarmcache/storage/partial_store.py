@@ -321,6 +321,19 @@ class PartialStore:
             verified_s=now_s,
         )
 
+    def rescue(self, partial: Partial) -> bool:
+        """Leave a former replica to the job that has touched it; False if none has.
+
+        For ``Partial.recover``. Raises LocalError.
+        """
+        version = partial.version
+        users = self._store.touched.get(version.version_id, [])
+        for user in users:
+            self._registry.editor.rescue_unlinked(user, version.path, partial.file.fd)
+
+        self._store.touched.pop(version.version_id, None)
+        return bool(users)
+
     def hide(self, partial: Partial) -> list[User]:
         """Remove the users' links to a former replica. For ``Partial.recover``. Raises
         LocalError."""

@@ -16,10 +16,11 @@ import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
+from swarmcache.base import clock
 from swarmcache.base.copies import REPLACED_DIRECTORY
 from swarmcache.base.ids import VersionId
 from swarmcache.base.paths import parent_of, with_ancestors
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.fs.disk_calls import Stamp, disk_errors, unlink_if_there
@@ -122,14 +123,43 @@ class TreeEditor:
 
     def keep_for_job(self, files: UserFiles, path: bytes) -> None:
         """Rescue an entry, whatever the records say of it."""
-        first = rescued_path(path)
-        names = itertools.chain([first], (b"%s.~%d~" % (first, n) for n in itertools.count(1)))
-        name = next(name for name in names if files.status(name) is None)
+        name = _free_rescued_path(files, path)
         try:
             with files.new_hard_link(path) as scratch:
                 files.rename(scratch, name)
         except PermissionError:  # only root may link the file of another user
             files.move(path, name)
+
+    def may_hide_edit(self, files: UserFiles, path: bytes, status: os.stat_result) -> bool:
+        """Whether other content in a small file that looks like its copy is a job's edit.
+
+        A job that can write the file may have restored the mtime. From before the boot, it is a
+        file whose data a crash has lost.
+        """
+        if files.user.uid != os.geteuid() or status.st_ctime_ns < clock.booted_ns():
+            return False
+        return not self.replica_at(path, status)
+
+    def rescue_hidden_edit(self, files: UserFiles, entry: Entry, replica: Replica) -> None:
+        """Rescue the small file of an entry if only its content differs from this same version."""
+        status = files.status(replica.path)
+        if status is None or status.st_size > PACKED_FILE_MAX_BYTES:
+            return
+        if not (files.is_copy(status, entry) and self.may_hide_edit(files, replica.path, status)):
+            return
+
+        with open(self._replicas.objects.open(replica.version_id), "rb") as original:
+            if files.read(replica.path, status.st_size) != original.read():
+                self.keep_for_job(files, replica.path)
+
+    def rescue_unlinked(self, user: User, path: bytes, fd: int) -> None:
+        """Rescue an open file that was at a path."""
+        with (
+            disk_errors("keep an edited copy"),
+            self.files(user) as files,
+            files.new_link_to(fd) as scratch,
+        ):
+            files.rename(scratch, _free_rescued_path(files, path))
 
     # --- links to replicas; the caller has the lock of the replicas -------------------------------
 
@@ -373,6 +403,12 @@ class TreeEditor:
         self.erase(files, top, lambda path: not kept.isdisjoint(with_ancestors(path)))
         for directory in with_ancestors(top):
             files.rmdir(directory)
+
+
+def _free_rescued_path(files: UserFiles, path: bytes) -> bytes:
+    first = rescued_path(path)
+    names = itertools.chain([first], (b"%s.~%d~" % (first, n) for n in itertools.count(1)))
+    return next(name for name in names if files.status(name) is None)
 
 
 def rescued_path(path: bytes) -> bytes:

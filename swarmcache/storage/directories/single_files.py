@@ -161,6 +161,9 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
                     raise outdated(path)
         _clear(disk, user, path, owners[0] if owners else None)
 
+    if seen is not None:
+        _rescue_hidden_edit(disk, user, owners, seen[0], replica)
+
     if not all(seen and is_version(owner.entry_at(path), seen[0]) for owner in owners):
         disk.owners.mark(user, path)
         with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
@@ -173,6 +176,24 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
     holders = dict.fromkeys(hosts, disk) | _holders_of(disk, user, former)
     for cached, its_disk in holders.items():
         _hold_guest(its_disk, cached, replica, former & cached.kept)
+
+
+def _rescue_hidden_edit(
+    disk: Registry,
+    user: User,
+    owners: list[CachedDirectory],
+    version: FileVersion,
+    replica: Replica,
+) -> None:
+    """Rescue a small file that a job has edited without a change of its size or mtime.
+
+    Only a replica of the version that was copied can show that, since any other differs anyway.
+    """
+    entries = (owner.entry_at(version.path) for owner in owners)
+    entry = next((each for each in entries if is_version(each, version)), None)
+    if entry is not None:
+        with disk.visiting(user, f"keep the edits of {os.fsdecode(version.path)!r}") as files:
+            disk.editor.rescue_hidden_edit(files, entry, replica)
 
 
 def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> None:

@@ -84,6 +84,10 @@ def digest_range(fd: int, offset_bytes: int, length_bytes: int) -> Digest:
     return Digest(hasher.digest())
 
 
+class EditedByJob(LocalError):
+    """A former replica has a job's edit, and is now that job's file. Its partial file has ended."""
+
+
 class PartialOwner(Protocol):
     """The part of ``PartialStore`` that a partial file calls; a protocol to avoid an import
     cycle."""
@@ -92,6 +96,8 @@ class PartialOwner(Protocol):
     def gate(self) -> DiskGate: ...
 
     def install(self, partial: Partial, users: Sequence[User]) -> dict[int, str]: ...
+
+    def rescue(self, partial: Partial) -> bool: ...
 
     def hide(self, partial: Partial) -> list[User]: ...
 
@@ -170,8 +176,8 @@ class Partial:
         """Yield (chunk, digest) for each chunk of an earlier run that still matches its digest.
 
         Reads the chunks, so call it in a worker thread. If a former replica has a corrupt chunk,
-        its users' links are removed until it is published again. Raises LocalError if the disk
-        fails.
+        its users' links are removed until it is published again. Raises EditedByJob, and
+        LocalError if the disk fails.
         """
         listed, self._listed = self._listed, {}
         hidden = False
@@ -184,6 +190,8 @@ class Partial:
                 finally:
                     self._end_use()
                 self.checked_bytes += self.layout.length_bytes(chunk)
+                if digest is not None and digest not in digests:
+                    self._leave_if_edited()
                 if digest is None or digest not in digests:
                     self._may_be_intact = False
                     if not hidden:
@@ -306,6 +314,14 @@ class Partial:
             if self._open:
                 self._owner.leave(self)
                 self._end()
+
+    def _leave_if_edited(self) -> None:
+        """Raise EditedByJob if a wrong chunk is a job's edit, which a repair would overwrite."""
+        with self._lock:
+            self._require_open()
+            if self._may_be_intact and self._owner.rescue(self):
+                self.discard()
+                raise EditedByJob("the job has edited the copy")
 
     def _digest(self, chunk: int) -> Digest | None:
         """BLAKE3 of a chunk as it is on the disk; None on EIO, such as a bad sector."""

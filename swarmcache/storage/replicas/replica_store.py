@@ -76,6 +76,9 @@ class ReplicaStore:
         self.own_reads = OwnReads()
         # Guards objects, links and their rows. Usually held for well under 1 ms.
         self.lock = LastUsesLock()
+        # The quarantined copies whose ctime the cache's job has changed, with their users. Wrong
+        # content in such a copy is that job's edit.
+        self.touched: dict[VersionId, list[User]] = {}
         self._half_dropped: dict[VersionId, Replica] = {}
         self._damaged: dict[VersionId, Damaged | None] = {}
         self._damaged_lock = threading.Lock()
@@ -94,7 +97,8 @@ class ReplicaStore:
         # In a job's cache with writable copies, an edit by that job is not corruption.
         since_ns = self.objects.editable_since_ns
         changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
-        if stamp and changed and since_ns is not None and stamp.ctime_ns >= since_ns:
+        is_by_job = stamp is not None and since_ns is not None and stamp.ctime_ns >= since_ns
+        if changed and is_by_job:
             self._leave_to_job(version_id)
             return None
         # There, it is also normal that the job renames a copy or changes its mode.
@@ -105,6 +109,8 @@ class ReplicaStore:
             stamp,
             replica.stamp,
         )
+        if is_by_job:
+            self.touched[version_id] = self.index.links(version_id)
         self.quarantine(replica)
         return None
 
@@ -259,6 +265,7 @@ class ReplicaStore:
 
     def repaired(self, version_id: VersionId) -> None:
         """Forget the damage to a copy that has been published again."""
+        self.touched.pop(version_id, None)
         with self._damaged_lock:
             self._damaged.pop(version_id, None)
 

@@ -48,6 +48,35 @@ def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
     assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
 
 
+@pytest.mark.parametrize("content", ["xxx", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("given", ["d", "d/file"])
+@pytest.mark.parametrize("is_edited", [True, False])
+def test_get_of_a_touched_file_saves_it_only_if_its_content_differs(
+    tmp_path, content, given, is_edited
+):
+    write(tmp_path / "d", {"file": content})
+    first = "N" if is_edited else content[0]
+    task = f"""file={{D}}{"/file" * (given == "d")}; sleep 0.05
+        printf {first} 1<>$file; touch -r d/file $file
+        cmp d/file $(swarmcache get --strict d/file)"""
+
+    done = run(tmp_path, f"--data=D={given}", "sh", "-ec", task)
+
+    assert done.returncode == 0, done.stderr
+    edit = {f"replaced-copies{tmp_path}/d/file": first + content[1:]}
+    assert saved_below(tmp_path) == (edit if is_edited else {})
+
+
+def test_get_does_not_save_a_copy_whose_original_has_other_content_but_the_same_mtime(tmp_path):
+    write(tmp_path / "d", {"file": "old"})
+    task = """sleep 0.05; chmod 600 {D}/file; printf new >new; touch -r d/file new; mv new d/file
+        cmp d/file $(swarmcache get --strict d/file)"""
+
+    done = run(tmp_path, "--data=D=d", "sh", "-ec", task)
+
+    assert (done.returncode, saved_below(tmp_path)) == (0, {}), done.stderr
+
+
 @pytest.mark.parametrize(
     ("files", "uncompared"),
     [

@@ -15,7 +15,6 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
 
-from swarmcache.base import clock
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES
 from swarmcache.core.directories.plan import Clearing
@@ -276,15 +275,7 @@ class Writer:
             files.correct_mode(path, status, entry)
             return False
 
-        # Only its content differs. A job that can write it may have restored the mtime. From
-        # before the boot, it is a file whose data a crash has lost.
-        if (
-            is_alike
-            and status is not None
-            and status.st_ctime_ns >= clock.booted_ns()
-            and files.user.uid == os.geteuid()
-            and not self._disk.editor.is_link(files, path)
-        ):
+        if status is not None and is_alike and self._disk.editor.may_hide_edit(files, path, status):
             self._disk.editor.keep_for_job(files, path)
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
         return False
