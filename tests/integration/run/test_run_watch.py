@@ -72,11 +72,12 @@ def test_a_job_that_removes_its_cache_gets_the_mounted_originals_and_is_told_onc
     assert (tmp_path / "nfs/data/b").exists()
 
 
-def test_an_emptied_directory_is_read_only_but_for_its_exclusions(tmp_path):
+def test_an_emptied_directory_is_read_only_but_for_the_originals_that_were_in_it(tmp_path):
     crowd(tmp_path / "nfs/train")
-    put(tmp_path / "nfs", "train/results/old", "single")
-    attempts = ["rm train/0.jpg", "touch train/new", "touch train/results/new", "rm single"]
-    is_back = "test -e train/0.jpg -a ! -w train -a -w train/results -a -w single && echo yes"
+    put(tmp_path / "nfs", "results/old", "single")
+    (tmp_path / "nfs/train/index.lock").touch()
+    attempts = ["rm train/0.jpg", "touch train/new", "touch results/new", "rm single"]
+    is_back = "test -e train/0.jpg -a ! -w train -a -w train/index.lock -a -w single && echo yes"
 
     with started(tmp_path, "--mount=nfs", "--exclude=results") as job:
         job.ask("rm -rf cache/* 2>&-")
@@ -87,7 +88,7 @@ def test_an_emptied_directory_is_read_only_but_for_its_exclusions(tmp_path):
 
     assert codes == ["1", "1", "0", "0"]
     assert (tmp_path / "nfs/train/0.jpg").exists()
-    assert (tmp_path / "nfs/train/results/new").exists()
+    assert (tmp_path / "nfs/results/new").exists()
 
 
 def test_the_removal_of_an_environment_after_that_of_the_cache_spares_the_original(tmp_path):
