@@ -419,6 +419,8 @@ class Daemon:
                 self._files.fetch_batch(effect)
             case events.KeepWaiting():
                 self._io.keep_waiting(effect)
+            case events.CutPipeline():
+                self._io.cut(effect)
             case events.DetachReader():
                 self._groups.detach(effect)
             case events.KeepGroup(packs=True):

@@ -50,6 +50,7 @@ from swarmcache.core.node.events import (
     AnswerSlot,
     AnswerStatus,
     CheckCopy,
+    CutPipeline,
     DetachReader,
     DialPeer,
     DistrustPeer,
@@ -252,6 +253,8 @@ class Cluster(Runtime):
                 node.disk.groups.pop(effect.version_id, None)
             case FetchChunk():
                 self.transfers.fetch(node, effect)
+            case CutPipeline():
+                self.transfers.cut(node, effect)
             case FetchFiles():
                 self.transfers.fetch_files(node, effect)
             case AnswerFiles() if effect.request >= REQUESTS_FROM:

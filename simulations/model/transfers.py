@@ -21,10 +21,12 @@ from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
 from swarmcache.base.ids import Digest, VersionId
+from swarmcache.chunks import DIGEST_BYTES
 from swarmcache.core.node.events import (
     ChunkAbsent,
     ChunkArrived,
     ChunkCorrupt,
+    CutPipeline,
     FetchChunk,
     FetchFiles,
     FilesArrived,
@@ -36,6 +38,7 @@ from swarmcache.core.node.events import (
     PeerBusy,
     PeerUnreachable,
     ReplicaDropped,
+    SpanCut,
     SpanProgressed,
     UploadSlotFree,
     WriteFailed,
@@ -44,6 +47,7 @@ from swarmcache.core.node.torrenting.upload_slots import Upload, idle_after_s
 
 # Shorter transfers report no progress, which saves an event for each.
 REPORTED_MIN_BYTES = 4 << 20
+DELIVERY = ChunkArrived | SpanCut
 
 
 class Transfer(Flow):
@@ -122,12 +126,17 @@ class Transfer(Flow):
 
 
 class Fetch(Transfer):
-    """The transfer of a span. ``digests`` are those of the data being sent."""
+    """The transfer of a span. ``digests`` are those of the data being sent.
 
-    __slots__ = ("digests", "effect")
+    ``count``: the chunks that will arrive. ``is_cut``: its pipeline ends with it.
+    """
+
+    __slots__ = ("count", "digests", "effect", "is_cut")
 
     def __init__(self, transfers: Transfers, node: Node, effect: FetchChunk) -> None:
         self.effect = effect
+        self.count = effect.count
+        self.is_cut = False
         self.digests: dict[int, Digest] = {}
         upload = Upload(effect.version_id, effect.held_chunks)
         super().__init__(transfers, node, effect, upload, effect.length_bytes)
@@ -162,12 +171,28 @@ class Fetch(Transfer):
     def failed(self, reason: str) -> NodeEvent:
         return PeerUnreachable(*self._what, reason)
 
+    def dropped(self) -> NodeEvent:
+        """The final event if a cut ends its pipeline before its turn."""
+        return SpanCut(*self._what)
+
+    def end_after_section(self, chunk_size_bytes: int) -> None:
+        """Shorten the span to end with the section that is arriving. Its flow must be stopped."""
+        section_chunks = max(self.effect.section_max_bytes // chunk_size_bytes, 1)
+        sent_bytes = self.length_bytes - self.rest_bytes
+        sections = int(sent_bytes // (section_chunks * chunk_size_bytes)) + 1
+        if sections * section_chunks < self.count:
+            self.count = sections * section_chunks
+            self.length_bytes = self.count * chunk_size_bytes
+            self.rest_bytes = self.length_bytes - sent_bytes
+
     def arrived(self) -> list[NodeEvent]:
         version_id, chunk, _ = self._what
         source, node = self.source, self.node
+        if self.count < self.effect.count:
+            self.digests = {each: self.digests[each] for each in range(chunk, chunk + self.count)}
         if source.corrupts or (source.traps and source.trap("chunk corrupted")):
             self.digests[chunk] = corrupted(self.digests[chunk])
-        if b"".join(self.digests.values()) != self.effect.digest:
+        if b"".join(self.digests.values()) != self.effect.digest[: self.count * DIGEST_BYTES]:
             return [ChunkCorrupt(*self._what)]
         if node.traps and node.trap("write of a chunk failed"):
             reason = "no space left on device"
@@ -181,6 +206,8 @@ class Fetch(Transfer):
             for each, digest in self.digests.items():
                 self.transfers.repeats += each in replica.digests
                 replica.digests.setdefault(each, digest)
+        if self.count < self.effect.count:
+            return [SpanCut(*self._what, self.count, self.length_bytes)]
         return [ChunkArrived(*self._what, turnaround_s=self.transfers.round_trip_s)]
 
 
@@ -249,6 +276,8 @@ class Transfers:
         self._trace = runtime.trace
         self.round_trip_s = 2 * runtime.settings.latency_s
         self.repeats = 0
+        self.long_spans = 0
+        self.cuts = 0
         self.deadlines_missed = 0
         self.uploads_refused = 0
         self.fetches: dict[Node, dict[Transfer, None]] = defaultdict(dict)
@@ -265,7 +294,25 @@ class Transfers:
 
     def fetch(self, node: Node, effect: FetchChunk) -> None:
         """Carry out ``FetchChunk``."""
+        self.long_spans += effect.is_long
         self._begin(Fetch(self, node, effect))
+
+    def cut(self, node: Node, effect: CutPipeline) -> None:
+        """Carry out ``CutPipeline``."""
+        self.cuts += 1
+        key = (effect.version_id, effect.address.node, effect.pipeline)
+        replica = node.disk.replicas.get(effect.version_id)
+        if replica is None:  # the disk is lost
+            return
+
+        for fetch in self.pipelines[node].get(key, ()):  # the first may yet be refused
+            assert isinstance(fetch, Fetch), "a batch is in a pipeline"
+            is_flowing = fetch.due_s >= 0.0
+            self._network.stop(fetch)
+            fetch.is_cut = True
+            fetch.end_after_section(replica.layout.chunk_size_bytes)
+            if is_flowing:
+                self._network.start(fetch)
 
     def fetch_files(self, node: Node, effect: FetchFiles) -> None:
         """Carry out ``FetchFiles``."""
@@ -471,6 +518,9 @@ class Transfers:
         lost = []
         if isinstance(events[0], PeerUnreachable):  # the connection fails with all its requests
             lost = [(each, each.failed(events[0].reason)) for each in pipeline]
+            pipeline.clear()
+        elif isinstance(fetch, Fetch) and fetch.is_cut and isinstance(events[0], DELIVERY):
+            lost = [(each, each.dropped()) for each in pipeline if isinstance(each, Fetch)]
             pipeline.clear()
         if pipeline:
             self._take_turn(pipeline[0])

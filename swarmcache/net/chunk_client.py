@@ -7,7 +7,8 @@ a pipelined response waits in the socket. ``core/node/torrenting/streams.py`` de
 pipeline is.
 
 A span is received in *sections*: whole chunks that fit one buffer. Each section takes one call in a
-thread, so a span of any length needs no more memory than a span of one section.
+thread, so a span of any length needs no more memory than a span of one section. A pipeline that
+is *cut* closes its connection between two sections, since the protocol cannot take a request back.
 
 Invariant: ``ChunkFetcher`` passes data to ``write`` only if it has the expected digest.
 """
@@ -51,6 +52,7 @@ from swarmcache.runtime.executor import SHUTDOWN_S, BulkheadPool
 # Receiving is the serial step of a pipeline. It is one of three passes over the data, of which
 # hashing and writing are the slower ones, so further threads would only wait.
 THREADS_PER_PIPELINE_MAX = 4
+_CUT = "the pipeline was cut"
 
 _PipelineKey = tuple[tuple[str, int], VersionId, int]  # the peer, and the number of the pipeline
 
@@ -83,6 +85,14 @@ class FileCorrupt(ChunkCorrupt):
         self.version_id = version_id
 
 
+class FetchCut(Exception):
+    """A fetch has ended with its pipeline's cut. Its first ``sections`` are written."""
+
+    def __init__(self, sections: int) -> None:
+        super().__init__(f"the span was cut after {sections} sections")
+        self.sections = sections
+
+
 class Section(NamedTuple):
     """Consecutive chunks of a span that fit one buffer."""
 
@@ -97,8 +107,10 @@ class _Outcome:
     It waits for them after a failure too, because the caller may then close the file.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sections: int) -> None:
         self.future: Future[Timing] = Future()
+        self._sections = sections
+        self._written = 0
         self._lock = threading.Lock()
         self._calls = 1
         self._timing = Timing(0.0, 0.0)
@@ -109,10 +121,14 @@ class _Outcome:
         with self._lock:
             self._calls += 1
 
-    def end_call(self, result: Timing | BaseException) -> None:
-        """Record how a call has ended. The first error is that of the fetch."""
+    def end_call(self, result: Timing | BaseException | None) -> None:
+        """Record how a call has ended; None if a cut came first.
+
+        The first error is that of the fetch.
+        """
         with self._lock:
             if isinstance(result, Timing):
+                self._written += 1
                 receive_s = self._timing.receive_s + result.receive_s
                 self._timing = Timing(result.turnaround_s, receive_s)
             elif self._error is None:
@@ -121,12 +137,14 @@ class _Outcome:
             if self._calls:
                 return
 
-        if self._error is None:
-            self.future.set_result(self._timing)
-        elif isinstance(self._error, CancelledError):
+        if isinstance(self._error, CancelledError):
             self.future.cancel()
-        else:
+        elif self._error is not None:
             self.future.set_exception(self._error)
+        elif self._written < self._sections:
+            self.future.set_exception(FetchCut(self._written))
+        else:
+            self.future.set_result(self._timing)
 
 
 @dataclass(slots=True)
@@ -138,7 +156,8 @@ class _Fetch:
     digest_of: Callable[[memoryview], bytes]
     keeps: bool
     timeout: Timeout  # it runs only while a section is being received
-    outcome: _Outcome = field(default_factory=_Outcome)
+    on_cut: Callable[[int], None] | None
+    outcome: _Outcome
 
     def after_first_section(self) -> _Fetch | None:
         """What is left after the next section; None if that is the last."""
@@ -157,6 +176,8 @@ class _Pipeline:
     fetches: deque[_Fetch] = field(default_factory=deque)  # one for each call that has none yet
     receiving: threading.Lock = field(default_factory=threading.Lock)  # held while receiving
     timeout: Timeout | None = None  # that of the latest response to be awaited
+    is_cut: bool = False  # it ends after one more section
+    is_closed: bool = False  # that section has arrived
 
 
 class ChunkFetcher:
@@ -194,6 +215,7 @@ class ChunkFetcher:
         digest_of: Callable[[memoryview], bytes] | None = None,
         keeps: bool = False,
         on_progress: Callable[[], None] | None = None,
+        on_cut: Callable[[int], None] | None = None,
     ) -> Future[Timing]:
         """Fetch consecutive chunks from a peer. Never blocks; call it from one thread only.
 
@@ -203,23 +225,27 @@ class ChunkFetcher:
         with ``keeps``. The timeouts start when the previous response has arrived, and exclude waits
         for a thread, for a buffer and for ``download_rate_max_bytes_per_s``.
 
-        ``on_progress`` is called now and then while bytes arrive.
+        ``on_progress`` is called now and then while bytes arrive or sections are written.
+        ``on_cut`` gets the number of sections that a cut drops, while one of the others is still
+        to be written.
 
-        The future fails with PeerUnavailable
-        (unreachable, wrong secret, timeout, closed or wrong protocol), PeerBusy,
-        ChunkAbsent, ChunkCorrupt (wrong digest or length), NoThread, or the error of ``write``.
+        The future fails with PeerUnavailable (unreachable, wrong secret, timeout, closed or wrong
+        protocol), PeerBusy, ChunkAbsent, ChunkCorrupt (wrong digest or length), NoThread, the error
+        of ``write``, or else FetchCut.
         """
         key = (peer, request.version_id, pipeline_number)
         pipeline = self._pipelines.get(key)
-        if pipeline is None or pipeline.requests.error is not None:
+        if pipeline is None or pipeline.is_cut or pipeline.requests.error is not None:
             pipeline = self._pipelines[key] = _Pipeline(key, PendingRequests(peer, self._pool))
 
         timeout = Timeout(deadline_s, stall_s, on_progress)
-        fetch = _Fetch(request, sections, digest_of or _single_digest, keeps, timeout)
+        digest_of = digest_of or _single_digest
+        outcome = _Outcome(len(sections))
+        fetch = _Fetch(request, sections, digest_of, keeps, timeout, on_cut, outcome)
         pipeline.requests.send(request)
         pipeline.fetches.append(fetch)
         self._submit_call(pipeline)
-        return fetch.outcome.future
+        return outcome.future
 
     def _submit_call(self, pipeline: _Pipeline) -> None:
         """Let a thread fetch whichever section is next, so that threads may start in any order."""
@@ -237,6 +263,12 @@ class ChunkFetcher:
         for (*target, _), pipeline in list(self._pipelines.items()):
             if target == [peer, version_id] and pipeline.timeout is not None:
                 pipeline.timeout.extend(0.0)
+
+    def cut(self, peer: tuple[str, int], version_id: VersionId, pipeline_number: int) -> None:
+        """End a pipeline when one more section has arrived. Call it like ``fetch``."""
+        pipeline = self._pipelines.get((peer, version_id, pipeline_number))
+        if pipeline is not None:
+            pipeline.is_cut = True
 
     def fetch_files(
         self,
@@ -282,8 +314,8 @@ class ChunkFetcher:
         self._pool.close()
         self._threads.close(SHUTDOWN_S)
 
-    def _fetch_next(self, pipeline: _Pipeline, taken: list[_Fetch]) -> Timing:
-        """In a thread: receive, verify and write the pipeline's next section.
+    def _fetch_next(self, pipeline: _Pipeline, taken: list[_Fetch]) -> Timing | None:
+        """In a thread: receive, verify and write the pipeline's next section; None after a cut.
 
         Its fetch is added to ``taken``, from which ``_resolve`` learns whose call has ended.
         """
@@ -291,8 +323,15 @@ class ChunkFetcher:
             with pipeline.receiving:
                 fetch = pipeline.fetches.popleft()
                 taken.append(fetch)
+                if pipeline.is_closed:
+                    pipeline.requests.skip(_CUT)
+                    return None
+
                 rest = fetch.after_first_section()
                 data, timing = self._receive_section(pipeline, fetch, rest, lent)
+                if pipeline.is_cut:
+                    _close(pipeline, rest)
+                    rest = None
                 if rest is not None:
                     fetch.outcome.add_call()
                     pipeline.fetches.appendleft(rest)
@@ -303,7 +342,10 @@ class ChunkFetcher:
             if fetch.digest_of(data) != section.digests:
                 raise ChunkCorrupt(f"chunk {fetch.request.chunk} is corrupt")
             section.write(data)
-        return Timing(timing.turnaround_s + time.monotonic() - received_s, timing.receive_s)
+
+        written_s = time.monotonic()
+        fetch.timeout.report_progress(written_s)  # the other sections may wait long for the disk
+        return Timing(timing.turnaround_s + written_s - received_s, timing.receive_s)
 
     def _receive_section(
         self, pipeline: _Pipeline, fetch: _Fetch, rest: _Fetch | None, lent: ExitStack
@@ -338,7 +380,19 @@ class ChunkFetcher:
         return data, timing
 
 
-def _resolve(pipeline: _Pipeline, taken: list[_Fetch], call: Future[Timing]) -> None:
+def _close(pipeline: _Pipeline, rest: _Fetch | None) -> None:
+    """Carry out a cut. ``rest``: what is left of the span whose section has just arrived."""
+    pipeline.is_closed = True
+    pipeline.requests.close(_CUT)
+    if rest is None:
+        return
+
+    pipeline.requests.skip(_CUT)
+    if rest.on_cut is not None:
+        rest.on_cut(len(rest.sections))
+
+
+def _resolve(pipeline: _Pipeline, taken: list[_Fetch], call: Future[Timing | None]) -> None:
     """Pass the outcome of a call on to its fetch, also if the call hangs or never ran."""
     fetch = taken.pop() if taken else _skip_last(pipeline, "no thread is available")
     if call.cancelled():

@@ -52,7 +52,7 @@ _NO_RTT = 0xFFFFFFFF
 class Timeout:
     """The two timeouts of a request: in total, and without progress.
 
-    ``on_progress`` is called at most once per ``tick_s``, if bytes have arrived.
+    ``on_progress`` is called at most once per ``tick_s``, if the request has come further.
     """
 
     def __init__(
@@ -79,8 +79,12 @@ class Timeout:
         self._moved_at_s = time.monotonic()
         if self._moved_at_s >= self._deadline_at_s:
             raise PeerUnavailable(f"not finished within {self._deadline_s:g} s")
-        if self._on_progress and self._moved_at_s >= self._reported_at_s + self.tick_s:
-            self._reported_at_s = self._moved_at_s
+        self.report_progress(self._moved_at_s)
+
+    def report_progress(self, now_s: float) -> None:
+        """Call ``on_progress`` if that is due. The timeouts stay as they are."""
+        if self._on_progress and now_s >= self._reported_at_s + self.tick_s:
+            self._reported_at_s = now_s
             self._on_progress()
 
     def extend(self, waited_s: float) -> None:

@@ -76,6 +76,17 @@ class PendingRequests:
         self.error = self.error or reason
         self._end_request()
 
+    def close(self, reason: str) -> None:
+        """Close the connection now, so that the peer stops sending. Call it like ``receive``.
+
+        Each remaining request must still be skipped.
+        """
+        self.error = self.error or reason
+        with self._lock:
+            connection, self._connection = self._connection, None
+        if connection is not None:
+            self._pool.drop(connection)
+
     def _receive(self, timeout: Timeout, read: Callable[[Connection], None]) -> int:
         """Return a response's status. A stale connection is replaced."""
         while self.error is None:

@@ -3,8 +3,9 @@
 A request leaves a *reference* of its user on the download. It outlives a timeout or a fallback.
 Cancelling the request takes it back, and ``rm`` takes back all references of a user.
 
-A download without references is *cancelled*. It takes no lease and requests no chunk, but stays
-open for a while. Partners can still get its chunks, and a new request goes on without a check.
+A download without references is *cancelled*. It takes no lease, requests no chunk and cuts its long
+spans, but stays open for a while. Partners can still get its chunks, and a new request goes on
+without a check.
 
 For example, two jobs request one file, and the second is killed. If the first has timed out, its
 reference remains, and the download completes. If the first is killed too, the download is
@@ -52,6 +53,7 @@ class Cancellations:
 
         fetching.interest.cancel(now_s + CANCELLED_OPEN_S)
         fetching.queueing.set_waiting_for_pipeline(False, now_s)
+        self._downloads.cut_long_spans(version_id, effects)
         self._downloads.join_again(version_id, effects)
         self._downloads.advance(version_id, now_s, effects)
 

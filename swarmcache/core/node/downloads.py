@@ -30,6 +30,7 @@ from swarmcache.core.node.fetching_parts.progress import Progress
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.pending_io import PendingIO
 from swarmcache.core.node.session import Session
+from swarmcache.core.node.span_cuts import SpanCuts
 from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.stream_rotation import PipelineRotation
 from swarmcache.core.node.torrenting.download import Download
@@ -76,6 +77,7 @@ class Downloads:
         self._rotation = PipelineRotation(wanted, flights)
         self.wanted = wanted
         self.flights = flights
+        self.cuts = SpanCuts(flights)
         self.pending_io = PendingIO()
         self.timers: Timers[VersionId] = Timers()
 
@@ -196,6 +198,7 @@ class Downloads:
             elif fetching.phase is Phase.TRANSFERRING and not fetching.unpacking:
                 fetching.take(Step.COMPLETED)
                 self.pending_io.begin(version_id)
+                self.cut_long_spans(version_id, effects)  # the duplicates of the endgame
                 effects.append(ev.PublishFile(version_id))
             effects.extend(download.announcements(now_s))
         self._arm(version_id, now_s)
@@ -249,10 +252,26 @@ class Downloads:
         for request in requests:
             self.pending_io.begin(version_id)
             self.flights.begin(request, buffer_bytes, now_s)
+            self.cuts.request_began(request, now_s)
         effects.extend(requests)
 
+    def cut_late_spans(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """End the long spans that have taken too long; see ``span_cuts.py``."""
+        self._cut(self.cuts.take_late(now_s), effects)
+
+    def cut_long_spans(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
+        """End the long spans of a download that needs them no more."""
+        self._cut(self.cuts.take_all_of(version_id), effects)
+
+    def _cut(self, cuts: list[ev.CutPipeline], effects: list[NodeEffect]) -> None:
+        for cut in cuts:
+            fetching = self.wanted.get(cut.version_id)
+            if fetching is not None and fetching.download is not None:
+                fetching.download.drain(cut.pipeline)
+        effects.extend(cuts)
+
     def span_progressed(self, event: ev.SpanProgressed, now_s: float) -> None:
-        """Count the bytes of a span that is still arriving, unless its peer keeps failing."""
+        """Count the bytes of a span that is still under way, unless its peer keeps failing."""
         fetching = self.wanted.get(event.version_id)
         if fetching is not None and fetching.has_working_peer(event.node):
             fetching.progress.made(now_s)
@@ -277,6 +296,7 @@ class Downloads:
         self, event: FetchEnded, request: ev.FetchChunk, now_s: float, effects: list[NodeEffect]
     ) -> None:
         """Apply the outcome of a chunk request, and resume the downloads that lacked a pipeline."""
+        was_cut = self.cuts.request_ended(request, now_s)
         if not isinstance(event, ev.PeerUnreachable):
             self._torrents.unreachable.reached(event.node, data_port=True)
         self.end_io(event.version_id, effects)
@@ -302,6 +322,8 @@ class Downloads:
                     if download.held != held:
                         fetching.progress.made(now_s)
                     self._rotation.delivered(fetching, request, now_s)
+                case ev.SpanCut():
+                    self._span_cut(fetching, download, event, now_s, effects)
                 case ev.ChunkCorrupt():
                     download.chunk_corrupt(event.chunk, event.node, now_s)
                 case ev.ChunkAbsent():
@@ -312,11 +334,30 @@ class Downloads:
                 case ev.PeerUnreachable():
                     download.peer_failed(event.chunk, event.node, now_s, event.reason)
 
+        if was_cut:
+            self._rotation.choose_successor(request)
         if successor := self._rotation.hand_over(request, now_s):
             self.advance(successor, now_s, effects)
         self.advance(event.version_id, now_s, effects)
         for version_id in self.flights.take_starved():
             self.advance(version_id, now_s, effects)
+
+    def _span_cut(
+        self,
+        fetching: Fetching,
+        download: Download,
+        event: ev.SpanCut,
+        now_s: float,
+        effects: list[NodeEffect],
+    ) -> None:
+        held = download.held
+        download.span_cut(event.chunk, event.node, event.count, now_s)
+
+        if event.count:
+            fetching.reports.postpone_reachability_check(now_s)
+            self._torrents.delivered(fetching, event.node, now_s, effects)
+        if download.held != held:
+            fetching.progress.made(now_s)
 
     def end_io(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """One I/O operation has ended. After the last one, a blocked download starts."""
@@ -413,6 +454,7 @@ class Downloads:
             )
 
         self._disarm(version_id)
+        self.cut_long_spans(version_id, effects)
         self._leases.cancel(version_id, reason)
         # A group may have a claim before it has joined.
         if fetching.membership.joined or isinstance(fetching.version, BaseGroup):
@@ -519,6 +561,7 @@ class Downloads:
         """Assert the invariants."""
         self.timers.check()
         self.flights.check()
+        self.cuts.check()
         self._rotation.check()
         self.pending_io.check()
         for request, version_id in self._requests.items():

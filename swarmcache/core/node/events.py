@@ -366,8 +366,18 @@ class ChunkArrived(Struct):
     receive_s: float = 0.0  # the time from its first byte to its last; 0 if unknown
 
 
+class SpanCut(Struct):
+    """``CutPipeline`` has ended this request early. Its first ``count`` chunks are on disk."""
+
+    version_id: VersionId
+    chunk: int
+    node: str
+    count: int = 0
+    size_bytes: int = 0  # of those chunks
+
+
 class SpanProgressed(Struct):
-    """More bytes of a slow span have arrived from a peer. Not one of its final events."""
+    """More bytes of a slow span have arrived, or are written. Not one of its final events."""
 
     version_id: VersionId
     node: str
@@ -585,6 +595,7 @@ NodeEvent: TypeAlias = (
     | UploadSlotFree
     | UploadDelayed
     | PeerUnreachable
+    | SpanCut
     | SpanProgressed
     | FilesArrived
     | FilesCorrupt
@@ -637,6 +648,17 @@ class KeepWaiting(Struct):
     address: NodeAddress
 
 
+class CutPipeline(Struct):
+    """End a pipeline after the section that is arriving, or else after the next one.
+
+    Each of its requests that is incomplete then ends in ``SpanCut``. It gets no further requests.
+    """
+
+    version_id: VersionId
+    address: NodeAddress
+    pipeline: int
+
+
 class ReserveSpace(Struct):
     """Reserve space for the file. Ends in ``SpaceRefused``, or in ``SpaceReserved`` followed by
     ``ChunksRecovered``."""
@@ -648,7 +670,7 @@ class ReserveSpace(Struct):
 class FetchChunk(Struct):
     """Fetch, verify and write a span of chunks.
 
-    Ends in exactly one of the five chunk events, which name the span by its first chunk.
+    Ends in exactly one of the six chunk events, which name the span by its first chunk.
     """
 
     version_id: VersionId
@@ -667,6 +689,11 @@ class FetchChunk(Struct):
     @property
     def count(self) -> int:
         return len(self.digest) // DIGEST_BYTES
+
+    @property
+    def is_long(self) -> bool:
+        """Whether the span has several sections."""
+        return self.length_bytes > self.section_max_bytes and self.count > 1
 
 
 class FetchFiles(Struct):
@@ -907,4 +934,5 @@ NodeEffect: TypeAlias = (
     | ForgetGroup
     | WarnHung
     | KeepWaiting
+    | CutPipeline
 )

@@ -171,6 +171,7 @@ class NodeState:
             self.batched_files.groups.wake_at_s(),
             self._scans.wake_at_s(),
             self.leases.wake_at_s(),
+            self._downloads.cuts.wake_at_s(),
         )
         for other_s in others_s:
             if other_s is not None and (at_s is None or other_s < at_s):
@@ -383,6 +384,8 @@ class NodeState:
             self.session.count_chunks(span.count, span.length_bytes)
             chunks = range(span.chunk, span.chunk + span.count)
             self.batched_files.chunks_received(event.version_id, chunks, now_s, effects)
+        elif isinstance(event, ev.SpanCut):
+            self.session.count_chunks(event.count, event.size_bytes)
         self._downloads.fetch_ended(event, span, now_s, effects)
 
     # --- time -----------------------------------------------------------------------------------
@@ -395,6 +398,7 @@ class NodeState:
         self._scans.tick(now_s, effects)
         self.batched_files.tick(now_s, effects)
         self.torrents.tick(now_s, effects)
+        self._downloads.cut_late_spans(now_s, effects)
         for version_id in self._downloads.timers.pop_due(now_s):
             fetching = self._fetching.get(version_id)  # a group's timeout ends other downloads
             if fetching is not None and not self.batched_files.time_out(fetching, now_s, effects):

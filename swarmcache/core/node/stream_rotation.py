@@ -3,7 +3,8 @@
 A download keeps asking the peer that has just delivered. So it would keep its pipeline, and the
 peer's upload slot, until its file is complete. After a time slice it therefore hands one pipeline
 over to a *successor*: a download that has none, because all of the node's pipelines are in use or
-because the same peer has refused it.
+because the same peer has refused it. A pipeline that is cut (``span_cuts.py``) is handed over
+whatever the slice.
 
 For example, a model's shards have all pipelines when a job asks for a small file. After
 ``SLICE_S``, a shard sends no more requests on one pipeline. When the last reply on it has
@@ -45,16 +46,25 @@ class PipelineRotation:
             return
         queueing.begin_slice(now_s)
 
+        if self.choose_successor(request) and fetching.download is not None:
+            fetching.download.drain(request.pipeline)
+
+    def choose_successor(self, request: FetchChunk) -> bool:
+        """Promise this request's pipeline to a waiting download. Returns whether there is one."""
+        pipeline = (request.version_id, request.pipeline)
+        if pipeline in self._successors:
+            return True
+
         excluded = {request.version_id, *self._successors.values()}
         waiting = [
             other
             for version_id, other in self._wanted.items()
             if version_id not in excluded and other.waits_for_pipeline_to(request.address.node)
         ]
-        if waiting and fetching.download is not None:
+        if waiting:
             successor = min(waiting, key=lambda other: other.queueing.slice_began_s)
             self._successors[pipeline] = successor.version.version_id
-            fetching.download.drain(request.pipeline)
+        return bool(waiting)
 
     def hand_over(self, request: FetchChunk, now_s: float) -> VersionId | None:
         """If this request was the last on its pipeline, return the successor, if there is one."""

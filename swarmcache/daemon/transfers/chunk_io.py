@@ -16,7 +16,7 @@ from functools import partial as bind
 
 from swarmcache import errors
 from swarmcache.base.ids import VersionId
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, SmallFile
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, DIGEST_BYTES, SmallFile
 from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
@@ -25,6 +25,7 @@ from swarmcache.disk import User
 from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
 from swarmcache.net.chunk_client import (
     ChunkFetcher,
+    FetchCut,
     FileCorrupt,
     Section,
     Timing,
@@ -108,8 +109,12 @@ class ChunkIO:
         digest_of: Callable[[memoryview], bytes] | None,
         *,
         keeps: bool = False,
+        on_cut: Callable[[int], None] | None = None,
     ) -> None:
-        """``fetch`` for a span of any length, which is verified and stored in these sections."""
+        """``fetch`` for a span of any length, which is verified and stored in these sections.
+
+        ``on_cut``: as in ``ChunkFetcher.fetch``.
+        """
         try:
             future = self._fetcher.fetch(
                 (_host_of(effect.address.node), effect.address.data_port),
@@ -120,10 +125,8 @@ class ChunkIO:
                 effect.stall_s,
                 digest_of=digest_of,
                 keeps=keeps,
-                on_progress=bind(
-                    self._context.submit_from_thread,
-                    events.SpanProgressed(effect.version_id, effect.address.node),
-                ),
+                on_progress=self.progress_report(effect),
+                on_cut=on_cut,
             )
         except BadMessage as error:
             node = effect.address.node
@@ -132,14 +135,25 @@ class ChunkIO:
             return
         loop = self._context.loop
         future.add_done_callback(
-            lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, future)
+            lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, sections, future)
         )
+
+    def progress_report(self, effect: events.FetchChunk) -> Callable[[], None]:
+        """A function with which a thread reports that this span has come further."""
+        progressed = events.SpanProgressed(effect.version_id, effect.address.node)
+        return bind(self._context.submit_from_thread, progressed)
+
+    def cut(self, effect: events.CutPipeline) -> None:
+        peer = (_host_of(effect.address.node), effect.address.data_port)
+        self._fetcher.cut(peer, effect.version_id, effect.pipeline)
 
     def keep_waiting(self, effect: events.KeepWaiting) -> None:
         peer = (_host_of(effect.address.node), effect.address.data_port)
         self._fetcher.keep_waiting(peer, effect.version_id)
 
-    def _chunk_ended(self, effect: events.FetchChunk, future: Future[Timing]) -> None:
+    def _chunk_ended(
+        self, effect: events.FetchChunk, sections: Sequence[Section], future: Future[Timing]
+    ) -> None:
         """Turn the outcome of a fetch into events for the state machine."""
         if future.cancelled():
             return
@@ -151,6 +165,12 @@ class ChunkIO:
             case None:
                 self._context.traffic.received_bytes[node] += effect.length_bytes
                 self._submit(events.ChunkArrived(*chunk, False, *future.result()))
+            case FetchCut():
+                written = sections[: error.sections]
+                count = sum(len(section.digests) for section in written) // DIGEST_BYTES
+                size_bytes = sum(section.length_bytes for section in written)
+                self._context.traffic.received_bytes[node] += size_bytes
+                self._submit(events.SpanCut(*chunk, count, size_bytes))
             case errors.ChunkCorrupt():
                 self._submit(events.ChunkCorrupt(*chunk))
             case errors.ChunkAbsent():

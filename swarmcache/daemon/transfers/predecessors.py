@@ -8,6 +8,7 @@ the announced checksum copies that chunk on its own disk.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import closing
 
 from swarmcache.base.ids import VersionId
@@ -49,10 +50,17 @@ class Predecessors:
                 return version_id
         return None
 
-    def copy_span(self, holder: VersionId, request: FetchChunk, partial: Partial) -> bool:
+    def copy_span(
+        self,
+        holder: VersionId,
+        request: FetchChunk,
+        partial: Partial,
+        on_progress: Callable[[], None] | None = None,
+    ) -> bool:
         """Copy a span into ``partial``; False if the copy is gone or corrupt.
 
-        The copy is open only during the call, so it can still be evicted. Raises LocalError.
+        ``on_progress`` follows each section of a long span. The copy is open only during the call,
+        so it can still be evicted. Raises LocalError.
         """
         source = self._cache.open_source(holder)
         if source is None:
@@ -60,7 +68,12 @@ class Predecessors:
 
         writer = SpanWriter(partial, request)
         with closing(source):
-            return all(_copy_section(source.fd, section, writer) for section in writer.sections)
+            for section in writer.sections:
+                if not _copy_section(source.fd, section, writer):
+                    return False
+                if on_progress is not None and request.is_long:
+                    on_progress()
+        return True
 
 
 def _copy_section(fd: int, section: FileSection, writer: SpanWriter) -> bool:

@@ -2,6 +2,7 @@
 
 Invariant: the chunks of a span become present together, when its last section is written. The state
 machine takes all chunks of a failed span for missing, and may then accept other digests for them.
+A cut shortens the span, and the same then holds for the sections that remain.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class SpanWriter:
     def __init__(self, partial: Partial, request: FetchChunk) -> None:
         self._partial = partial
         self._first = request.chunk
-        self._digests = request.digest
+        self._digests = request.digest  # of the chunks that become present
 
         section_chunks = max(request.section_max_bytes // partial.layout.chunk_size_bytes, 1)
         starts = range(0, request.count, section_chunks)
@@ -48,6 +49,13 @@ class SpanWriter:
     def digests_of(self, data: memoryview) -> bytes:
         """Hash the data of a section, for the comparison with its ``digests``."""
         return chunk_digests(self._partial.layout.chunk_size_bytes, data)
+
+    def drop_last(self, dropped: int) -> None:
+        """Give up the last sections. One of the others must not be written yet."""
+        with self._lock:
+            assert dropped < self._unwritten, "no write is left to commit the chunks"
+            self._unwritten -= dropped
+            self._digests = b"".join([section.digests for section in self.sections[:-dropped]])
 
     def write(self, section: FileSection, data: memoryview) -> None:
         """Write each section once, in any order, after it was verified. Raises LocalError."""

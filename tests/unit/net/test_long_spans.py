@@ -17,8 +17,8 @@ from swarmcache.core.node.events import FetchChunk
 from swarmcache.core.node.torrenting import upload_slots
 from swarmcache.daemon.transfers.span_writer import SpanWriter
 from swarmcache.errors import ChunkAbsent, ChunkCorrupt, DiskHangs, NoSpace, PeerUnavailable
-from swarmcache.net import chunk_connections, chunk_server, source_bytes
-from swarmcache.net.chunk_client import Section
+from swarmcache.net import chunk_client, chunk_connections, chunk_server, source_bytes
+from swarmcache.net.chunk_client import FetchCut, Section
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.runtime.executor import current_call
@@ -72,9 +72,12 @@ def fetch(fetcher, peer, partial, first=0, count=CHUNKS, *, section_chunks=2, **
 
     sections = [Section(it.length_bytes, it.digests, bind(write, it)) for it in writer.sections]
     request = ChunkRequest(FILE.version_id, first, 0, count)
-    future = fetcher.fetch(
-        peer, pipeline, request, sections, *timeouts, digest_of=writer.digests_of
-    )
+    callbacks = {
+        "digest_of": writer.digests_of,
+        "on_cut": writer.drop_last,
+        "on_progress": options.get("on_progress"),
+    }
+    future = fetcher.fetch(peer, pipeline, request, sections, *timeouts, **callbacks)
     return asyncio.wrap_future(future)
 
 
@@ -179,6 +182,91 @@ async def test_a_slow_local_disk_is_no_timeout_of_the_peer(holder, keyring, part
             await fetch(fetcher, peer, partial, before=lambda _: waits_s.append(2 * PATIENCE_S))
 
     assert published(partial) == DATA
+
+
+async def test_a_written_section_is_progress(holder, keyring, partial, monkeypatch):
+    steps = []
+    clock = SimpleNamespace(monotonic=lambda: PATIENCE_S * steps.count("write"))
+    for module in (chunk_client, chunk_connections):
+        monkeypatch.setattr(module, "time", clock)
+    options = {"before": lambda _: steps.append("write"), "on_progress": bind(steps.append, "told")}
+
+    async with holder() as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            await fetch(fetcher, peer, partial, **options)
+
+    assert steps == ["write", "told"] * 6
+
+
+async def fetch_and_cut(fetcher, peer, partial, section):
+    """Request chunks 0-7 and 8-11, and cut their pipeline while that section awaits its write.
+
+    With one thread, the next section is then the last. Returns the outcomes of both spans.
+    """
+    reached, released = threading.Event(), threading.Event()
+
+    def pause(number):
+        if number == section:
+            reached.set()
+            released.wait(PATIENCE_S)
+
+    spans = [fetch(fetcher, peer, partial, 0, 8, before=pause), fetch(fetcher, peer, partial, 8, 4)]
+    await asyncio.to_thread(reached.wait, PATIENCE_S)
+    fetcher.cut(peer, FILE.version_id, 0)
+    released.set()
+    return await asyncio.gather(*spans, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    ("section", "kept", "chunks"),
+    [(0, [2, 0], 4), (1, [3, 0], 6), (2, ["all", 0], 8), (3, ["all", 1], 10)],
+)
+async def test_a_cut_keeps_the_written_sections_and_ends_the_later_requests(
+    section, kept, chunks, holder, keyring, partial
+):
+    async with holder() as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            outcomes = await fetch_and_cut(fetcher, peer, partial, section)
+            assert served_chunks(partial) == list(range(chunks))
+            assert not fetcher._pool._in_use
+
+            await fetch(fetcher, peer, partial, chunks, CHUNKS - chunks, section_chunks=1)
+
+    assert [each.sections if isinstance(each, FetchCut) else "all" for each in outcomes] == kept
+    assert published(partial) == DATA
+
+
+@pytest.mark.parametrize("chunk", [0, 2, 4])
+async def test_a_cut_keeps_nothing_of_a_corrupt_span(chunk, holder, keyring, partial):
+    at = chunk * CHUNK_BYTES
+    async with holder(DATA[:at] + b"corrupted" + DATA[at + 9 :]) as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            corrupt, _ = await fetch_and_cut(fetcher, peer, partial, 0 if chunk == 2 else 1)
+
+    assert isinstance(corrupt, ChunkCorrupt)
+    assert not served_chunks(partial)
+
+
+@pytest.mark.parametrize("threads", [1, 4])
+async def test_a_span_that_is_cut_before_its_first_byte_still_brings_a_section(
+    threads, tmp_path, keyring, partial
+):
+    (tmp_path / "copy").write_bytes(DATA)
+    released = threading.Event()
+
+    def open_late(_):
+        released.wait(PATIENCE_S)
+        return Source(tmp_path / "copy", LAYOUT)
+
+    async with serving(open_late, keyring=keyring) as peer:
+        with fetching(keyring, threads=threads) as fetcher:
+            span = fetch(fetcher, peer, partial)
+            fetcher.cut(peer, FILE.version_id, 0)
+            released.set()
+            with pytest.raises(FetchCut):
+                await span
+
+    assert served_chunks(partial) == [0, 1]
 
 
 async def test_a_failed_span_ends_only_after_its_last_write(holder, keyring, partial):

@@ -266,12 +266,34 @@ class Download:
             return
 
         self.from_peers_bytes += length_bytes
-        self.pace.measure(node, span.count, length_bytes, request_s, receive_s)
+        self.pace.measure(node, span.count, length_bytes, request_s, receive_s, now_s)
         peer = self.peers.get(node)
         if peer is not None:
             self._backoffs.delivered(peer)
             if self.pace.measure_peer(peer, span.count, request_s, turnaround_s):
                 self._peer_picker.prefer(peer)
+
+    def span_cut(self, chunk: int, node: str, count: int, now_s: float) -> None:
+        """Hold the first ``count`` chunks of a span that was cut, which is no failure of the peer.
+
+        The others are missing again, and the peer is not preferred for them.
+        """
+        request_s = self._window.spans[chunk].request_s(node, now_s)
+        written = range_mask(chunk, count)
+        self._hold(written)
+        self._end_request(chunk, node, now_s)
+        self.from_peers_bytes += self.layout.mask_bytes(written)
+        self.pace.forget_rate(node)
+
+        peer = self.peers.get(node)
+        if peer is None:
+            return
+
+        self.pace.stop_pipelining(peer)
+        self._peer_picker.stop_preferring(peer)
+        if count:
+            self._backoffs.delivered(peer)
+            self.pace.measure_cut(peer, count, request_s)
 
     def chunk_absent(self, chunk: int, node: str, now_s: float) -> None:
         """The peer does not have the span after all."""
@@ -301,7 +323,7 @@ class Download:
         elapsed_s = self._window.elapsed_s(chunk, node, now_s)
         self._end_request(chunk, node, now_s)
         self._window.stop_sharing()
-        self.pace.peer_failed(node)
+        self.pace.forget_rate(node)
         peer = self.peers.get(node)
         if peer is None:
             return
@@ -401,6 +423,7 @@ class Download:
     ) -> FetchChunk:
         """Request a span on ``pipeline``, or on a new one."""
         pipeline = self._window.begin(span, peer, now_s, pipeline)
+        self.pace.requested(peer.address.node, span.count, now_s)
         held = self._chunks.held
         if self._rack.partners and not peer.near:
             self._announcements.bring(span.chunks & ~held)

@@ -1,7 +1,7 @@
 """The endgame of a download: which late request is *hedged*, that is, repeated at a second peer.
 
 It begins when no partner offers a missing chunk. A retry (``window.py``) may be hedged at once, and
-any other request when it is overdue.
+any other request when it is overdue. A long span is not overdue within its planned time.
 """
 
 from __future__ import annotations
@@ -45,20 +45,19 @@ class Endgame:
         if not self._may_hedge():
             return None
 
-        overdue_s = now_s - self._patience_s()
         late = [
-            (since_s, first)
-            for since_s, first in self._asked_once()
-            if since_s <= overdue_s or self._window.retried >> first & 1
+            (overdue_at_s, first)
+            for overdue_at_s, first in self._asked_once()
+            if overdue_at_s <= now_s or self._window.retried >> first & 1
         ]
-        for since_s, first in sorted(late):
+        for overdue_at_s, first in sorted(late):
             span = self._window.spans[first]
             others = [
                 peer
                 for peer in self._peer_picker.usable(span.chunks, span.chunks, now_s)
                 if peer.address.node not in span.asked and peer.mask & span.chunks == span.chunks
                 if peer.spans or span.count == 1
-                if since_s <= overdue_s or not peer.error
+                if overdue_at_s <= now_s or not peer.error
             ]
             if others:
                 self.hedges += 1
@@ -69,10 +68,9 @@ class Endgame:
         """When the next request becomes overdue; infinite if none may be hedged."""
         at_s = math.inf
         if self._may_hedge():
-            patience_s = self._patience_s()
-            for since_s, _ in self._asked_once():
-                if now_s < since_s + patience_s < at_s:
-                    at_s = since_s + patience_s
+            for overdue_at_s, _ in self._asked_once():
+                if now_s < overdue_at_s < at_s:
+                    at_s = overdue_at_s
         return at_s
 
     def _may_hedge(self) -> bool:
@@ -80,18 +78,19 @@ class Endgame:
             return False
         return not self._chunks.missing & self._chunk_picker.available
 
-    def _patience_s(self) -> float:
-        """After how long a request is overdue."""
-        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._pace.request_s)
+    def _patience_s(self, span: Span) -> float:
+        """After how long a request for this span is overdue."""
+        planned_s = self._pace.planned_s(span.first, span.count)
+        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._pace.request_s, planned_s)
 
     def _asked_once(self) -> list[tuple[float, int]]:
         """The candidates for a hedge: the incomplete spans that only one peer was asked for.
 
-        Each is a pair: since when its pipeline has delivered nothing, and its first chunk.
+        Each is a pair: when it is overdue if its pipeline delivers nothing, and its first chunk.
         """
         held = self._chunks.held
         return [
-            (max(since_s, pipeline.free_since_s), span.first)
+            (max(since_s, pipeline.free_since_s) + self._patience_s(span), span.first)
             for span in self._window.spans.values()
             if len(span.asked) == 1 and span.chunks & ~held
             for since_s, pipeline in span.asked.values()

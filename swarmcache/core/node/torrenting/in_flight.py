@@ -21,6 +21,7 @@ from swarmcache.core.node.events import (
     FetchChunk,
     PeerBusy,
     PeerUnreachable,
+    SpanCut,
 )
 from swarmcache.core.node.torrenting.spans import RateMeter
 
@@ -29,7 +30,7 @@ PIPELINES_MAX = 16
 BUFFERS_MAX_BYTES = PIPELINES_MAX * CHUNK_SIZE_MAX_BYTES
 
 PipelineId = tuple[VersionId, int]  # the version id, and the pipeline's number in that download
-FetchEnded = ChunkArrived | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
+FetchEnded = ChunkArrived | SpanCut | ChunkCorrupt | ChunkAbsent | PeerBusy | PeerUnreachable
 
 
 class InFlight:
@@ -77,6 +78,8 @@ class InFlight:
         request = self._flights.pop((version_id, event.chunk, event.node))
         if isinstance(event, ChunkArrived) and not event.reused:
             self.rate.request_ended(request.length_bytes, event.receive_s, now_s)
+        elif isinstance(event, SpanCut):
+            self.rate.request_ended(event.size_bytes, 0.0, now_s)
         else:
             self.rate.request_ended(0, 0.0, now_s)
         pipeline = (version_id, request.pipeline)

@@ -9,6 +9,7 @@ from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.core.node.torrenting.spans import (
     LONG_SPAN_MAX_BYTES,
+    LONG_SPAN_PLANNED_S,
     SPAN_MAX_BYTES,
     SPAN_MAX_S,
     PeerRates,
@@ -77,12 +78,28 @@ class Pace:
                 bytes_per_s, work_bytes * downloads, self._partners_most, LONG_SPAN_MAX_BYTES
             )
 
+    def requested(self, node: str, count: int, now_s: float) -> None:
+        """A span of ``count`` chunks is being requested from ``node``."""
+        if self._peer_rates is not None and count > self.span_length:
+            self._peer_rates.rely_on(node, now_s)
+
+    def planned_s(self, first: int, count: int) -> float:
+        """The time that is planned for a long span; 0 for any other."""
+        is_long = count > 1 and self._layout.run_bytes(first, count) > self.buffer_max_bytes
+        return LONG_SPAN_PLANNED_S if is_long else 0.0
+
     def measure(
-        self, node: str, count: int, size_bytes: int, request_s: float, receive_s: float
+        self,
+        node: str,
+        count: int,
+        size_bytes: int,
+        request_s: float,
+        receive_s: float,
+        now_s: float,
     ) -> None:
         """Update the averages after a span of ``count`` chunks has arrived from ``node``."""
         if self._peer_rates is not None:
-            self._peer_rates.measure(node, size_bytes, request_s, receive_s)
+            self._peer_rates.measure(node, size_bytes, request_s, receive_s, now_s)
         self.request_s = smooth(self.request_s, request_s)
         self.service_s = smooth(self.service_s, request_s / count)
 
@@ -102,8 +119,12 @@ class Pace:
         peer.depth = pipeline_depth(peer.turnaround_s, peer.service_s)
         return True
 
-    def peer_failed(self, node: str) -> None:
-        """A request to this peer has failed, so its rate is no longer known."""
+    def measure_cut(self, peer: PeerView, count: int, request_s: float) -> None:
+        """Update the speed of a peer that has delivered ``count`` chunks of a span that was cut."""
+        peer.service_s = smooth(peer.service_s, request_s / count)
+
+    def forget_rate(self, node: str) -> None:
+        """A request to this peer has failed or was cut, so its rate is no longer known."""
         if self._peer_rates is not None:
             self._peer_rates.forget(node)
 

@@ -6,12 +6,14 @@ node can pass a chunk on only when its whole span has arrived, so long spans slo
 the more the larger it is. On a slow link a span is one chunk.
 
 A span of one file may be longer than a receive buffer, since it is verified and written in
-*sections*. Only a peer that is known to be fast is asked for such a *long* span.
+*sections*. Only a peer that is known to be fast is asked for such a *long* span, and
+``span_cuts.py`` ends one that takes too long.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, range_mask
 
@@ -30,11 +32,13 @@ LONG_SPAN_MAX_S = 0.1
 # At least this fraction of a request's time counts as its peer's, because a response that was
 # waiting in the socket seems to arrive at any rate.
 PEER_FRACTION_MIN = 0.25
+# So this is the time that is planned for a long span, hashing and writing included.
+LONG_SPAN_PLANNED_S = LONG_SPAN_MAX_S / PEER_FRACTION_MIN
 # A peer may have to assemble all packs of a span before it answers.
 SPAN_PACKS_MAX = 4
 SPAN_OF_PACKS_MAX_BYTES = 24 << 20  # which most spans of so many packs fit
 # For a peer that is much slower than the link. A pipeline of a node that is short of CPU time must
-# stay within it.
+# stay within it. A long span is cut after this time, and a peer's rate is old.
 SPAN_MAX_S = 2.0
 COMMIT_MIN_S = 0.05
 COMMIT_MAX_S = 0.25
@@ -85,20 +89,37 @@ class RateMeter:
             self._burst_rate = sorted(self._burst_rates)[(len(self._burst_rates) - 1) // 2]
 
 
+class _Rate(NamedTuple):
+    bytes_per_s: float
+    measured_at_s: float
+
+
 class PeerRates:
     """The rate of one pipeline from each peer, over all downloads of a node.
 
     A file of a dataset takes only a few requests, too few to find out which peer is slow.
+
+    A peer may have slowed down since it last delivered. So a rate that is older than ``SPAN_MAX_S``
+    is good for one request, and the other pipelines get short spans until the peer delivers again.
     """
 
     def __init__(self) -> None:
-        self._bytes_per_s: dict[str, float] = {}  # by node; the latest to deliver is last
+        self._rates: dict[str, _Rate] = {}  # by node; the latest to deliver is last
 
     def long_span_bytes(self, node: str) -> int:
         """The longest span that this peer should deliver in time; 0 if its rate is unknown."""
-        return int(self._bytes_per_s.get(node, 0.0) * LONG_SPAN_MAX_S)
+        rate = self._rates.get(node)
+        return 0 if rate is None else int(rate.bytes_per_s * LONG_SPAN_MAX_S)
 
-    def measure(self, node: str, size_bytes: int, request_s: float, receive_s: float) -> None:
+    def rely_on(self, node: str, now_s: float) -> None:
+        """A span that was sized by this peer's rate is being requested. That uses up an old one."""
+        rate = self._rates.get(node)
+        if rate is not None and now_s > rate.measured_at_s + SPAN_MAX_S:
+            self.forget(node)
+
+    def measure(
+        self, node: str, size_bytes: int, request_s: float, receive_s: float, now_s: float
+    ) -> None:
         """A span has arrived from this peer. ``receive_s``: the time to receive it, or 0.
 
         The rest of ``request_s`` is mostly this node's own hashing and writing. If that counted,
@@ -107,13 +128,13 @@ class PeerRates:
         self.forget(node)
         peer_s = max(receive_s or request_s, PEER_FRACTION_MIN * request_s)
         if peer_s > 0:
-            self._bytes_per_s[node] = size_bytes / peer_s
-        if len(self._bytes_per_s) > PEER_RATES_MAX:
-            self.forget(next(iter(self._bytes_per_s)))
+            self._rates[node] = _Rate(size_bytes / peer_s, now_s)
+        if len(self._rates) > PEER_RATES_MAX:
+            self.forget(next(iter(self._rates)))
 
     def forget(self, node: str) -> None:
         """Ask this peer for no long span until it has delivered again."""
-        self._bytes_per_s.pop(node, None)
+        self._rates.pop(node, None)
 
 
 def shortest_span_bytes(bytes_per_s: float) -> int:

@@ -42,6 +42,16 @@ def test_a_span_is_read_one_section_at_a_time(open_cache):
     assert max(call.args[1] for call in pread.mock_calls) == CHUNK_BYTES
 
 
+def test_each_section_from_an_older_copy_is_progress(open_cache):
+    cache, on_progress = open_cache(), mock.Mock()
+    publish(cache, OLD, DATA)
+
+    with closing(cache.begin(NEW, CHUNK_BYTES)) as partial:
+        Predecessors(cache, NEW).copy_span(OLD.version_id, middle_span(), partial, on_progress)
+
+    assert on_progress.call_count == 2
+
+
 def test_a_span_comes_from_the_older_copy_that_has_its_digests(open_cache):
     cache = open_cache()
     other, other_data = a_file(4 * CHUNK_BYTES, seed=3)

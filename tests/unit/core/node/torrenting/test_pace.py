@@ -22,7 +22,7 @@ def pace_of(rates, *, link_bytes_per_s=12e9, downloads=16):
 
 def after_a_span_of(request_s, receive_s=0.0):
     rates = PeerRates()
-    pace_of(rates).measure("a", 16, 16 * MIB, request_s, receive_s)
+    pace_of(rates).measure("a", 16, 16 * MIB, request_s, receive_s, 0.0)
     return rates
 
 
@@ -45,14 +45,14 @@ def test_a_response_that_has_waited_in_the_socket_does_not_make_a_slow_peer_seem
 
 def test_a_span_from_an_unknown_or_failed_peer_fits_a_buffer():
     rates = after_a_span_of(0.005)
-    pace_of(rates).peer_failed("a")
+    pace_of(rates).forget_rate("a")
 
     assert pace_of(rates).span_length_of(PEER) == pace_of(PeerRates()).span_length_of(PEER) == 16
 
 
 def test_a_span_of_a_group_fits_a_buffer():
     pace = pace_of(None)
-    pace.measure("a", 16, 16 * MIB, 0.005, 0.0)
+    pace.measure("a", 16, 16 * MIB, 0.005, 0.0, 0.0)
 
     assert (pace.span_length_of(PEER), pace.span_max_bytes) == (16, 16 * MIB)
 
