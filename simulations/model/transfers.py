@@ -39,10 +39,12 @@ from swarmcache.core.node.events import (
     PeerUnreachable,
     ReplicaDropped,
     SpanCut,
+    SpanLate,
     SpanProgressed,
     UploadSlotFree,
     WriteFailed,
 )
+from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
 from swarmcache.core.node.torrenting.upload_slots import Upload, idle_after_s
 
 # Shorter transfers report no progress, which saves an event for each.
@@ -339,6 +341,13 @@ class Transfers:
         fetch.deadline_s += now_s - fetch.requested_s
         self.fetches[fetch.node][fetch] = None
         self._engine.at(max(now_s, fetch.requested_s + self.round_trip_s), self._reaches, fetch)
+        if isinstance(fetch, Fetch) and fetch.effect.is_long:  # which saves an event for the others
+            self._engine.at(now_s + LONG_SPAN_PLANNED_S, self._report_late, fetch)
+
+    def _report_late(self, fetch: Fetch) -> None:
+        if not fetch.over and fetch.node.incarnation == fetch.incarnation:
+            late = SpanLate(fetch.effect.version_id, fetch.effect.chunk, fetch.source.name)
+            self.runtime.post(fetch.node, late)
 
     def _reaches(self, fetch: Transfer) -> None:
         self.runtime.cpus[fetch.source.name].run("requests", self.begins, fetch)

@@ -215,6 +215,7 @@ class ChunkFetcher:
         digest_of: Callable[[memoryview], bytes] | None = None,
         keeps: bool = False,
         on_progress: Callable[[], None] | None = None,
+        on_late: Callable[[], None] | None = None,
         on_cut: Callable[[int], None] | None = None,
     ) -> Future[Timing]:
         """Fetch consecutive chunks from a peer. Never blocks; call it from one thread only.
@@ -227,7 +228,7 @@ class ChunkFetcher:
 
         ``on_progress`` is called now and then while bytes arrive or sections are written.
         ``on_cut`` gets the number of sections that a cut drops, while one of the others is still
-        to be written.
+        to be written. ``on_late``: as in ``Timeout``.
 
         The future fails with PeerUnavailable (unreachable, wrong secret, timeout, closed or wrong
         protocol), PeerBusy, ChunkAbsent, ChunkCorrupt (wrong digest or length), NoThread, the error
@@ -238,7 +239,7 @@ class ChunkFetcher:
         if pipeline is None or pipeline.is_cut or pipeline.requests.error is not None:
             pipeline = self._pipelines[key] = _Pipeline(key, PendingRequests(peer, self._pool))
 
-        timeout = Timeout(deadline_s, stall_s, on_progress)
+        timeout = Timeout(deadline_s, stall_s, on_progress, on_late)
         digest_of = digest_of or _single_digest
         outcome = _Outcome(len(sections))
         fetch = _Fetch(request, sections, digest_of, keeps, timeout, on_cut, outcome)

@@ -15,6 +15,7 @@ from ipaddress import ip_address
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import DIGEST_BYTES, split_digests
 from swarmcache.core.node.torrenting.in_flight import PIPELINES_MAX
+from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
 from swarmcache.errors import NoThread, PeerUnavailable
 from swarmcache.net.dns import Lookups
 from swarmcache.net.encrypted_data import EncryptedData
@@ -53,11 +54,17 @@ class Timeout:
     """The two timeouts of a request: in total, and without progress.
 
     ``on_progress`` is called at most once per ``tick_s``, if the request has come further.
+    ``on_late`` is called once, when ``LONG_SPAN_PLANNED_S`` of the total time are found used up.
     """
 
     def __init__(
-        self, deadline_s: float, stall_s: float, on_progress: Callable[[], None] | None = None
+        self,
+        deadline_s: float,
+        stall_s: float,
+        on_progress: Callable[[], None] | None = None,
+        on_late: Callable[[], None] | None = None,
     ) -> None:
+        self._on_late = on_late
         self._moved_at_s = self._reported_at_s = self._paused_at_s = time.monotonic()
         self._on_progress = on_progress
         self._deadline_at_s = self._moved_at_s + deadline_s
@@ -72,6 +79,7 @@ class Timeout:
             raise PeerUnavailable(f"not finished within {self._deadline_s:g} s")
         if now_s >= self._moved_at_s + self._stall_s:
             raise PeerUnavailable(f"no byte for {self._stall_s:g} s")
+        self._report_if_late(now_s)
         return min(self._deadline_at_s, self._moved_at_s + self._stall_s) - now_s
 
     def moved(self) -> None:
@@ -80,6 +88,13 @@ class Timeout:
         if self._moved_at_s >= self._deadline_at_s:
             raise PeerUnavailable(f"not finished within {self._deadline_s:g} s")
         self.report_progress(self._moved_at_s)
+        self._report_if_late(self._moved_at_s)
+
+    def _report_if_late(self, now_s: float) -> None:
+        used_s = self._deadline_s - (self._deadline_at_s - now_s)
+        if self._on_late and used_s >= LONG_SPAN_PLANNED_S:
+            on_late, self._on_late = self._on_late, None
+            on_late()
 
     def report_progress(self, now_s: float) -> None:
         """Call ``on_progress`` if that is due. The timeouts stay as they are."""

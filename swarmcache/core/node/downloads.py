@@ -278,6 +278,13 @@ class Downloads:
             fetching.reports.postpone_reachability_check(now_s)
             self._torrents.busy.received(event.node, now_s)
 
+    def span_late(self, event: ev.SpanLate, now_s: float, effects: list[NodeEffect]) -> None:
+        """Let the endgame repeat the long spans that wait for this peer."""
+        fetching = self.wanted.get(event.version_id)
+        if fetching is not None and fetching.download is not None:
+            fetching.download.span_late(event.chunk, event.node)
+            self.advance(event.version_id, now_s, effects)
+
     def peer_delays(
         self, version_id: VersionId, node: str, now_s: float, effects: list[NodeEffect]
     ) -> None:

@@ -383,6 +383,17 @@ class SpanProgressed(Struct):
     node: str
 
 
+class SpanLate(Struct):
+    """This peer has kept a request waiting for ``LONG_SPAN_PLANNED_S``. Not a final event.
+
+    The time that the request has waited for this node's own buffers and disk does not count.
+    """
+
+    version_id: VersionId
+    chunk: int
+    node: str
+
+
 class ChunkCorrupt(Struct):
     """The chunk from this peer does not match the digest that the peer announced."""
 
@@ -596,6 +607,7 @@ NodeEvent: TypeAlias = (
     | UploadDelayed
     | PeerUnreachable
     | SpanCut
+    | SpanLate
     | SpanProgressed
     | FilesArrived
     | FilesCorrupt

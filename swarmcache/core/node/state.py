@@ -139,6 +139,8 @@ class NodeState:
                     self._downloads.end_io(lease.version_id, effects)
             case ev.SpanProgressed():
                 self._downloads.span_progressed(event, now_s)
+            case ev.SpanLate():
+                self._downloads.span_late(event, now_s, effects)
             case ev.KeysChanged():
                 self.session.heartbeat_now(now_s)
                 self._handle_time(now_s, effects)

@@ -115,6 +115,7 @@ class ChunkIO:
 
         ``on_cut``: as in ``ChunkFetcher.fetch``.
         """
+        late = events.SpanLate(effect.version_id, effect.chunk, effect.address.node)
         try:
             future = self._fetcher.fetch(
                 (_host_of(effect.address.node), effect.address.data_port),
@@ -126,6 +127,7 @@ class ChunkIO:
                 digest_of=digest_of,
                 keeps=keeps,
                 on_progress=self.progress_report(effect),
+                on_late=bind(self._context.submit_from_thread, late),
                 on_cut=on_cut,
             )
         except BadMessage as error:

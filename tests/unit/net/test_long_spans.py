@@ -9,16 +9,19 @@ from functools import partial as bind
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from swarmcache.chunks import ChunkLayout, chunk_digests
 from swarmcache.core.node.events import FetchChunk
 from swarmcache.core.node.torrenting import upload_slots
+from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
 from swarmcache.daemon.transfers.span_writer import SpanWriter
 from swarmcache.errors import ChunkAbsent, ChunkCorrupt, DiskHangs, NoSpace, PeerUnavailable
 from swarmcache.net import chunk_client, chunk_connections, chunk_server, source_bytes
 from swarmcache.net.chunk_client import FetchCut, Section
+from swarmcache.net.chunk_connections import Timeout
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.runtime.executor import current_call
@@ -182,6 +185,24 @@ async def test_a_slow_local_disk_is_no_timeout_of_the_peer(holder, keyring, part
             await fetch(fetcher, peer, partial, before=lambda _: waits_s.append(2 * PATIENCE_S))
 
     assert published(partial) == DATA
+
+
+@pytest.mark.parametrize("wake_up", [Timeout.moved, Timeout.left_s])
+def test_only_the_wait_for_the_peer_makes_a_request_late(wake_up, monkeypatch):
+    waits_s, on_late = [], mock.Mock()
+    monkeypatch.setattr(chunk_connections, "time", SimpleNamespace(monotonic=lambda: sum(waits_s)))
+    timeout = Timeout(PATIENCE_S, PATIENCE_S, on_late=on_late)
+    calls = []
+
+    for _ in range(4):
+        timeout.pause()
+        waits_s.append(PATIENCE_S)
+        timeout.resume()
+        waits_s.append(0.4 * LONG_SPAN_PLANNED_S)
+        wake_up(timeout)
+        calls.append(on_late.call_count)
+
+    assert calls == [0, 0, 1, 1]
 
 
 async def test_a_written_section_is_progress(holder, keyring, partial, monkeypatch):

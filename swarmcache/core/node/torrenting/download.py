@@ -186,6 +186,10 @@ class Download:
         ready = [peer for peer in idle if not (peer.choked or peer.delays or peer.error)]
         return not any(peer.mask & ~self._chunks.held for peer in ready)
 
+    def span_late(self, chunk: int, node: str) -> None:
+        """The partner has kept the request for this span waiting; see ``SpanLate``."""
+        self._window.mark_late(chunk, node)
+
     # --- sharing pipelines with the node's other downloads
     # ------------------------------------------
 

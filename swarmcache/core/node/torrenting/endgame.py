@@ -1,7 +1,10 @@
 """The endgame of a download: which late request is *hedged*, that is, repeated at a second peer.
 
 It begins when no partner offers a missing chunk. A retry (``window.py``) may be hedged at once, and
-any other request when it is overdue. A long span is not overdue within its planned time.
+any other request when it is overdue.
+
+A long span is expensive to repeat, and may only be waiting for this node's own disk. So it is
+overdue only when its peer has used up the time that was planned for it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ from swarmcache.core.node.torrenting.chunk_states import ChunkStates
 from swarmcache.core.node.torrenting.pace import Pace
 from swarmcache.core.node.torrenting.peer_picker import PeerPicker
 from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
+from swarmcache.core.node.torrenting.streams import Pipeline
 from swarmcache.core.node.torrenting.window import Span, Window
 
 # A request is overdue when it has taken this many times as long as a typical one.
@@ -78,10 +83,12 @@ class Endgame:
             return False
         return not self._chunks.missing & self._chunk_picker.available
 
-    def _patience_s(self, span: Span) -> float:
-        """After how long a request for this span is overdue."""
-        planned_s = self._pace.planned_s(span.first, span.count)
-        return max(HEDGE_MIN_S, HEDGE_FACTOR * self._pace.request_s, planned_s)
+    def _patience_s(self, span: Span, pipeline: Pipeline) -> float:
+        """After how long the request for this span is overdue."""
+        usual_s = max(HEDGE_MIN_S, HEDGE_FACTOR * self._pace.request_s)
+        if not self._pace.is_long(span.first, span.count):
+            return usual_s
+        return max(usual_s, LONG_SPAN_PLANNED_S) if pipeline.is_late else math.inf
 
     def _asked_once(self) -> list[tuple[float, int]]:
         """The candidates for a hedge: the incomplete spans that only one peer was asked for.
@@ -90,7 +97,7 @@ class Endgame:
         """
         held = self._chunks.held
         return [
-            (max(since_s, pipeline.free_since_s) + self._patience_s(span), span.first)
+            (max(since_s, pipeline.free_since_s) + self._patience_s(span, pipeline), span.first)
             for span in self._window.spans.values()
             if len(span.asked) == 1 and span.chunks & ~held
             for since_s, pipeline in span.asked.values()

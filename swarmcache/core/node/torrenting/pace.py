@@ -9,7 +9,6 @@ from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.torrenting.peer_view import PeerView
 from swarmcache.core.node.torrenting.spans import (
     LONG_SPAN_MAX_BYTES,
-    LONG_SPAN_PLANNED_S,
     SPAN_MAX_BYTES,
     SPAN_MAX_S,
     PeerRates,
@@ -83,10 +82,9 @@ class Pace:
         if self._peer_rates is not None and count > self.span_length:
             self._peer_rates.rely_on(node, now_s)
 
-    def planned_s(self, first: int, count: int) -> float:
-        """The time that is planned for a long span; 0 for any other."""
-        is_long = count > 1 and self._layout.run_bytes(first, count) > self.buffer_max_bytes
-        return LONG_SPAN_PLANNED_S if is_long else 0.0
+    def is_long(self, first: int, count: int) -> bool:
+        """Whether the span of these chunks has several sections."""
+        return count > 1 and self._layout.run_bytes(first, count) > self.buffer_max_bytes
 
     def measure(
         self,

@@ -32,7 +32,7 @@ LONG_SPAN_MAX_S = 0.1
 # At least this fraction of a request's time counts as its peer's, because a response that was
 # waiting in the socket seems to arrive at any rate.
 PEER_FRACTION_MIN = 0.25
-# So this is the time that is planned for a long span, hashing and writing included.
+# So this is the time that is planned for a long span.
 LONG_SPAN_PLANNED_S = LONG_SPAN_MAX_S / PEER_FRACTION_MIN
 # A peer may have to assemble all packs of a span before it answers.
 SPAN_PACKS_MAX = 4

@@ -33,6 +33,7 @@ class Pipeline:
     # The first chunk of each outstanding request, with its position when it was sent, from 1.
     requests: dict[int, int] = field(default_factory=dict)
     free_since_s: float = -math.inf  # when the last request ended
+    is_late: bool = False  # since then, the peer has used up the time planned for a long span
     draining: bool = False  # it gets no more requests
 
     def service_s(self, chunk: int, elapsed_s: float) -> float:

@@ -110,6 +110,7 @@ class Window:
 
         _, pipeline = span.asked.pop(node)
         pipeline.free_since_s = now_s
+        pipeline.is_late = False
         del pipeline.requests[first]
         if not pipeline.requests:
             del self.pipelines[pipeline.number]
@@ -121,6 +122,13 @@ class Window:
         del self.spans[first]
         self.retried &= ~span.chunks
         return span.chunks
+
+    def mark_late(self, first: int, node: str) -> None:
+        """A request, if it is still outstanding, has waited long for its peer."""
+        span = self.spans.get(first)
+        if span is not None and node in span.asked:
+            _, pipeline = span.asked[node]
+            pipeline.is_late = True
 
     def elapsed_s(self, first: int, node: str, now_s: float) -> float:
         """For how long a request has been outstanding; 0 if it is not."""

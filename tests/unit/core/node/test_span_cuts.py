@@ -66,6 +66,9 @@ class Node(Bench):
         self.wait(receive_s)
         return self.end(fetch, ev.ChunkArrived, False, turnaround_s, receive_s)
 
+    def report_late(self, fetch):
+        return self.apply(ev.SpanLate(fetch.version_id, fetch.chunk, fetch.address.node))
+
     def end_cut(self, fetch, count):
         return self.end(fetch, ev.SpanCut, count, count * CHUNK_BYTES)
 
@@ -223,10 +226,18 @@ def last_span_with_a_second_holder(node):
 def test_a_long_span_is_repeated_only_after_its_planned_time(node):
     overdue_at_s = node.now_s + LONG_SPAN_PLANNED_S
     fetch = last_span_with_a_second_holder(node)
+    node.report_late(fetch)
 
     assert not of(ev.FetchChunk, node.wait_until(overdue_at_s - INSTANT_S))
     (duplicate,) = of(ev.FetchChunk, node.wait(2 * INSTANT_S))
     assert (duplicate.address, duplicate.count) == (HIGHER, fetch.count)
+
+
+def test_a_long_span_that_waits_only_for_this_node_is_not_repeated(node):
+    fetch = last_span_with_a_second_holder(node)
+
+    assert not of(ev.FetchChunk, node.wait(2 * SPAN_MAX_S))
+    assert of(ev.FetchChunk, node.report_late(fetch))
 
 
 def test_a_short_span_is_repeated_sooner(node):
@@ -238,7 +249,8 @@ def test_a_short_span_is_repeated_sooner(node):
 
 def test_the_duplicate_of_a_long_span_is_cut_when_the_file_is_complete(node):
     fetch = last_span_with_a_second_holder(node)
-    (duplicate,) = of(ev.FetchChunk, node.wait(SPAN_MAX_S - 0.1))
+    node.wait(LONG_SPAN_PLANNED_S)
+    (duplicate,) = of(ev.FetchChunk, node.report_late(fetch))
 
     assert of(ev.CutPipeline, node.deliver(duplicate)) == cuts_for([fetch])
 
