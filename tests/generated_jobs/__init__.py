@@ -10,4 +10,6 @@ swarmcache, and the test checks four invariants:
 
 ``generator`` makes a ``Job`` from a seed. ``comparison`` runs it on a ``Node``, through the program
 ``interpreter``, and asks ``differences`` about each deviation. ``__main__`` is the long run.
+
+``staging`` has a second family of jobs, with a rule of its own.
 """

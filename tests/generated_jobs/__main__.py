@@ -17,11 +17,12 @@ from tests.generated_jobs.campaign import Campaign, has_cached_enough
 from tests.generated_jobs.comparison import COMMAND_FAILS
 from tests.generated_jobs.differences import ROWS
 from tests.generated_jobs.expected_failures import EXPECTED_FAILURES
-from tests.generated_jobs.generator import generate
+from tests.generated_jobs.families import generate
 from tests.generated_jobs.node import OWN_PROGRAMS
 
 FIRST_SEED = 700_000
 PAIRS = 560  # so many consecutive seeds cover all ordered pairs of ways
+STAGING_JOBS = 140
 FRESH_JOBS = 2000
 PROGRESS_JOBS = 100
 SEEDS_SHOWN = 12
@@ -33,7 +34,12 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.generated_jobs", description=__doc__)
     add = parser.add_argument
     add("--count", type=int, help=f"how many jobs (default: {PAIRS}, or {FRESH_JOBS} if fresh)")
-    add("--first", type=int, default=FIRST_SEED, help="the first seed (default: %(default)s)")
+    add("--first", type=int, help=f"the first seed (default: {FIRST_SEED})")
+    add(
+        "--staging",
+        action="store_true",
+        help=f"run only staging jobs, whose seeds count down (default: {STAGING_JOBS}, from -1)",
+    )
     add("--fresh", action="store_true", help="take the first seed from the clock")
     add("--seed", type=int, nargs="+", help="run only these seeds")
     add("--workers", type=int, default=len(os.sched_getaffinity(0)) + 1)
@@ -42,7 +48,7 @@ def parse_arguments():
         "--releases",
         nargs="*",
         choices=releases.COMMITS,
-        help="the releases to compare with (default: all, or none with --against)",
+        help="the releases to compare with (default: all, or none with --against or --staging)",
     )
     add(
         "--compared",
@@ -56,17 +62,27 @@ def parse_arguments():
 
 
 def choose_seeds(arguments):
-    """Consecutive seeds. By default, those of the expected failures follow."""
+    """Consecutive seeds. By default, those of staging jobs and expected failures follow."""
+    if arguments.staging:
+        return choose_staging_seeds(arguments)
+
     if arguments.fresh:
         first = int(time.time())
         return range(first, first + (arguments.count or FRESH_JOBS))
 
-    seeds = range(arguments.first, arguments.first + (arguments.count or PAIRS))
+    first = FIRST_SEED if arguments.first is None else arguments.first
+    seeds = range(first, first + (arguments.count or PAIRS))
     if arguments.count:
         return seeds
 
     expected = {seed for failure in EXPECTED_FAILURES.values() for seed in failure.seeds}
+    seeds = [*seeds, *range(-1, -1 - STAGING_JOBS, -1)]
     return [*seeds, *sorted(expected.difference(seeds))]
+
+
+def choose_staging_seeds(arguments):
+    first = -int(time.time()) if arguments.fresh else -abs(arguments.first or 1)
+    return range(first, first - (arguments.count or STAGING_JOBS), -1)
 
 
 def start_worker(programs, earlier):
@@ -154,7 +170,7 @@ def main():
     if against in releases.COMMITS:
         programs = releases.build(against)
     if names is None:
-        names = () if against else releases.COMMITS
+        names = () if against or arguments.staging else releases.COMMITS
     earlier = {name: releases.build(name) for name in releases.COMMITS if name in names}
 
     print(f"{len(seeds)} jobs from seed {seeds[0]}, with {programs}", flush=True)

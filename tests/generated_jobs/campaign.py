@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from tests.generated_jobs import releases, ways
 from tests.generated_jobs.comparison import Fault, compare
 from tests.generated_jobs.expected_failures import expected_of
-from tests.generated_jobs.generator import generate
-from tests.generated_jobs.jobs import Job
+from tests.generated_jobs.families import comparison_for, generate, is_staging
+from tests.generated_jobs.jobs import DAEMON_WITH_TWO_DISKS, Job
 from tests.generated_jobs.node import Node
 from tests.generated_jobs.shrinking import shrink
 
@@ -68,16 +68,15 @@ class Campaign(contextlib.ExitStack):
 
     def run(self, seed, with_releases):
         report = Report(seed, generate(seed))
-        mounts = any(way.kind in ways.MOUNTS for way in report.job.ways)
-        if not releases.supports(self._node, report.job) or (mounts and not self._can_mount):
+        if not self._can_run(report.job):
             report.skipped = True
             return report
 
         try:
-            result = compare(self._node, report.job)
+            result = comparison_for(seed)(self._node, report.job)
             report.rows, report.unsaved = {row for row, _ in result.allowed}, result.unsaved
             report.copies, report.fallbacks = result.copies, result.fallbacks
-            earlier = self._earlier if with_releases else {}
+            earlier = self._earlier if with_releases and not is_staging(seed) else {}
             report.compared_with = tuple(earlier)
             report.fault = result.fault or self._regression(report.job, result, earlier)
         except Exception:
@@ -89,13 +88,20 @@ class Campaign(contextlib.ExitStack):
 
         def find_fault(job):
             try:
-                result = compare(self._node, job)
+                result = comparison_for(report.seed)(self._node, job)
                 return result.fault or self._regression(job, result, earlier)
             except Exception:  # such as for a link whose directory was dropped
                 return None
 
         report.job, report.fault = shrink(report.job, report.fault, find_fault)
         return report
+
+    def _can_run(self, job):
+        if any(way.kind in ways.MOUNTS for way in job.ways) and not self._can_mount:
+            return False
+        if job.daemon == DAEMON_WITH_TWO_DISKS and not self._node.has_two_disks():
+            return False
+        return releases.supports(self._node, job)
 
     @staticmethod
     def _regression(job, result, earlier):

@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 from testbed.installation import install
-from tests.generated_jobs import ways
-from tests.generated_jobs.comparison import compare
+from tests.generated_jobs import comparison, ways
+from tests.generated_jobs.jobs import DAEMON_WITH_TWO_DISKS
 from tests.generated_jobs.node import Node
 
 
@@ -31,7 +31,9 @@ def node():
 def check(node, request):
     """Run a job, and fail if it breaks an invariant or gets only originals."""
 
-    def check(job, seed=None):
+    def check(job, seed=None, compare=comparison.compare):
+        if job.daemon == DAEMON_WITH_TWO_DISKS and not node.has_two_disks():
+            pytest.skip("no second file system for a cache")
         if any(way.kind in ways.MOUNTS for way in job.ways):
             request.getfixturevalue("user_namespaces")
             if not node.can_mount():

@@ -4,6 +4,7 @@ A line is a JSON list of a function's name and its arguments, and the reply is t
 result. The same program runs with and without swarmcache, and needs only the standard library.
 """
 
+import contextlib
 import errno
 import json
 import os
@@ -96,6 +97,96 @@ def real_path(path):
 def mount_points():
     with open("/proc/self/mountinfo") as mounts:
         return [line.split()[4] for line in mounts]
+
+
+def mounts_of_removed_files():
+    """The mount points at which a removed file or directory is mounted."""
+    with open("/proc/self/mountinfo") as mounts:
+        rows = [line.split() for line in mounts]
+    return [row[4] for row in rows if row[3].endswith("//deleted")]
+
+
+def enter(directory):
+    os.chdir(directory)
+
+
+def remove_all(path, fence):
+    """Do what `rm -rf` does: follow no link, and go on after an error.
+
+    ``fence``: the directory below which the path must lead.
+    """
+    _check_fence(path, fence)
+    _remove_all(path)
+
+
+def mirror(source, target, fence):
+    """Do what `rsync -a --delete` does: make a directory equal to another, as far as it can.
+
+    ``fence``: the directory below which the target must lead.
+    """
+    _check_fence(target, fence)
+    _mirror(source, target)
+
+
+def _check_fence(path, fence):
+    if not os.path.realpath(path).startswith(f"{fence}/"):
+        raise ValueError(f"{path} leads out of {fence}")
+
+
+def _is_real_directory(path):
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def _remove_all(path):
+    with contextlib.suppress(OSError):
+        if not _is_real_directory(path):
+            os.unlink(path)
+            return
+
+        for name in os.listdir(path):
+            _remove_all(f"{path}/{name}")
+        os.rmdir(path)
+
+
+def _mirror(source, target):
+    if not _is_real_directory(source):
+        _mirror_file(source, target)
+        return
+
+    if not _is_real_directory(target):
+        _remove_all(target)
+        os.mkdir(target)
+
+    names = os.listdir(source)
+    for name in set(os.listdir(target)).difference(names):
+        _remove_all(f"{target}/{name}")
+    for name in names:
+        with contextlib.suppress(OSError):
+            _mirror(f"{source}/{name}", f"{target}/{name}")
+
+
+def _mirror_file(source, target):
+    import shutil
+
+    if os.path.lexists(target) and _summary(source) == _summary(target):
+        return
+    if _is_real_directory(target):
+        _remove_all(target)
+
+    temporary = f"{target}.part"
+    try:
+        shutil.copy2(source, temporary, follow_symlinks=False)
+        os.rename(temporary, target)
+    finally:
+        _remove_all(temporary)
+
+
+def _summary(path):
+    """What a mirror compares: the text of a link, or else size and mtime."""
+    if os.path.islink(path):
+        return os.readlink(path)
+    found = os.stat(path)
+    return found.st_size, found.st_mtime_ns
 
 
 def change(action, path, word, how):

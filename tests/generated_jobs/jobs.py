@@ -16,7 +16,9 @@ UNPACKED = "unpacked"
 DAEMONS_OF_RUN = ("own", "kept", "shared")
 # Root's daemon, without and with a site copy.
 DAEMONS_OF_ROOT = ("root", "site")
-PERMANENT_DAEMONS = ("permanent", *DAEMONS_OF_ROOT)
+# A permanent daemon of the user, which only staging jobs have.
+DAEMON_WITH_TWO_DISKS = "two-disks"
+PERMANENT_DAEMONS = ("permanent", DAEMON_WITH_TWO_DISKS, *DAEMONS_OF_ROOT)
 
 
 def is_within(name, directory):
@@ -31,8 +33,9 @@ def parent_of(name):
 class Entry:
     """An entry of the tree before the job.
 
-    ``kind``: file, directory, link, hard-link, many (a directory of ``size`` files), venv or
-    archive. An absolute ``target`` starts at the directory that holds the tree.
+    ``kind``: file, directory, link, hard-link, many (a directory of ``size`` files), venv, archive
+    or script (whose interpreter is ``target``). An absolute ``target`` starts at the directory that
+    holds the tree.
     """
 
     name: str
@@ -75,6 +78,8 @@ class Step:
     | move, remove                              | replace, or the target of symlink and move     |
     | source-write, source-replace, ...         | Someone else changes the original              |
     | evict, restart                            | Happen to a permanent daemon                   |
+
+    ``staging.comparison`` lists the actions of staging jobs.
     """
 
     action: str

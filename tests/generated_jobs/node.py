@@ -1,8 +1,8 @@
 """The machine on which generated jobs run: an installation, a user, and daemons that stay up.
 
-A node keeps everything in one directory, and names the socket to every command, so that several
-nodes can run side by side. Under root, the jobs run as an ordinary user, because root may write
-even to read-only files.
+A node keeps everything but a second cache disk in one directory, and names the socket to every
+command, so that several nodes can run side by side. Under root, the jobs run as an ordinary user,
+because root may write even to read-only files.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from pathlib import Path
 from testbed.box import wait_until
 from testbed.fork_server import NO_CERTIFICATES
 from tests.generated_jobs import interpreter
-from tests.generated_jobs.jobs import DAEMONS_OF_ROOT
+from tests.generated_jobs.jobs import DAEMON_WITH_TWO_DISKS, DAEMONS_OF_ROOT
 from tests.generated_jobs.trees import PYTHON
 
 OWN_PROGRAMS = Path(sys.executable).parent
@@ -29,6 +29,12 @@ JOBS_PER_DAEMON = 100
 # Below the usual limit of 65,536 ids in a container, and above those of accounts.
 USER_IDS = range(30_000, 50_000)
 SETTINGS = '[cache]\nmin_free = "1MiB"\n[gossip]\nrate_max = "off"\n'
+PREFIX = "generated-jobs-"
+FIRST_DISK = "/var/tmp"
+# The one other file system on which an ordinary user can usually write.
+SECOND_DISK = "/dev/shm"
+# Gives two disks of any size the same room, so that the daemon uses them in turn.
+LIMIT_OF_TWO_DISKS = {"SWARMCACHE_CACHE__MAX_USAGE": "32MiB"}
 
 
 class Ended(Exception):
@@ -96,7 +102,15 @@ class PermanentDaemon:
         self._directory = node.make_directory(uid)
         self._running = []
         self.socket = self._directory / "run/daemon.sock"
+        self.disks = [self._directory / "cache"]
         self.jobs = 0
+        self._variables = node.variables(self._directory, self.socket)
+
+    def add_second_disk(self):
+        """Call it before ``start``. A daemon with several disks creates none of them."""
+        self.disks[0] = self._node.make_directory(self._uid, self._directory)
+        self.disks.append(self._node.make_directory(self._uid, SECOND_DISK))
+        self._variables |= LIMIT_OF_TWO_DISKS
 
     def start(self):
         self._tracker = self._start("tracker", f"--state-dir={self._directory}/state")
@@ -109,18 +123,19 @@ class PermanentDaemon:
     def close(self):
         while self._running:
             self._running.pop().end()
-        remove_tree(self._directory)
+        for directory in (*self.disks, self._directory):
+            remove_tree(directory)
 
     def _start_daemon(self):
-        cache = f"--cache-dir={self._directory}/cache"
-        self._start("daemon", f"--tracker={self._tracker}", cache, f"--socket={self.socket}")
+        caches = [f"--cache-dir={disk}" for disk in self.disks]
+        self._start("daemon", f"--tracker={self._tracker}", *caches, f"--socket={self.socket}")
 
     def _start(self, role, *options):
         server = Process(
             [self._node.swarmcache, role, "--listen=127.0.0.1:0", *options],
             self._directory / f"{role}.log",
             uid=self._uid,
-            variables=self._node.variables(self._directory, self.socket),
+            variables=self._variables,
             cwd="/",
             stdout=subprocess.DEVNULL,
         )
@@ -137,7 +152,7 @@ class Node:
         self._programs = programs
         self._daemons = {}
 
-        self._directory = Path(tempfile.mkdtemp(dir="/var/tmp", prefix="generated-jobs-")).resolve()
+        self._directory = Path(tempfile.mkdtemp(dir=FIRST_DISK, prefix=PREFIX)).resolve()
         self._directory.chmod(0o755)
         (self._directory / "config.toml").write_text(SETTINGS)
         program = shutil.copy(interpreter.__file__, self._directory)
@@ -156,8 +171,9 @@ class Node:
             self._daemons.popitem()[1].close()
         remove_tree(self._directory)
 
-    def make_directory(self, uid):
-        directory = Path(tempfile.mkdtemp(dir=self._directory, prefix=""))
+    def make_directory(self, uid, parent=None):
+        prefix = PREFIX if parent else ""
+        directory = Path(tempfile.mkdtemp(dir=parent or self._directory, prefix=prefix)).resolve()
         directory.chmod(0o755)
         if uid is not None:
             os.chown(directory, uid, uid)
@@ -173,6 +189,9 @@ class Node:
 
     def permanent_daemon(self, kind):
         """The daemon for one more job. Without root, the user's own stands in for root's."""
+        if kind == DAEMON_WITH_TWO_DISKS:
+            return self._daemon_with_two_disks()
+
         uid = None if kind in DAEMONS_OF_ROOT else self.uid
         if uid in self._daemons and self._daemons[uid].jobs == JOBS_PER_DAEMON:
             self._daemons.pop(uid).close()
@@ -182,6 +201,21 @@ class Node:
 
         self._daemons[uid].jobs += 1
         return self._daemons[uid]
+
+    def _daemon_with_two_disks(self):
+        """A new one for each job, because earlier copies would decide which disk a file goes to."""
+        if DAEMON_WITH_TWO_DISKS in self._daemons:
+            self._daemons.pop(DAEMON_WITH_TWO_DISKS).close()
+
+        daemon = self._daemons[DAEMON_WITH_TWO_DISKS] = PermanentDaemon(self, self.uid)
+        daemon.add_second_disk()
+        daemon.start()
+        return daemon
+
+    def has_two_disks(self):
+        if not os.access(SECOND_DISK, os.W_OK):
+            return False
+        return os.stat(SECOND_DISK).st_dev != os.stat(FIRST_DISK).st_dev
 
     def can_mount(self):
         return self.can_run("unshare", "-Urm", "true")

@@ -52,6 +52,9 @@ def _create(entry, path, root):
                 _write(f"{path}/{number}.txt", f"{entry.name}/{number}", 16, 0o644)
         case "venv":
             _create_venv(path)
+        case "script":
+            path.write_text(f"#!{root}{entry.target}\n")
+            path.chmod(0o755)
         case "archive":
             _create_archive(path)
 

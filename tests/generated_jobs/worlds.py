@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.generated_jobs import trees, ways
-from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, Way, parent_of
+from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, Way, is_within, parent_of
 from tests.generated_jobs.node import Ended, Process, remove_tree
 
 
@@ -41,10 +41,12 @@ class Worlds:
 
     def __init__(self, node, job):
         self._node, self._job = node, job
-        self._directory = node.make_directory(node.uid)
+        self.directory = node.make_directory(node.uid)
         self._processes = []
-        self.plain, self.cached = self._directory / "plain", self._directory / "cached"
-        self.home = self._directory / "home"
+        self.plain, self.cached = self.directory / "plain", self.directory / "cached"
+        self.home = self.directory / "home"
+        self.scratch = self.directory / "cache"  # for the cache of a daemon that `run` starts
+        self.no_socket = self.directory / "no-daemon"
         self.daemon = self.command = None
         self.said = ""  # the stderr of all commands
 
@@ -54,14 +56,14 @@ class Worlds:
     def __exit__(self, *_):
         for process in self._processes:
             process.end()
-        remove_tree(self._directory)
+        remove_tree(self.directory)
 
     def set_up(self):
         for root in (self.plain, self.cached):
             trees.build(self._job.tree, root, self._node.uid)
         trees.build((), self.home, self._node.uid)
 
-        socket = self._directory / "no-daemon"
+        socket = self.no_socket
         if self._job.daemon in PERMANENT_DAEMONS:
             self.daemon = self._node.permanent_daemon(self._job.daemon)
             socket = self.daemon.socket
@@ -71,6 +73,11 @@ class Worlds:
         self.outsider = self._start(self._node.interpreter)
         if self._job.daemon == "site":
             self.administer("prefetch", f"{self.cached}/{SERVER}")
+
+    def contains(self, path):
+        """Whether a path leads into the directories of this job, or those of its daemon."""
+        directories = [self.directory, *(self.daemon.disks if self.daemon else ())]
+        return any(is_within(os.path.realpath(path), str(each)) for each in directories)
 
     def administer(self, *words):
         """Run a command of swarmcache as the user who runs the test."""
@@ -117,7 +124,7 @@ class Worlds:
         if way.kind not in ways.BUNDLES:
             return self._place(way, self._checked(process, [*words, *paths])[0], step)
 
-        bundle = self._directory / f"{way.place}.bundle"
+        bundle = self.directory / f"{way.place}.bundle"
         bundle.write_text("".join(f"{path}\n" for path in paths))
         bundle.chmod(0o644)
         [printed] = self._checked(process, [*words, str(bundle)])
@@ -146,17 +153,17 @@ class Worlds:
     def _run(self, inputs):
         options = [word for way in inputs for word in ways.options_of(way, self.cached)]
         if self.daemon is None:
-            options += ["--interface=lo", f"--cache-dir={self._directory}/cache"]
+            options += ["--interface=lo", f"--cache-dir={self.scratch}"]
         if self._job.daemon == "kept":
             options.append("--keep-cache")
         if self._job.daemon == "shared":
-            options.append(f"--share=job-{self._directory.name}")
+            options.append(f"--share=job-{self.directory.name}")
         return [self._node.swarmcache, "run", "--start-timeout=100", *options, "--"]
 
     def _start(self, words):
         process = Process(
             words,
-            self._directory / f"{len(self._processes)}.log",
+            self.directory / f"{len(self._processes)}.log",
             uid=self._node.uid,
             variables=self._variables,
             cwd=self.home,
