@@ -90,6 +90,7 @@ class Comparison:
             self._result.fault = Fault(COMMAND_FAILS, str(ended), self._number, self._worlds.said)
 
         self._result.originals = self._history.originals
+        self._result.allowed += self._ending.allowed
         self._result.unsaved = self._ending.unsaved
         return self._result
 

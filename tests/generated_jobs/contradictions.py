@@ -15,6 +15,7 @@ SURROUNDINGS = "Uncached surroundings are missing"
 MISSED_CHANGES = "A copy misses later changes"
 UNSEEN_WRITES = ("Writes stay in the copy", MISSED_CHANGES)
 READ_ONLY = "Shared copies are read-only"
+HARD_LINKS = "Hard links come apart"
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,20 @@ def edit_before_all_or_nothing(job, step, difference):
     later = job.steps[job.steps.index(step) : difference.step]
     is_requested = any(directory_of_all_or_nothing(job, each, difference) for each in later)
     return is_requested and step.changes(difference.name)
+
+
+def edit_that_hides_itself(job, step, difference):
+    """It kept size and mtime, so a later request took it for the original's content."""
+    is_hidden = {"same-size", "same-mtime"} <= set(step.how)
+    return is_hidden and step.changes(difference.name)
+
+
+def link_out_of_a_subdirectory(job, step, difference):
+    """0.4.0 left it a link after a larger request. The subdirectory's copy must be complete."""
+    targets = _link_targets(job, difference.name)
+    directories = [it for it in _names(step, "get-directory") if is_within(difference.name, it)]
+    leaves = any(not is_within(target, it) for target in targets for it in directories)
+    return leaves and (difference.aspect, difference.seen) == ("link", False)
 
 
 def data_file_in_a_lasting_cache(job, step, difference):
@@ -139,6 +154,9 @@ EXCUSES = (
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_to_an_outdated_copy),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (READ_ONLY,), link_of_all_or_nothing),
     Excuse(("0.4.0", "0.5.0", "0.6.0"), (SURROUNDINGS,), link_target_of_all_or_nothing),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), (HARD_LINKS,), directory_of_all_or_nothing),
+    Excuse(("0.4.0", "0.5.0", "0.6.0"), (RESET_EDITS, *UNSEEN_WRITES), edit_that_hides_itself),
+    Excuse(("0.4.0",), (LINKS,), link_out_of_a_subdirectory),
     Excuse(("0.6.0",), (NEIGHBOURS,), data_file_in_the_jobs_own_cache),
     Excuse(("0.4.0", "0.5.0"), (LINKS, SURROUNDINGS, "Writes stay in the copy"), private_copy),
     Excuse(("0.6.0",), UNSEEN_WRITES, mount_of_a_package),

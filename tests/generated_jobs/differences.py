@@ -26,7 +26,10 @@ ABSENT = ("missing", "dangling")
 
 @dataclass(frozen=True)
 class Difference:
-    """One aspect of a step's outcome. The aspect of a change that has failed is ``error``."""
+    """One aspect of a step's outcome.
+
+    The aspect of a change that has failed is ``error``, and that of one that is lost is ``saved``.
+    """
 
     step: int
     action: str
@@ -131,18 +134,12 @@ def links(difference, history):
         return any(request.way.kind in ways.ENVIRONMENTS for request in history.requests)
 
     *passed, real = history.route(name, history.plain)
-    requested = [each for request in history.requests for each in ways.requested_names(request.way)]
-    is_copy_of_target = any(
-        is_within(link, directory) and not is_within(real, directory)
-        for link in passed
-        for directory in requested
-    )
+    is_copy_of_target = _is_copy_of_target(passed, real, history)
     if difference.aspect == "error":
         return difference.seen == "EISDIR" and is_copy_of_target
 
-    # A file that is stored by itself has one name in the cache, and its other names are links.
     twins = history.twins(real)
-    is_single = _is_large(real, history) or any(each in requested for each in (real, *twins))
+    is_single = _is_stored_by_itself(real, history)
     if difference.aspect == "content":
         edits = [each for twin in twins for each in history.changes_of(twin) if each.in_copy]
         if is_single and any(_shows(difference, edit) for edit in edits):
@@ -186,6 +183,9 @@ def outdated_siblings(difference, history):
 def later_changes(difference, history):
     if difference.aspect not in ("content", "link") or not _may_be_copy(difference, history):
         return False
+
+    if _keeps_replaced_file(difference, history):
+        return True
 
     since = _current_since(difference, history)
     changes = [
@@ -235,6 +235,48 @@ def reset_edits(difference, history):
     return _is_unchanged(difference, edits, history)
 
 
+def links_to_written_files(difference, history):
+    if difference.aspect != "content" or not _is_in_cache(difference.place, history):
+        return False
+
+    *passed, real = history.route(difference.name, history.plain)
+    changes = history.changes_of(real)
+    edits = [change for change in changes if change.in_copy and change.spelled not in passed]
+    if _is_copy_of_target(passed, real, history) and _is_unchanged(difference, edits, history):
+        return True
+
+    links = [entry for entry in history.job.tree if entry.kind == "link"]
+    absolute = {link.name for link in links if link.target == f"/{real}"}
+    creations = [change for change in changes if change.before == "missing"]
+    if absolute.isdisjoint(passed):  # The job has created the original through such a link.
+        is_created = any(each.spelled in absolute and not each.in_copy for each in creations)
+        return is_created and difference.seen in ABSENT
+
+    is_created_in_copy = any(each.in_copy for each in creations)
+    return is_created_in_copy and difference.seen == history.original(difference.name)
+
+
+def hard_links(difference, history):
+    real = history.route(difference.name, history.plain)[-1]
+    twins = history.twins(real)
+    edits = [change for change in history.changes_of(real) if change.in_copy]
+    if difference.aspect == "saved":
+        is_replaced = any(it.action == "replace" and it.step > difference.step for it in edits)
+        is_in_place = difference.action in ("write", "append")
+        return bool(twins) and is_in_place and is_replaced and _is_stored_by_itself(real, history)
+
+    was_large = any(entry.name in twins and entry.size > MIB for entry in history.job.tree)
+    is_renamed = any(edit.action == "move" for edit in edits)
+    if difference.aspect != "content" or not (was_large and is_renamed):
+        return False
+
+    # The job sees the present content of the other name's original, or one that it has had.
+    changes = [each for twin in twins for each in history.changes_of(twin) if not each.in_copy]
+    return any(each.action == "replace" for each in changes) and any(
+        _shows(difference, each) for each in changes if each.action not in ("move", "remove")
+    )
+
+
 # By the first cell of each row.
 ROWS = {
     "Order and link counts": link_counts,
@@ -249,6 +291,8 @@ ROWS = {
     "A copy misses later changes": later_changes,
     "Writes stay in the copy": writes_into_copies,
     "A later request resets an edit": reset_edits,
+    "A link can miss a write": links_to_written_files,
+    "Hard links come apart": hard_links,
 }
 
 
@@ -261,6 +305,40 @@ def _may_reset(request, change):
     """--no-wait makes its request while the job runs."""
     is_later = request.step > change.step or request.way.kind == "no-wait"
     return is_later and request.covers(change.name)
+
+
+def _requested_names(history):
+    return [each for request in history.requests for each in ways.requested_names(request.way)]
+
+
+def _is_stored_by_itself(name, history):
+    """Such a file has one name in the cache, and its other names are links."""
+    requested = _requested_names(history)
+    is_requested = any(each in requested for each in (name, *history.twins(name)))
+    return is_requested or _is_large(name, history)
+
+
+def _is_copy_of_target(passed, real, history):
+    """Whether one of the links on the way to ``real`` leaves a requested directory."""
+    return any(
+        is_within(link, directory) and not is_within(real, directory)
+        for link in passed
+        for directory in _requested_names(history)
+    )
+
+
+def _keeps_replaced_file(difference, history):
+    """Whether the job sees a --data file that it has replaced, and not the newer original."""
+    place = difference.place
+    is_data_file = place.way.kind == "data-file" and difference.name == place.name
+    if difference.aspect != "content" or not is_data_file:
+        return False
+
+    changes = history.changes_of(difference.name)
+    edits = [change for change in changes if change.in_copy]
+    last_of_original = max((each.step for each in changes if not each.in_copy), default=-1)
+    is_replaced = any(edit.action == "replace" and edit.step < last_of_original for edit in edits)
+    return is_replaced and _shows(difference, edits[-1])
 
 
 def _is_in_cache(place, history):

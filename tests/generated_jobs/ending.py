@@ -4,6 +4,7 @@ import os
 from collections import Counter
 
 from tests.generated_jobs import ways
+from tests.generated_jobs.differences import Difference, row_for
 from tests.generated_jobs.interpreter import describe, walk
 from tests.generated_jobs.jobs import DAEMONS_OF_RUN, SERVER, is_within
 
@@ -16,6 +17,7 @@ class Ending:
     `run` saves what a job writes through --data and --extract, and with a daemon of its own also
     through `get`. ``unsaved`` counts
     the other writes that are found nowhere but in the cache, by the way and the kind of change.
+    ``allowed`` has each lost write that the manual's table allows, with its row.
     """
 
     def __init__(self, history, worlds):
@@ -23,6 +25,7 @@ class Ending:
         self._originals = self._entries_on_server()
         self._writes = []
         self.unsaved = Counter()
+        self.allowed = []
 
     def note(self, change, word):
         """Record a change that has just been made in both worlds. It has written ``word``."""
@@ -55,10 +58,20 @@ class Ending:
 
             kind = change.place.way.kind
             if self._is_saved(change) or not change.in_copy:
-                text = f"step {change.step}, {change.action} of {change.spelled}: it is not saved"
-                yield f"a lost {change.action} through {kind}", text
+                yield from self._judge_loss(change)
             else:
                 self.unsaved[kind] += 1
+
+    def _judge_loss(self, change):
+        """Yield the fault of a write that is not saved, unless a row of the table allows that."""
+        where = (change.step, change.action, change.place, change.spelled)
+        difference = Difference(*where, "saved", True, False)
+        if row := row_for(difference, self._history):
+            self.allowed.append((row, difference))
+            return
+
+        text = f"step {change.step}, {change.action} of {change.spelled}: it is not saved"
+        yield f"a lost {change.action} through {change.place.way.kind}", text
 
     def _is_saved(self, change):
         kind, history = change.place.way.kind, self._history

@@ -53,6 +53,20 @@ HIDDEN_DIRECTORY = Job(
         Step("resolve", "F", f"{IMAGES}/a.png"),
     ),
 )
+HIDDEN_EDIT = Job(
+    "own",
+    (Entry(DATA, size=40),),
+    (
+        start(Way("data-directory", "D", (SET,))),
+        request("get-directory", "G", SET),
+        Step("replace", "G", DATA, ("same-size", "same-mtime")),
+        request("get-file", "F", DATA),
+    ),
+)
+
+
+def test_an_edit_with_the_old_size_and_mtime_is_saved_before_a_get_resets_it(check):
+    assert not check(HIDDEN_EDIT).originals
 
 
 def test_an_edit_by_rename_is_saved_before_a_get_resets_it(check):

@@ -3,22 +3,18 @@
 import pytest
 
 from tests.generated_jobs.comparison import compare
-from tests.generated_jobs.expected_failures import (
-    DATA,
-    ENVIRONMENT,
-    EXPECTED_FAILURES,
-    INDEX,
-    LABELS,
-    LINK,
-    PACKAGE,
-    RENAMED,
-    TWIN,
-)
+from tests.generated_jobs.expected_failures import EXPECTED_FAILURES
 from tests.generated_jobs.generator import SET, VENV
 from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
+from tests.generated_jobs.trees import SITE_PACKAGES
 
 pytestmark = pytest.mark.slow
 
+DATA, TWIN, RENAMED = f"{SET}/ref.fa", f"{SET}/twin.fa", f"{SET}/renamed"
+LABELS = f"{SET}/labels.csv"
+PACKAGE = f"{VENV}/{SITE_PACKAGES}/package"
+INDEX, LINK = f"{PACKAGE}/index", f"{PACKAGE}/sub/up"
+ENVIRONMENT = (Entry(VENV, "venv"), Entry(INDEX, size=30), Entry(LINK, "link", target="../index"))
 TOOL = f"{SET}/run.sh"
 FILES = (Entry(DATA, size=40), Entry(LABELS, size=30), Entry(TOOL, size=30, mode=0o750))
 
@@ -99,6 +95,70 @@ RESET_MODE = Job(
         Step("stat", "D", TOOL),
     ),
 )
+REPLACED_FILE = Job(
+    "own",
+    (Entry(DATA, size=40), Entry(LABELS, size=30)),
+    (
+        start(Way("data-file", "F", (DATA,))),
+        Step("replace", "F", DATA),
+        Step("source-replace", name=DATA),
+        request("get-list", "G", LABELS, DATA),
+        Step("read", "F", DATA),
+    ),
+)
+LINK_OUT_OF_SUBDIRECTORY = Job(
+    "permanent",
+    ENVIRONMENT,
+    (
+        start(),
+        request("env-command", "E", VENV),
+        request("get-directory", "G", f"{PACKAGE}/sub"),
+        Step("replace", "E", INDEX),
+        Step("read", "E", LINK),
+    ),
+)
+ABSOLUTE_DANGLING_LINK = Job(
+    "permanent",
+    (Entry(LINK, "link", target=f"/{INDEX}"),),
+    (
+        start(),
+        request("get-directory", "D", PACKAGE),
+        Step("write", "D", INDEX),
+        Step("read", "D", LINK),
+    ),
+)
+RENAMED_LARGE_TWIN = Job(
+    "permanent",
+    (Entry(DATA, size=2 << 20), Entry(TWIN, "hard-link", target=DATA)),
+    (
+        start(),
+        request("get-directory", "D", SET),
+        Step("move", "D", TWIN, ("renamed",)),
+        Step("source-replace", name=DATA),
+        request("get-file", "F", DATA),
+        Step("read", "D", RENAMED),
+    ),
+)
+WRITE_KEPT_BY_TWIN = Job(
+    "own",
+    (Entry(DATA, size=40), Entry(TWIN, "hard-link", target=DATA)),
+    (
+        start(Way("data-file", "F", (DATA,))),
+        Step("move", "F", TWIN, ("renamed",)),
+        Step("append", "F", DATA),
+        Step("replace", "F", DATA),
+    ),
+)
+WRITE_THROUGH_ABSOLUTE_LINK = Job(
+    "permanent",
+    (Entry(LINK, "link", target=f"/{INDEX}"),),
+    (
+        start(),
+        request("get-directory", "D", PACKAGE),
+        Step("write", "D", LINK),
+        Step("read", "D", INDEX),
+    ),
+)
 ALLOWED = {
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
@@ -107,6 +167,12 @@ ALLOWED = {
     "mounted sibling": (MOUNTED_SIBLING, "Outdated files become links"),
     "removed link": (REMOVED_LINK, "Outdated files become links"),
     "reset mode": (RESET_MODE, "A later request resets an edit"),
+    "replaced file": (REPLACED_FILE, "A copy misses later changes"),
+    "link out of a subdirectory": (LINK_OUT_OF_SUBDIRECTORY, "A link can miss a write"),
+    "absolute dangling link": (ABSOLUTE_DANGLING_LINK, "A link can miss a write"),
+    "write through an absolute link": (WRITE_THROUGH_ABSOLUTE_LINK, "A link can miss a write"),
+    "renamed large twin": (RENAMED_LARGE_TWIN, "Hard links come apart"),
+    "write kept by a twin": (WRITE_KEPT_BY_TWIN, "Hard links come apart"),
 }
 
 

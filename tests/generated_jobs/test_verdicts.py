@@ -8,10 +8,12 @@ from tests.generated_jobs.comparison import Fault, compare
 from tests.generated_jobs.contradictions import EXCUSES, is_contradicted
 from tests.generated_jobs.differences import ROWS, Difference
 from tests.generated_jobs.ending import Ending
-from tests.generated_jobs.expected_failures import DATA, EXPECTED_FAILURES
+from tests.generated_jobs.expected_failures import EXPECTED_FAILURES, ExpectedFailure
 from tests.generated_jobs.generator import OUTSIDE, SET
-from tests.generated_jobs.jobs import Entry, Job, Step, request, start
+from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, request, start
 from tests.generated_jobs.releases import COMMITS
+
+DATA = f"{SET}/ref.fa"
 
 
 @pytest.mark.parametrize(
@@ -33,8 +35,11 @@ def test_a_job_whose_cache_is_too_small_counts_no_copy(node, monkeypatch):
     assert (result.fault, result.copies, result.fallbacks) == (None, 0, 1)
 
 
-def test_a_listed_seed_must_fail_at_its_step_and_in_its_way():
-    [(seed, (step, kind)), *_] = EXPECTED_FAILURES["replaced file"].seeds.items()
+def test_a_listed_seed_must_fail_at_its_step_and_in_its_way(monkeypatch):
+    seed, step, kind = 1, 10, "planted"
+    listed = ExpectedFailure("a reason", None, kind, {seed: (step, kind)})
+    monkeypatch.setitem(EXPECTED_FAILURES, "planted", listed)
+
     faults = [Fault(kind, "", step), Fault(kind, "", step + 1), Fault("other", "", step), None]
     reports = [Report(seed, None, fault) for fault in faults]
 
@@ -47,10 +52,12 @@ def test_a_listed_seed_must_fail_at_its_step_and_in_its_way():
 @pytest.mark.slow
 def test_an_expected_failure_hides_no_lost_write(node, monkeypatch):
     monkeypatch.setattr(Ending, "_is_saved", lambda *_: True)  # A permanent daemon saves nothing.
+    monkeypatch.setitem(ROWS, "Writes stay in the copy", lambda *_: False)  # The last step fails.
+    steps = (request("get-file", "F", DATA), Step("replace", "F", DATA), Step("read", SERVER, DATA))
 
-    fault = compare(node, EXPECTED_FAILURES["link out of a subdirectory"].job).fault
+    fault = compare(node, Job("permanent", (Entry(DATA, size=40),), (start(), *steps))).fault
 
-    assert fault.kind == "a lost replace through env-command"
+    assert (fault.step, fault.kind) == (3, "a lost replace through get-file")
 
 
 def test_each_excuse_names_known_releases_and_rows():
