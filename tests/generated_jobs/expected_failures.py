@@ -5,10 +5,7 @@ They are strict: the job, and each seed that is listed with it, must fail in jus
 
 from dataclasses import dataclass, field
 
-from tests.generated_jobs.generator import SET
-from tests.generated_jobs.jobs import Entry, Job, Step, Way, request, start
-
-DATA = f"{SET}/ref.fa"
+from tests.generated_jobs.jobs import Job
 
 
 @dataclass(frozen=True)
@@ -25,23 +22,7 @@ class ExpectedFailure:
     plain_with: dict[int, str] = field(default_factory=dict)
 
 
-EXPECTED_FAILURES = {
-    "hidden edit of a shared copy": ExpectedFailure(
-        "`get` discards an edit that keeps the size and mtime of a copy, but not its mode",
-        Job(
-            "shared",
-            (Entry(DATA, size=40),),
-            (
-                start(Way("data-directory", "D", (SET,))),
-                request("get-directory", "G", SET),
-                Step("replace", "G", DATA, ("same-size", "same-mtime")),
-                request("get-file", "F", DATA),
-            ),
-        ),
-        "a lost replace through get-directory",
-        {1798733242: (70, "a lost replace through get-long-list")},
-    ),
-}
+EXPECTED_FAILURES: dict[str, ExpectedFailure] = {}
 
 
 def expected_of(seed):

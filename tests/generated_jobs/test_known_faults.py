@@ -53,20 +53,23 @@ HIDDEN_DIRECTORY = Job(
         Step("resolve", "F", f"{IMAGES}/a.png"),
     ),
 )
-HIDDEN_EDIT = Job(
-    "own",
-    (Entry(DATA, size=40),),
-    (
+
+
+@pytest.mark.parametrize("daemon", ["own", "shared"])
+@pytest.mark.parametrize(
+    "later",
+    [request("get-file", "F", DATA), request("get-long-list", "F", DATA, f"{MANY}/*")],
+    ids=["file", "list"],
+)
+def test_an_edit_with_the_old_size_and_mtime_is_saved_before_a_get_resets_it(check, daemon, later):
+    steps = (
         start(Way("data-directory", "D", (SET,))),
         request("get-directory", "G", SET),
         Step("replace", "G", DATA, ("same-size", "same-mtime")),
-        request("get-file", "F", DATA),
-    ),
-)
+        later,
+    )
 
-
-def test_an_edit_with_the_old_size_and_mtime_is_saved_before_a_get_resets_it(check):
-    assert not check(HIDDEN_EDIT).originals
+    assert not check(Job(daemon, (FILES[0], Entry(MANY, "many", 999)), steps)).originals
 
 
 def test_an_edit_by_rename_is_saved_before_a_get_resets_it(check):

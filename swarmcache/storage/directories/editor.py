@@ -20,8 +20,8 @@ from swarmcache.base import clock
 from swarmcache.base.copies import REPLACED_DIRECTORY
 from swarmcache.base.ids import VersionId
 from swarmcache.base.paths import parent_of, with_ancestors
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind
-from swarmcache.core.provenance import Provenance
+from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.core.provenance import Provenance, has_mtime
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.fs.disk_calls import Stamp, disk_errors, unlink_if_there
 from swarmcache.fs.user_tree import User
@@ -130,27 +130,24 @@ class TreeEditor:
         except PermissionError:  # only root may link the file of another user
             files.move(path, name)
 
-    def may_hide_edit(self, files: UserFiles, path: bytes, status: os.stat_result) -> bool:
-        """Whether other content in a small file that looks like its copy is a job's edit.
+    def rescue_hidden_edit(
+        self, files: UserFiles, path: bytes, entry: Entry, content: Callable[[], bytes]
+    ) -> None:
+        """Rescue a small file that has the size and mtime of an entry, but not its ``content``.
 
         A job that can write the file may have restored the mtime. From before the boot, it is a
-        file whose data a crash has lost.
+        file whose data a crash has lost. A replica is checked by its own digests.
         """
+        status = files.status(path)
+        if status is None or not stat.S_ISREG(status.st_mode):
+            return
+        if status.st_size != entry.size_bytes or not has_mtime(status.st_mtime_ns, entry.mtime_ns):
+            return
         if files.user.uid != os.geteuid() or status.st_ctime_ns < clock.booted_ns():
-            return False
-        return not self.replica_at(path, status)
-
-    def rescue_hidden_edit(self, files: UserFiles, entry: Entry, replica: Replica) -> None:
-        """Rescue the small file of an entry if only its content differs from this same version."""
-        status = files.status(replica.path)
-        if status is None or status.st_size > PACKED_FILE_MAX_BYTES:
-            return
-        if not (files.is_copy(status, entry) and self.may_hide_edit(files, replica.path, status)):
             return
 
-        with open(self._replicas.objects.open(replica.version_id), "rb") as original:
-            if files.read(replica.path, status.st_size) != original.read():
-                self.keep_for_job(files, replica.path)
+        if not self.replica_at(path, status) and files.read(path, entry.size_bytes) != content():
+            self.keep_for_job(files, path)
 
     def rescue_unlinked(self, user: User, path: bytes, fd: int) -> None:
         """Rescue an open file that was at a path."""

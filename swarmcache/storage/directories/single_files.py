@@ -15,7 +15,7 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_below, is_within, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.reuse import is_version
-from swarmcache.core.directories.snapshot import Entry
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Scope
@@ -191,9 +191,15 @@ def _rescue_hidden_edit(
     """
     entries = (owner.entry_at(version.path) for owner in owners)
     entry = next((each for each in entries if is_version(each, version)), None)
-    if entry is not None:
-        with disk.visiting(user, f"keep the edits of {os.fsdecode(version.path)!r}") as files:
-            disk.editor.rescue_hidden_edit(files, entry, replica)
+    if entry is None or entry.size_bytes > PACKED_FILE_MAX_BYTES:
+        return
+
+    def content() -> bytes:
+        with open(disk.replicas.objects.open(replica.version_id), "rb") as file:
+            return file.read()
+
+    with disk.visiting(user, f"keep the edits of {os.fsdecode(version.path)!r}") as files:
+        disk.editor.rescue_hidden_edit(files, version.path, entry, content)
 
 
 def hold_prefetched(disk: Registry, version: FileVersion, replica: Replica) -> None:

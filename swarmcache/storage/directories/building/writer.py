@@ -275,8 +275,8 @@ class Writer:
             files.correct_mode(path, status, entry)
             return False
 
-        if status is not None and is_alike and self._disk.editor.may_hide_edit(files, path, status):
-            self._disk.editor.keep_for_job(files, path)
+        if status is not None and not writable:
+            self._disk.editor.rescue_hidden_edit(files, path, entry, data.tobytes)
         self.put_file(entry, partial(write_all, data=data, offset_bytes=0), writable=writable)
         return False
 
