@@ -87,7 +87,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--processes", type=count, default=1, help="seeds to run in parallel")
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
     asked = parser.parse_args(arguments)
-    run_seed: RunSeed = seed_run.run_with_cancellations
+    run_seed: RunSeed = seed_run.run_in_full
     command = parser.prog
     if asked.gossip:
         run_seed = partial(gossip_seed_run.run_seed, nodes=asked.nodes)

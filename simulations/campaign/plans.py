@@ -28,6 +28,7 @@ DISK_TRAPS = ("manifest slow", "recovery slow")
 DISK_EVENT = "one of two disks lost"
 HANGS = ("file server hung", "mount hung")  # drawn by ``_with_hangs``
 CANCELLATION = "jobs cancelled"  # drawn by ``with_cancellations``
+SLOW_SPAN = "long span slow"  # drawn by ``with_long_spans``
 _NOT_IN_THEMES = {
     "stand-in killed",
     "stand-in stopped",
@@ -128,6 +129,16 @@ ALSO_HANGS = "hangs and other faults"
 HANGS_EVERY = 7
 HANGS_S = 90.0
 PAUSE_MAX_S = 60.0
+
+# The themes whose checks allow no other fault.
+_EXACT_THEMES = ("calm", "ends of nodes", ONLY_FIREWALLS, ONLY_HUNG_MOUNTS, ONLY_A_PAUSE)
+
+# In one seed of four, sizes and rates are so large that spans are long. Chunks grow less, so that
+# a file has enough of them. Transfers take as long as before, so the faults still meet them.
+LARGE_FRACTION = 1 / 4
+LARGE_FACTOR = 256
+LARGE_CHUNK_FACTOR = 16
+SLOW_SPANS_MAX = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,8 +259,7 @@ def with_cancellations(plan: Plan) -> Plan:
     Themes whose checks allow no other fault are left as they are.
     """
     rng = Random(f"cancellations {plan.seed}")
-    exact = ("calm", "ends of nodes", ONLY_FIREWALLS, ONLY_HUNG_MOUNTS, ONLY_A_PAUSE)
-    if plan.theme in exact or rng.random() < 0.5:
+    if plan.theme in _EXACT_THEMES or rng.random() < 0.5:
         return plan
 
     starts = [(job.at_s, job.node) for job in plan.jobs]
@@ -259,6 +269,58 @@ def with_cancellations(plan: Plan) -> Plan:
         for at_s, node in rng.choices(starts, k=rng.randint(1, EVENTS_MAX))
     ]
     return replace(plan, faults=(*plan.faults, *faults))
+
+
+def with_long_spans(plan: Plan) -> Plan:
+    """Give some plans large files and fast hardware, and let some of their long spans be slow.
+
+    They have no tiny files, whose groups have no long spans.
+    """
+    rng = Random(f"long spans {plan.seed}")
+    # If a firewall closes during a download, its many partners take too long to fail one by one.
+    if rng.random() >= LARGE_FRACTION or plan.theme == ONLY_FIREWALLS:
+        return plan
+
+    plan = _enlarged(plan)
+    if plan.theme in _EXACT_THEMES:
+        return plan
+
+    faults = [
+        Fault(job.at_s, SLOW_SPAN, job.node, duration_s=rng.uniform(*TRAPS[SLOW_SPAN]))
+        for job in rng.choices(plan.jobs, k=rng.randint(1, SLOW_SPANS_MAX))
+    ]
+    return replace(plan, faults=(*plan.faults, *faults))
+
+
+def _enlarged(plan: Plan) -> Plan:
+    """The same plan without tiny files, and with ``LARGE_FACTOR`` times its rates and sources."""
+    small = plan.settings
+    chunk_bytes = LARGE_CHUNK_FACTOR * CHUNK_BYTES
+    settings = replace(
+        small,
+        node_rate=LARGE_FACTOR * small.node_rate,
+        file_server_rate=LARGE_FACTOR * small.file_server_rate,
+        rack_rate=LARGE_FACTOR * small.rack_rate,
+        disk_bytes=LARGE_FACTOR * small.disk_bytes,
+        chunk_size_bytes=chunk_bytes,
+        piece_bytes=chunk_bytes,
+    )
+
+    files = len(plan.sizes_bytes) - plan.tiny_files
+    jobs = [
+        replace(job, chunk_size_bytes=LARGE_CHUNK_FACTOR * job.chunk_size_bytes)
+        for job in plan.jobs
+        if job.file < files
+    ]
+    return replace(
+        plan,
+        settings=settings,
+        sizes_bytes=tuple(LARGE_FACTOR * size_bytes for size_bytes in plan.sizes_bytes[:files]),
+        jobs=tuple(jobs),
+        queries=tuple(query for query in plan.queries if query.file < files),
+        tiny_files=0,
+        together=(),
+    )
 
 
 def _with_hangs(plan: Plan) -> Plan:
@@ -483,7 +545,7 @@ def _draw_jobs(
 def _draw_faults(rng: Random, theme: str, nodes: int) -> tuple[Fault, ...]:
     events, prefixes = THEMES[theme]
     traps = [kind for kind in TRAPS if kind.startswith(tuple(prefixes))] if prefixes else []
-    traps = [kind for kind in traps if kind not in DISK_TRAPS]
+    traps = [kind for kind in traps if kind not in (*DISK_TRAPS, SLOW_SPAN)]
     if "chunk corrupted" in traps and rng.random() < 0.6:
         traps.remove("chunk corrupted")  # with it, few nodes stay trusted for long
     weights = [MILD if kind in MILD_TRAPS else 1 for kind in traps]

@@ -26,6 +26,7 @@ from simulations.campaign.plans import (
     Plan,
     draw,
     with_cancellations,
+    with_long_spans,
 )
 from simulations.model.checkers import Watch
 from simulations.model.clients import Client, Clients
@@ -73,9 +74,10 @@ def run_seed(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
     return run_plan(plan if faults is None else replace(plan, faults=tuple(faults)))
 
 
-def run_with_cancellations(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
-    """``run_seed`` with cancelled jobs among the plan's faults, as the campaign runs it."""
-    return run_seed(seed, with_cancellations(draw(seed)).faults if faults is None else faults)
+def run_in_full(seed: int, faults: Sequence[Fault] | None = None) -> Outcome:
+    """``run_seed`` with long spans and cancelled jobs, as the campaign runs it."""
+    plan = with_cancellations(with_long_spans(draw(seed)))
+    return run_plan(plan if faults is None else replace(plan, faults=tuple(faults)))
 
 
 def run_plan(plan: Plan) -> Outcome:
@@ -92,6 +94,8 @@ def run_plan(plan: Plan) -> Outcome:
             "machines checked": 2 * cluster.machine_events,
             "readers of the file server": cluster.file_server.checked,
             "right bytes and answered once": run.clients.answers,
+            "long spans": cluster.transfers.long_spans,
+            "long spans that were cut": cluster.transfers.cuts,
         }
     )
     node_s = cluster.engine.now_s * plan.settings.nodes

@@ -50,6 +50,7 @@ TRAPS = {
     "dial refused": (0.0, 0.0),
     "dial unanswered": (0.0, 0.0),
     "disk slow": (0.001, 1.0),
+    "long span slow": (0.5, 12.0),
     "manifest slow": (0.001, 1.0),
     "manifest unreadable": (0.0, 0.0),
     "message from tracker late": (0.001, 3.0),

@@ -9,11 +9,12 @@ Invariant: every request ends in exactly one event, unless the requesting daemon
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Hashable
 
 from simulations.engine.event_queue import SimulationFailed
-from simulations.engine.network import Flow
+from simulations.engine.network import Flow, Link
 from simulations.model.disk_work import DiskWork
 from simulations.model.disks import NoSpace, content_digest, corrupted
 from simulations.model.groups import GroupWork
@@ -56,11 +57,12 @@ class Transfer(Flow):
     """One request from ``node`` to ``source``.
 
     ``pipeline``: the one that it is in. ``suspended_s``: since when a partition or
-    a stop of the source has blocked it.
+    a stop of the source has blocked it. ``first_byte_s``: when its data began to flow.
     """
 
     __slots__ = (
         "admitted",
+        "first_byte_s",
         "incarnation",
         "node",
         "over",
@@ -95,6 +97,7 @@ class Transfer(Flow):
         self.requested_s = runtime.engine.now_s
         self.pipeline: Hashable = self
         self.suspended_s: float | None = None
+        self.first_byte_s = math.inf
         deadline_s = runtime.engine.now_s + effect.deadline_s
         via = between(self.source.rack, node.rack)
         super().__init__(self.source.up, node.down, length_bytes, deadline_s, via)
@@ -210,7 +213,8 @@ class Fetch(Transfer):
                 replica.digests.setdefault(each, digest)
         if self.count < self.effect.count:
             return [SpanCut(*self._what, self.count, self.length_bytes)]
-        return [ChunkArrived(*self._what, turnaround_s=self.transfers.round_trip_s)]
+        receive_s = self.transfers.runtime.engine.now_s - self.first_byte_s
+        return [ChunkArrived(*self._what, False, self.transfers.round_trip_s, receive_s)]
 
 
 class FilesFetch(Transfer):
@@ -381,10 +385,23 @@ class Transfers:
             self.serving[source][fetch] = None
             if isinstance(fetch, Fetch) and fetch.length_bytes >= REPORTED_MIN_BYTES:
                 self._report_progress_later(fetch)
+            if node.traps and isinstance(fetch, Fetch) and fetch.effect.is_long:
+                self._maybe_slow_down(fetch)
             if source.upload_slots.waiting:
                 self._queued[source].append(fetch)
             else:
-                self._network.start(fetch)
+                self._send(fetch)
+
+    def _maybe_slow_down(self, fetch: Fetch) -> None:
+        """A slow disk at either end is one more link, which only this span passes."""
+        if fault := fetch.node.trap("long span slow"):
+            disk = Link("slow disk", fetch.effect.length_bytes / fault.duration_s)
+            fetch.links = (*fetch.links, disk)
+
+    def _send(self, fetch: Transfer) -> None:
+        """Start or resume the flow of a transfer's data."""
+        fetch.first_byte_s = min(fetch.first_byte_s, self._engine.now_s)
+        self._network.start(fetch)
 
     def _report_progress_later(self, fetch: Fetch) -> None:
         self._engine.at(self._engine.now_s + fetch.stall_s / 4, self._report_progress, fetch)
@@ -453,7 +470,7 @@ class Transfers:
             return
         if not self._wires.blocked(source.name, node.name):
             fetch.suspended_s = None
-            self._network.start(fetch)
+            self._send(fetch)
 
     def leave_source(self, fetch: Transfer) -> None:
         """Release the upload slot and start the next queued transfer."""
@@ -471,7 +488,7 @@ class Transfers:
                 following.suspended_s = self._engine.now_s
                 self.fails_if_it_stalls(following)
             else:
-                self._network.start(following)
+                self._send(following)
         elif source.upload_slots.has_choked:
             now_s = self._engine.now_s
             self._engine.at(now_s + idle_after_s(now_s - fetch.requested_s), self._unchoke, source)

@@ -27,7 +27,7 @@ from simulations.campaign.plans import (
     draw,
 )
 from simulations.campaign.planted_bugs import BUGS, PlantedBug, find, planted
-from simulations.campaign.seed_run import run_plan, run_seed
+from simulations.campaign.seed_run import run_in_full, run_plan, run_seed
 from simulations.campaign.shrink import smallest
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.cluster import Cluster
@@ -157,6 +157,14 @@ def test_the_campaign_command_passes_and_reports_its_totals(
 def test_campaign_seeds_keep_every_invariant(first_seed: int) -> None:
     for seed in range(first_seed, first_seed + 10):
         assert run_seed(seed).failure is None, f"seed {seed}"
+
+
+@pytest.mark.slow
+def test_the_campaign_has_long_spans_and_cuts_some() -> None:
+    outcomes = [run_in_full(seed) for seed in (40, 42, 57)]
+
+    assert [outcome.failure for outcome in outcomes] == [None] * 3
+    assert sum(outcome.evaluated["long spans that were cut"] for outcome in outcomes) > 0
 
 
 def _campaign(hash_seed: str, *arguments: str) -> str:
