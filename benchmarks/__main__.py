@@ -230,8 +230,8 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         "--dilation",
         type=int,
         metavar="FACTOR",
-        help="how much compare, real_size and whole_job slow time; 1 is real time;"
-        " default: enough to give each node a core",
+        help="how much compare, real_size, serial_cost and whole_job slow time; 1 is real time;"
+        " default: 1 for serial_cost, and else enough to give each node a core",
     )
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument(

@@ -60,6 +60,7 @@ class Model:
 MODELS = {
     "crowd_file": Model(),
     "crowd_shards": Model(shards=2),
+    "crowd_dataset": Model(shards=6),  # concurrent downloads have longer spans
     # Files of 11 GB or more have this chunk size, but a crowd's copies of one do not fit in memory.
     "crowd_large_chunks": Model(chunk_size_bytes=CHUNK_SIZE_MAX_BYTES),
 }
@@ -72,6 +73,7 @@ class Transfer:
     size_gb: float
     elapsed_s: float
     serial_s: float
+    gil_s: float
     peak_mib: float
     counts: dict[str, float]
 
@@ -119,6 +121,7 @@ def _run(meter: GilMeter, command: Path, nodes: int, size_bytes: int, model: Mod
 
     return {
         ("serial cost", "s/GB"): whole.serial_s / whole.size_gb,
+        ("time with the GIL", "s/GB"): whole.gil_s / whole.size_gb,
         **counts,
         ("peak memory", "MiB"): whole.peak_mib,
     }
@@ -164,7 +167,7 @@ class _Crowd:
         with _busy_processes(rivals), ThreadPoolExecutor(len(nodes)) as threads:
             usages, counts, began_s = self._meter.usages(), self._counts(), time.monotonic()
             copies = list(threads.map(lambda node: node.get(model.path, "--strict")[0], nodes))
-            elapsed_s = time.monotonic() - began_s
+            elapsed_s = (time.monotonic() - began_s) / self._meter.dilation
             usages = self._meter.usages(since=usages)
             counts = {kind: count - counts[kind] for kind, count in self._counts().items()}
 
@@ -178,6 +181,7 @@ class _Crowd:
             model.size_bytes / 1e9,
             elapsed_s,
             sum(serial_s(usages, node.pid) for node in nodes) / len(nodes),
+            sum(usages[node.pid].gil_s for node in nodes) / len(nodes),
             peak_bytes / MIB / len(nodes),
             {kind: count / len(nodes) for kind, count in counts.items()},
         )

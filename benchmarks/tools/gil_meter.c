@@ -2,7 +2,7 @@
  * each of its threads. gil_meter.py builds it, reads its records, and describes the method.
  *
  * RECORDS       The directory in which each process keeps a file, named by its process id.
- * PRELOAD       "LD_PRELOAD=" and the path of this library.
+ * PRELOAD       "LD_PRELOAD=" and the paths of this library and of any other.
  * TAKEN, DROPPED  What meter_calibrate() has printed for this interpreter, or 0.
  */
 #define _GNU_SOURCE

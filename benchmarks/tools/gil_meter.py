@@ -8,6 +8,8 @@ is checked against a program whose serial time is known.
 
 The processes share one core, and do not preempt each other at a wake-up, which makes the figures
 repeatable. They are told of 64 cores, so that their pools have the size for a large node.
+With a ``dilation``, their clocks run that many times slower. They then choose the spans and reads
+of fast hardware, and their timers weigh as little as there. CPU time is not affected.
 
 Limits of the method:
 
@@ -32,6 +34,7 @@ from pathlib import Path
 from unittest import mock
 
 from benchmarks.tools.report import Skipped
+from testbed.dilation import compile_slow_clock
 
 ERROR_MAX = 0.2  # of the check
 
@@ -72,10 +75,18 @@ def serial_s(usages: Mapping[int, Usage], pid: int) -> float:
 
 
 class GilMeter:
-    """The meter for one interpreter. ``directory`` must allow programs. Raises Skipped."""
+    """The meter for one interpreter. ``directory`` must allow programs.
 
-    def __init__(self, directory: Path, python: Path) -> None:
+    Raises Skipped or DilationUnavailable.
+    """
+
+    def __init__(self, directory: Path, python: Path, dilation: int = 1) -> None:
+        self.dilation = dilation
         self._library = directory / "gil_meter.so"
+        self._preload = str(self._library)
+        if dilation > 1:
+            self._preload += f":{compile_slow_clock(directory, dilation)}"
+
         self._records = directory / "records"
         self._records.mkdir()
         self._python = python
@@ -96,7 +107,7 @@ class GilMeter:
         os.sched_setaffinity(0, [max(cores)])
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         try:
-            with mock.patch.dict(os.environ, LD_PRELOAD=str(self._library)):
+            with mock.patch.dict(os.environ, LD_PRELOAD=self._preload):
                 yield
         finally:
             os.sched_setscheduler(0, policy, os.sched_param(0))
@@ -117,7 +128,7 @@ class GilMeter:
     def _build(self, taken: int, dropped: int) -> None:
         macros = {
             "RECORDS": f'"{self._records}"',
-            "PRELOAD": f'"LD_PRELOAD={self._library}"',
+            "PRELOAD": f'"LD_PRELOAD={self._preload}"',
             "TAKEN": f"{taken}L",
             "DROPPED": f"{dropped}L",
         }

@@ -129,10 +129,17 @@ def dilated(factor: int) -> Iterator[Dilation]:
         yield dilation
 
 
-def _fill_etc(etc: Path, factor: int) -> None:
+def compile_slow_clock(directory: Path, factor: int) -> Path:
+    """Build the library that slows a process's clocks. Raises DilationUnavailable."""
+    library = directory / _LIBRARY
     source = Path(__file__).with_name("slow_clock.c")
     compiler = ["cc", "-O2", "-shared", "-fPIC", "-U_FORTIFY_SOURCE", f"-DFACTOR={factor}"]
-    _attempt("compile its library", [*compiler, "-o", str(etc / _LIBRARY), str(source), "-ldl"])
+    _attempt("compile its library", [*compiler, "-o", str(library), str(source), "-ldl"])
+    return library
+
+
+def _fill_etc(etc: Path, factor: int) -> None:
+    compile_slow_clock(etc, factor)
     (etc / "ld.so.preload").write_text(f"/etc/{_LIBRARY}\n")
 
     for path in (etc, *etc.iterdir()):
