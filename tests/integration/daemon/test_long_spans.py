@@ -18,10 +18,9 @@ from tests.support.local_daemons import COMMAND, LocalDaemons
 pytestmark = pytest.mark.slow
 
 MIB = 1 << 20
-# A long span of the large file has eight sections. Its pipeline has buffers for four.
+# A long span of the large file has seven sections. Its pipeline has buffers for four.
 SIZES_MIB = {"large": 256, "earlier": 20, "small": 2}
 LARGE_BYTES = SIZES_MIB["large"] * MIB
-LONG_SPAN_BYTES = LARGE_BYTES // 4
 SETTINGS = '[get]\nstall = "120s"\n[cache]\nmin_free = "0%"\nmax_usage = "100%"\n'
 PATIENCE_S = 120
 SLOW_BYTES_PER_S = 1e6
@@ -107,7 +106,7 @@ def node(holder, tmp_path):
     shutil.rmtree(node.daemon.cache_dir)
 
 
-@pytest.mark.parametrize("after_mib", [0, 16], ids=["before", "during"])
+@pytest.mark.parametrize("after_mib", [0, 8], ids=["before", "during"])
 @pytest.mark.parametrize("device", [UPLOADS, DISK])
 def test_a_long_span_gives_way_and_no_byte_comes_twice(holder, node, device, after_mib):
     hardware = holder.hardware if device == UPLOADS else node.hardware
@@ -129,8 +128,8 @@ def test_a_small_file_does_not_wait_for_the_end_of_a_long_span(holder, node):
         node.wait_for("FetchChunk")
         node.get("small")
 
-        assert node.long_spans("FetchChunk")
-        assert LONG_SPAN_BYTES not in node.long_spans("ChunkArrived")
+        first_bytes, *_ = node.long_spans("FetchChunk")
+        assert first_bytes not in node.long_spans("ChunkArrived")
 
 
 def test_a_cancelled_long_span_ends_and_a_new_request_goes_on_from_there(holder, node):

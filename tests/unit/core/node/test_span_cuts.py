@@ -125,10 +125,11 @@ def test_the_time_of_a_pipelined_span_starts_when_it_is_first_in_line(node):
 
 def test_a_pipeline_that_is_cut_gets_no_further_request(node):
     node.deliver(node.get(BIG)[0], turnaround_s=0.02)
-    node.wait(SPAN_MAX_S + INSTANT_S)
+    node.apply(ev.RequestCancelled(BIG.size_bytes, "ada"))
+    node.apply(ev.FileWanted(BIG.size_bytes, BIG, "nfs", "ada", CHUNK_BYTES))
     *earlier, _ = [each for each in node.flying if each.pipeline == 0]
 
-    effects = [effect for fetch in earlier for effect in node.deliver(fetch)]
+    effects = [effect for fetch in earlier for effect in node.deliver(fetch, turnaround_s=0.02)]
 
     assert earlier
     assert 0 not in [each.pipeline for each in of(ev.FetchChunk, effects)]
