@@ -10,19 +10,25 @@ import os
 import re
 import stat
 from collections.abc import Iterator
+from contextlib import closing
 
 from swarmcache.base.copies import is_alike
 from swarmcache.base.job_mounts import LINKS_SUFFIX
+from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.linux import MAXSYMLINKS
 from swarmcache.base.paths import is_within
 from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.target import real_place
 from swarmcache.client.cp.updates import status_of
+from swarmcache.client.files.source import open_source
+from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol.layers import LAYER_NAME, without_layer
 
 LINKED = "left as it is, because its source is a link to it"
 UNEDITED = "left as it is, because its source is a link to an unedited cached copy of it"
 RELOCATED = "left as it is, because its source is the relocated copy of this environment"
+SECOND_NAME = "left as it is, because the cache has its source as a link to another, edited file"
 DANGLING = "left as it is, because its source is a link to a copy that run has removed"
 # The directories of ``run`` on a node, for its cache and for the links to its inputs.
 _DIRECTORY_OF_RUN = re.compile(rb"/swarmcache-\d+-")
@@ -89,18 +95,43 @@ def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes
 def is_relocated_copy(real_source: bytes, real_target: bytes, modes: Modes) -> bool:
     """Whether a source is what runs in place of its target, in the copy of an environment.
 
-    It has the cache's paths in its files and links, so it would break the original.
+    It has the cache's paths in its files and links, so it would break the original. What a job has
+    made there is no such source.
     """
     if not modes.is_in_layer(real_source):
         return False
-    return modes.real_original_of(real_source) == real_target and os.path.exists(real_target)
+    if modes.real_original_of(real_source) != real_target or not os.path.exists(real_target):
+        return False
+
+    if os.path.isdir(real_source):
+        return os.path.isdir(without_layer(real_source))
+    return _names_layer(real_source)
+
+
+def _names_layer(path: bytes) -> bool:
+    """Whether a file contains the path of a layer."""
+    with IMPORTING:
+        import mmap
+
+    try:
+        with closing(open_source(path)) as source:
+            content = mmap.mmap(source.fd, 0, access=mmap.ACCESS_READ)
+    except (OSError, SourceUnreadable, ValueError):  # an empty file cannot be mapped
+        return False
+
+    with content:
+        return content.find(LAYER_NAME) >= 0
 
 
 def leads_to_copy_of(source: bytes, real_target: bytes, modes: Modes) -> bool:
-    """Whether a chain of links ends in the cached copy of a target, under any name of that copy.
+    """Whether a job's link leads to the cached copy of a target, under any name of that copy.
 
-    A copy can be named after a link to its original, or after another hard link.
+    A copy can be named after a link to its original, or after another hard link. A path from
+    swarmcache does not count, even if it is a link: a job names it to restore the original.
     """
+    if not _is_link_of_job(source, modes):
+        return False
+
     path = real_place(source, follow=False)
     has_passed_target = False
 
@@ -126,12 +157,9 @@ def is_link_to_outdated_copy(
 ) -> bool:
     """Whether a source is a job's link to an unedited copy of a target that has changed since.
 
-    A path from swarmcache does not count, even if it is a link: a job names it to restore the
-    original. Nor does a copy with the target's size and mtime, which may hide an edit.
+    A copy with the target's size and mtime does not count, since it may hide an edit.
     """
-    if not (modes.original_of(real_source) and _is_link_of_job(source, modes)):
-        return False
-    if not leads_to_copy_of(source, real_target, modes):
+    if not (modes.original_of(real_source) and leads_to_copy_of(source, real_target, modes)):
         return False
 
     status = status_of(real_source, follow=False)

@@ -17,7 +17,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
-from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.protocol.layers import without_layer
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
-_LAYER = b"/" + LAYER_NAME + b"/"
 _SHARED_MODES = (0o444, 0o555)  # of a permanent daemon's copies, whatever their originals have
 
 
@@ -79,15 +78,12 @@ class Modes:
     def real_original_of(self, real_path: bytes) -> bytes:
         """``original_of`` as a real path. An environment's layer stands for that environment."""
         original = self.original_of(real_path)
-        if not original:
-            return b""
-
-        environment, _, below = (original + b"/").partition(_LAYER)
-        return os.path.realpath(os.path.join(environment, below))
+        return os.path.realpath(without_layer(original)) if original else b""
 
     def is_in_layer(self, real_path: bytes) -> bool:
         """Whether an entry is part of the layer that relocates the copy of an environment."""
-        return _LAYER in self.original_of(real_path) + b"/"
+        original = self.original_of(real_path)
+        return without_layer(original) != original
 
     def is_of_job(self, real_path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed a file or link in a cache. In doubt it has."""

@@ -174,22 +174,34 @@ def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twi
     assert (work / "second").read_bytes() == LARGE
 
 
-@pytest.mark.parametrize("is_edited", [False, True])
 @pytest.mark.parametrize("source", ["{copy}/.", "{work}/data/.", "{work}/second"])
-def test_a_file_that_is_stored_as_a_link_replaces_its_original_only_if_edited(
-    get, work, twins, source, is_edited
-):
+def test_an_unedited_file_that_is_stored_as_a_link_leaves_its_original(get, work, twins, source):
     copy = get(twins)
     (work / "data").symlink_to(copy)
     (work / "second").symlink_to(copy / "second")
     replace(twins / "second", b"user")
-    if is_edited:
-        replace(copy / "large", b"job")
 
     assert errors(cp(source.format(copy=copy, work=work), twins)) == {}
 
     assert not (twins / "second").is_symlink()
-    assert (twins / "second").read_bytes() == (b"job" if is_edited else b"user")
+    assert (twins / "second").read_bytes() == b"user"
+
+
+def test_a_replaced_file_does_not_reach_the_name_that_is_stored_as_a_link(get, twins):
+    replace((copy := get(twins)) / "large", b"job")
+
+    assert errors(cp(f"{copy}/.", twins)) == {}
+
+    assert [(twins / name).read_bytes() for name in ("large", "second")] == [b"job", LARGE]
+
+
+def test_a_named_file_that_is_stored_as_a_link_restores_its_original(get, twins):
+    copy = get(twins)
+    (twins / "large").write_bytes(b"half an update")
+
+    assert errors(cp(copy / "large", copy / "second", twins)) == {}
+
+    assert [(twins / name).read_bytes() for name in ("large", "second")] == [LARGE, LARGE]
 
 
 def test_a_linked_copy_with_a_file_that_is_stored_as_a_link_is_unedited(get, work, twins):
@@ -229,6 +241,14 @@ def test_a_projects_link_gives_way_only_to_edits(get, work, data, dataset, is_ed
 
     assert (data / "input").is_symlink() != is_edited
     assert (data / "input/result").exists() == is_edited
+
+
+def test_a_projects_link_stays_if_the_user_has_turned_it_to_other_data(get, work, data, dataset):
+    (work / "input").symlink_to(get(data) / "input")
+    (data / "input").unlink()
+    (data / "input").symlink_to("empty")
+
+    assert (errors(cp(work / "input", data)), os.readlink(data / "input")) == ({}, "empty")
 
 
 @pytest.mark.parametrize(("copy", "name"), [(cp, "."), (cp, "file"), (plain_cp, "file")])
@@ -300,3 +320,16 @@ def test_the_copy_of_an_environment_never_replaces_its_original(
 
     assert (project / "venv").resolve() == original
     assert (original / "bin/activate").read_text() == before
+
+
+def test_what_a_job_has_made_in_an_environment_arrives_again_and_again(client, tmp_path):
+    venv.create(original := tmp_path / "venv", symlinks=True)
+    copy = Path(client.env(original, strict=True))
+    (copy / "models").mkdir()
+
+    for text in ("first", "second", ""):
+        for name in ("models/latest", "notes"):
+            (copy / name).write_text(text)
+
+        assert errors(cp(copy / "models", original) + plain_cp(copy / "notes", original)) == {}
+        assert [(original / name).read_text() for name in ("models/latest", "notes")] == [text] * 2

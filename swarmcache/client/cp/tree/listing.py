@@ -16,7 +16,7 @@ from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
-from swarmcache.client.cp.link_targets import UNEDITED, stored_file
+from swarmcache.client.cp.link_targets import SECOND_NAME, UNEDITED, stored_file
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
@@ -186,13 +186,19 @@ def _examine(modes: Modes, entry: Entry) -> Entry:
 
 
 def _examine_stored(modes: Modes, entry: Entry) -> Entry:
-    """Examine a file that a cache stores as a link. Only an edit of it replaces its original."""
+    """Examine a file that a cache stores as a link. Only an edit of it replaces its original.
+
+    A second hard link never does, since the job may have replaced the file under its first name.
+    """
     entry = _examine(modes, entry)
-    if entry.status is None or modes.is_of_job(entry.stored_file, entry.status):
+    real_target = entry.paths.real_target
+    if entry.status is None or modes.real_original_of(entry.paths.real_source) != real_target:
         return entry
 
-    if modes.real_original_of(entry.paths.real_source) == entry.paths.real_target:
+    if not modes.is_of_job(entry.stored_file, entry.status):
         return entry._replace(status=None, skip_note=UNEDITED)
+    if modes.real_original_of(entry.stored_file) != real_target:
+        return entry._replace(status=None, skip_note=SECOND_NAME)
     return entry
 
 

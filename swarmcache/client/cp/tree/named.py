@@ -94,7 +94,9 @@ def _decide_link(run: Run, others: dict[bytes, Entry], entry: Entry) -> Entry:
     is_copy_of_target = leads_to_copy_of(source, real_target, run.modes)
     if not stat.S_ISLNK(there.st_mode):
         return _over_original(run.modes, entry) if is_copy_of_target else entry
-    if is_copy_of_target and real_source in _unedited(run.modes, entry):
+    # The link may have been turned to other data, whose files differ without any edit.
+    may_stay = is_copy_of_target and os.path.exists(target)
+    if may_stay and real_source in _unedited(run.modes, entry, missing_is_edit=False):
         return entry._replace(skip_note=UNEDITED)
 
     try:
@@ -163,20 +165,20 @@ def _text_among(others: dict[bytes, Entry], modes: Modes, link: Paths) -> bytes:
     return os.path.relpath(copy, os.path.dirname(link.target))
 
 
-def _unedited(modes: Modes, copy: Entry) -> frozenset[bytes]:
+def _unedited(modes: Modes, copy: Entry, *, missing_is_edit: bool = True) -> frozenset[bytes]:
     """The real paths in a cached copy at and below which no job has made or changed anything.
 
-    What the original lacks counts as an edit, since the copy may be all that is left of it.
+    ``missing_is_edit``: what the original lacks counts too, since the copy may be all that is left.
     """
     entries = list_entries([copy], modes)
 
     def is_edited(entry: Entry) -> bool:
         check_cancelled()
-        if entry.stored_file and entry.skip_note:  # it is unedited
+        if entry.stored_file and entry.skip_note:  # it does not replace its original
             return False
         if entry.error or entry.status is None:  # the copy reports it
             return True
-        if not lexists(entry.paths.target):
+        if missing_is_edit and not lexists(entry.paths.target):
             return True
         if entry.is_directory:
             return False
