@@ -87,6 +87,8 @@ def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes
         return b""
     if modes.is_of_job(real_link, status):
         return b""
+    if modes.original_of(end) == original:  # on another disk; the original may be gone by now
+        return end
 
     original_status = status_of(original, follow=False)
     return end if original_status and stat.S_ISREG(original_status.st_mode) else b""

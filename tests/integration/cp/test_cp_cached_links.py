@@ -10,6 +10,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.base.copies import user_directory_of
+from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.link_targets import UNEDITED
 from swarmcache.client.daemon_client import Client as DaemonClient
@@ -333,3 +334,19 @@ def test_what_a_job_has_made_in_an_environment_arrives_again_and_again(client, t
 
         assert errors(cp(copy / "models", original) + plain_cp(copy / "notes", original)) == {}
         assert [(original / name).read_text() for name in ("models/latest", "notes")] == [text] * 2
+
+
+def test_a_file_on_another_disk_arrives_although_its_original_is_gone(get, work, data, tmp_path):
+    (tmp_path / "other").mkdir()
+    with LocalDaemons(tmp_path / "other") as local:
+        local.start_tracker()
+        with Client(local.start_daemon().socket) as other:
+            elsewhere = other.get(data / "a", strict=True)
+    (link := get(data) / "a").unlink()
+    link.symlink_to(elsewhere)
+    os.utime(link, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
+    shutil.rmtree(data)
+
+    assert errors(cp(f"{link.parent}/.", work)) == {}
+
+    assert ((work / "a").is_symlink(), (work / "a").read_text()) == (False, "first")
