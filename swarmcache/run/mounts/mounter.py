@@ -9,6 +9,7 @@ import errno
 import os
 import stat
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from swarmcache.base.copies import is_alike
 from swarmcache.base.linux import O_PATH
 from swarmcache.base.paths import with_ancestors
+from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.base.side_by_side import parallel_map
 from swarmcache.core.directories.layout import is_in_any
 from swarmcache.core.run.mount_modes import exposes, is_misleading
@@ -200,6 +202,8 @@ def unmount_emptied(mounts: Sequence[Mount]) -> None:
     A job that has seen such a directory empty could otherwise mirror that state onto the original.
     Call it inside the namespace. Tries all mounts, and then raises the first OSError.
     """
+    inner_points = _file_systems_in({mount.point for mount in mounts if mount.is_whole})
+
     errors = []
     for mount in mounts:
         with suppress(OSError):  # it has vanished
@@ -207,7 +211,7 @@ def unmount_emptied(mounts: Sequence[Mount]) -> None:
 
         try:
             if mount.is_whole:
-                _protect_original(mount)
+                _protect_original(mount, inner_points[mount.point])
         except FileNotFoundError:
             continue
         except OSError as error:
@@ -217,11 +221,24 @@ def unmount_emptied(mounts: Sequence[Mount]) -> None:
         raise errors[0]
 
 
-def _protect_original(mount: Mount) -> None:
+def _file_systems_in(directories: AbstractSet[bytes]) -> defaultdict[bytes, list[bytes]]:
+    """The mount points below each of these directories."""
+    found = defaultdict(list)
+    for point in {unescaped(each.point) for each in read_mountinfo()}:
+        for directory in directories & set(with_ancestors(os.path.dirname(point))):
+            found[directory].append(point)
+    return found
+
+
+def _protect_original(mount: Mount, inner_points: list[bytes]) -> None:
     """Make a directory read-only, except for the entries that were writable on top of its copy."""
     with _opened(mount.point) as original:
         bind(original, original, recursive=True)
         make_read_only(mount.point)
+        for point in inner_points:
+            with suppress(OSError):  # it was on top of the copy, and has gone with that
+                make_read_only(point)
+
         _mount_originals_back(original, mount)
 
 
