@@ -76,12 +76,12 @@ class ListCopy:
             copy.outcome.error = TAKEN
             return copy.outcome
 
-        if note := self._why_target_stays(source, real_source, real_target):
-            copy.outcome.note(note)
-            return copy.outcome
-
         if not (self._run.update and _skip_if_up_to_date(copy.outcome)):
+            if note := self._why_target_stays(source, real_source, real_target):
+                copy.outcome.note(note)
+                return copy.outcome
             copy.copy()
+
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""
             copy.outcome.note(LINKED)

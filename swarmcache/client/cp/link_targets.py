@@ -10,7 +10,7 @@ import os
 import re
 import stat
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 
 from swarmcache.base.copies import is_alike
 from swarmcache.base.job_mounts import LINKS_SUFFIX
@@ -90,8 +90,10 @@ def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes
     if modes.original_of(end) == original:  # on another disk; the original may be gone by now
         return end
 
-    original_status = status_of(original, follow=False)
-    return end if original_status and stat.S_ISREG(original_status.st_mode) else b""
+    with suppress(OSError):
+        if stat.S_ISREG(os.lstat(original).st_mode):
+            return end
+    return b""
 
 
 def is_relocated_copy(real_source: bytes, real_target: bytes, modes: Modes) -> bool:
@@ -161,14 +163,14 @@ def is_link_to_outdated_copy(
 
     A copy with the target's size and mtime does not count, since it may hide an edit.
     """
-    if not (modes.original_of(real_source) and leads_to_copy_of(source, real_target, modes)):
+    if not modes.original_of(real_source):
         return False
 
     status = status_of(real_source, follow=False)
     there = status_of(real_target, follow=False)
     if not (status and there and stat.S_ISREG(status.st_mode)) or is_alike(status, there):
         return False
-    return not modes.is_of_job(real_source, status)
+    return leads_to_copy_of(source, real_target, modes) and not modes.is_of_job(real_source, status)
 
 
 def _is_link_of_job(path: bytes, modes: Modes) -> bool:

@@ -91,7 +91,8 @@ def _decide_link(run: Run, others: dict[bytes, Entry], entry: Entry) -> Entry:
     if run.modes.original_of(real_source) == real_target:
         return _over_original(run.modes, entry)
 
-    is_copy_of_target = leads_to_copy_of(source, real_target, run.modes)
+    is_cached = bool(run.modes.original_of(real_source))
+    is_copy_of_target = is_cached and leads_to_copy_of(source, real_target, run.modes)
     if not stat.S_ISLNK(there.st_mode):
         return _over_original(run.modes, entry) if is_copy_of_target else entry
     # The link may have been turned to other data, whose files differ without any edit.
