@@ -8,12 +8,17 @@ Invariant: no chosen directory is blocked, or lies inside another.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct, field
 
 BUDGET = 3000  # mounts for one directory input
 MOUNTS_MAX = 20_000  # for a job; a container's binds multiply them, and Linux allows 100,000
+# Loaders write beside their *shards*, which are files of at least this size. A lookup costs little
+# beside the read of such a file, so shards may exceed ``BUDGET``.
+SHARD_MIN_BYTES = 1 << 20
+MOUNTS_WITH_SHARDS_MAX = 10_000  # for a job. With 18,000 and four binds, Apptainer cannot start
 
 
 class Directory(Struct):
@@ -42,6 +47,29 @@ class Directory(Struct):
         if not (self.whole or self.one_mount):
             for child in self.children:
                 yield from child.visible()
+
+    def divisible(self) -> Iterator[Directory]:
+        """This directory and those below, except for the ones inside a ``one_mount``."""
+        yield self
+        if not self.one_mount:
+            for child in self.children:
+                yield from child.divisible()
+
+    def crowded(self) -> list[Directory]:
+        """The visible directories that are mounted whole only to save mounts."""
+        return [each for each in self.visible() if each.whole and not each.one_mount]
+
+    def planned_mounts(self) -> int:
+        """All mounts at and below this directory, also those that have their own budget."""
+        return sum(each.files if each.has_singles else each.whole for each in self.visible())
+
+    def mounts_if_all_open(self) -> int:
+        """``planned_mounts`` after ``open_all``."""
+        return sum(each.whole if each.one_mount else each.files for each in self.divisible())
+
+    def further_mounts_if_open(self) -> int:
+        """The least number of further mounts with which this crowded directory takes new files."""
+        return self.files + len(self.children) - 1
 
 
 def choose(top: Directory, budget: int = BUDGET, packages: Sequence[Directory] = ()) -> None:
@@ -101,3 +129,19 @@ def fit(directories: Sequence[Directory], budget: int, least: int = 1) -> int:
             directory.whole = True
             directory.mounts = 1
     return mounts
+
+
+def open_all(top: Directory) -> None:
+    """Mount all files singly, except in the directories that must be one mount."""
+    _choose(top, sys.maxsize, is_top=True)
+
+
+def open_one(directory: Directory, room: int) -> None:
+    """Mount the files of a crowded directory singly, with at most ``room`` further mounts."""
+    assert directory.further_mounts_if_open() <= room
+    directory.whole = False
+
+    for child in directory.children:
+        child.mounts = child.planned_mounts()
+    budget = min(BUDGET, room + 1 - directory.files)
+    directory.mounts = directory.files + fit(directory.children, budget)

@@ -54,10 +54,8 @@ from swarmcache.run.workspace.links import CACHE_LINK
 from swarmcache.run.workspace.places import socket_places
 
 _READ_ONLY_HINT = (
-    "mounted files are read-only: if the command failed with 'Read-only file system' or 'Device or"
-    " resource busy', name all that it writes, recent work included, with --exclude PATH;"
-    " if it only reads a file that it opens for writing, as databases do, use the program's"
-    " read-only mode, or --data NAME=PATH if you use neither --share nor a permanent daemon"
+    "if the error is 'Read-only file system' or 'Device or resource busy', name all existing files"
+    " that the command writes with --exclude PATH"
 )
 
 

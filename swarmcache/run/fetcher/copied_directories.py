@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from contextlib import suppress
 
 from swarmcache.run.reports import listed, send_problem
 
 _SORT = "sort your listings: each node lists a copied directory in another order"
+_TRIED_MAX = 4  # directories, since each costs a request to the file server
 
 
 class CopiedDirectories:
@@ -17,6 +19,7 @@ class CopiedDirectories:
     def __init__(self) -> None:
         self._has_data = self._has_told_of_order = False
         self._closed: list[bytes] = []
+        self._openable: list[bytes] = []  # among them
         self._group_writable: list[bytes] = []
 
     def add_data(self, name: bytes, copy: bytes, original_mode: int) -> None:
@@ -27,9 +30,14 @@ class CopiedDirectories:
             if os.stat(copy).st_mode & ~original_mode & stat.S_IWGRP:
                 self._group_writable.append(name)
 
-    def add_closed(self, name: bytes) -> None:
-        """Note a directory that is mounted whole, although the job may want to write there."""
+    def add_closed(self, name: bytes, *, can_open: bool = False) -> None:
+        """Note a directory that is mounted whole, although the job may want to write there.
+
+        ``can_open``: a further ``--mount 'NAME/*'`` would mount its files singly.
+        """
         self._closed.append(name)
+        if can_open:
+            self._openable.append(name)
 
     def report(self) -> None:
         """Tell what is new. The kinds let the coordinator print one line for all nodes."""
@@ -40,6 +48,7 @@ class CopiedDirectories:
             parts.append(
                 f"large directories are read-only, so the job cannot create files in {names}"
             )
+            parts += self._advice()
         if parts:
             send_problem("; ".join(parts), kind="order" if tells_of_order else "closed")
 
@@ -50,4 +59,16 @@ class CopiedDirectories:
                 kind="writable by the group",
             )
         self._has_told_of_order = self._has_data
-        self._closed, self._group_writable = [], []
+        self._closed, self._openable, self._group_writable = [], [], []
+
+    def _advice(self) -> list[str]:
+        """How to open one of the closed directories, if the user may write in it."""
+        candidates = sorted(self._openable)[:_TRIED_MAX]
+        name = next((each for each in candidates if os.access(each, os.W_OK)), None)
+        if name is None:
+            return []
+
+        option = "--mount " + shlex.quote(os.fsdecode(name) + "/*")
+        if len(self._closed) == 1:
+            return [f"to allow that, add {option}"]
+        return [f"to allow that in one, add for example {option}"]

@@ -31,7 +31,7 @@ from swarmcache.core.run.stopwatch import Phase
 from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Mount, Mounted
-from swarmcache.run.fetcher import neighbours
+from swarmcache.run.fetcher import mount_notices, neighbours
 from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
@@ -46,8 +46,6 @@ from swarmcache.run.mounts.sources import Sources, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
-
-_RECENT_NAMED_MAX = 12
 
 
 class Mounting:
@@ -91,6 +89,9 @@ class Mounting:
         while further := self._settle():
             copying.fetch([], further)
         self._shortages = copying.shortages
+
+        kept = {*files, *directories} - self._table.emptied
+        mount_notices.report_excluded(sources.by_argument, kept)
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
@@ -131,7 +132,7 @@ class Mounting:
     def _settle(self) -> list[bytes]:
         """Finish the plans so far, and return further directories that need their own copy."""
         with self._timed():
-            return self._table.settle()
+            return self._table.settle(self._sources.opened)
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
@@ -148,7 +149,9 @@ class Mounting:
             self._add_directory(path, answer)
         elif os.path.isdir(copy):
             self._warn(f"{answer.asked!r} is cached only file by file; using the original path")
-        elif not (_is_database(copy) and neighbours.journal_of(path)):
+        elif _is_database(copy) and neighbours.journal_of(path):
+            self._table.databases.add(path)
+        else:
             self._table.add_file(path, copy)
 
     def _add_directory(self, root: bytes, answer: DirectoryAnswer) -> None:
@@ -207,6 +210,8 @@ class Mounting:
         _keep_automounts(points)
 
         self._report_originals(outcome, beyond_limit=planned[room:])
+        mount_notices.report_databases(self._table.databases)
+        mount_notices.report_closed_repositories(self._table.closed_repositories())
         self._report_shortages()
         self._report_recent_work()
         self._report_mounts(outcome, directories)
@@ -261,10 +266,10 @@ class Mounting:
             os.path.relpath(path, self._working_directory) for path in self._projects.left_out()
         ]
         if paths:
+            names = listed(paths, mount_notices.NAMED_MAX)
             send_problem(
                 f"--mount: your work of the last {RECENT_DAYS} days stays writable and is not"
-                f" cached: {listed(paths, _RECENT_NAMED_MAX)}; to cache an entry, give it its own"
-                " --mount",
+                f" cached: {names}; to cache an entry, give it its own --mount",
                 kind="recent work",
             )
 
@@ -279,7 +284,7 @@ class Mounting:
 
         for mount in outcome.mounted:
             if mount.point in self._table.crowded:
-                directories.add_closed(mount.point)
+                directories.add_closed(mount.point, can_open=self._table.can_open(mount.point))
             if mount.point in self._table.data:
                 directories.add_data(mount.point, mount.copy, mount.mode)
 

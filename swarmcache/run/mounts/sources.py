@@ -49,6 +49,8 @@ class Sources:
         # directory, since the shell may have expanded a pattern.
         self.set_names: dict[bytes, bytes] = {}
         self.directories: list[bytes] = []
+        self.by_argument: dict[bytes, list[bytes]] = {}  # the files and directories of each
+        self.opened: set[bytes] = set()  # each DIR of an argument ``DIR/*``
         self.aliases: set[bytes] = set()  # the links by which directories were named
         self.environments: list[bytes] = []
         self.interpreters: set[bytes] = set()  # the programs of base Pythons, among the files
@@ -57,24 +59,30 @@ class Sources:
 
     def add(self, argument: bytes, matches: Iterable[Examined]) -> None:
         """Add the files, directories and bundles of a ``--mount``. Raises SourceUnreadable."""
+        if argument.endswith(b"/*"):
+            self.opened.add(os.path.realpath(os.path.dirname(argument)))
+
+        added = self.by_argument.setdefault(argument, [])
         for match in matches:
             listed = read_if_bundle(match.path, None)
             for member in side_by_side(examine, listed) if listed else [match]:
                 is_named = member.path == argument
-                self._add(member, os.path.dirname(argument) if is_named else argument)
+                set_name = os.path.dirname(argument) if is_named else argument
+                added.append(self._add(member, set_name))
 
-    def _add(self, source: Examined, set_name: bytes) -> None:
+    def _add(self, source: Examined, set_name: bytes) -> bytes:
+        """Add a file or directory, and return the path that it has here."""
         path, size_bytes = source.path, source.size_bytes
         if source.is_directory:
             with suppress(OSError, ValueError):  # the request reports it
-                self._add_directory(path.rstrip(b"/") or path)
-                return
+                return self._add_directory(path.rstrip(b"/") or path)
 
         self.files.append(path)
         self.sizes_bytes[path] = size_bytes
         self.set_names[path] = set_name
+        return path
 
-    def _add_directory(self, named: bytes) -> None:
+    def _add_directory(self, named: bytes) -> bytes:
         if os.path.islink(named):
             self.aliases.add(_in_real_parent(named))
 
@@ -84,6 +92,7 @@ class Sources:
             self.environments.append(prefix)
             with suppress(OSError, ValueError):  # a broken venv fails as it does without mounts
                 self._add_base_python(prefix)
+        return path
 
     def _add_base_python(self, venv: bytes) -> None:
         """Add the interpreter and the standard library that a venv is based on."""

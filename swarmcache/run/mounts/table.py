@@ -2,14 +2,29 @@
 
 A *tree* is the copy of one directory input. Each directory in it is mounted *whole*, or its files
 are mounted singly. A tree is *unsettled* until ``settle`` has fitted it into the limit, by mounting
-more of it whole.
+more of it whole. If there is room, ``settle`` also *opens* directories: it mounts their files
+singly after all, so that the job can create files there.
 """
 
 from __future__ import annotations
 
+import os
+from collections.abc import Collection, Iterable
+from functools import partial
+
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.directories.layout import Layout
+from swarmcache.core.run.hub_records import closed_among, repository_of
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
-from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, Directory, fit
+from swarmcache.core.run.mounts import (
+    BUDGET,
+    MOUNTS_MAX,
+    MOUNTS_WITH_SHARDS_MAX,
+    Directory,
+    fit,
+    open_all,
+    open_one,
+)
 from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.anchors import anchors_in
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
@@ -28,16 +43,39 @@ class Table:
         # Entries that are mounted onto themselves, so that no installer can move them.
         self.anchors: set[bytes] = set()
         self.packages: set[bytes] = set()
+        self.emptied: set[bytes] = set()  # the roots of which exclusions have left nothing
+        self.databases: set[bytes] = set()  # they stay originals, because each has a journal
         self.has_noexec_programs = False
+        self._repositories: set[bytes] = set()  # of the Hub, whose records are in the trees
+        self._opening_costs: dict[bytes, int] = {}  # the further mounts, for directories of data
         self._mounts: dict[bytes, Mount] = {}  # by mount point
         self._unsettled: list[Tree] = []
         self._libraries: set[Tree] = set()
 
     def mounts(self) -> list[Mount]:
-        """All mounts, starting with those that save the file server most."""
-        return sorted(
-            self._mounts.values(), key=lambda mount: (not mount.is_whole, -mount.size_bytes)
-        )
+        """All mounts, starting with those that save the file server most.
+
+        The records of a Hub repository stay originals if the job can add a commit to it.
+        """
+        closed = self.closed_repositories()
+
+        def is_wanted(mount: Mount) -> bool:
+            repository = repository_of(mount.point)
+            return not repository or repository in closed
+
+        wanted = filter(is_wanted, self._mounts.values())
+        return sorted(wanted, key=lambda mount: (not mount.is_whole, -mount.size_bytes))
+
+    def closed_repositories(self) -> set[bytes]:
+        """The Hub repositories that cannot take a new commit, since a part is mounted whole."""
+        wholes = [mount for mount in self._mounts.values() if mount.is_whole]
+        paths = [path for mount in wholes for path in (mount.point, mount.source)]
+        return closed_among(self._repositories, paths)
+
+    def can_open(self, directory: bytes) -> bool:
+        """Whether a further ``--mount 'DIRECTORY/*'`` would open it, and cost the job no copy."""
+        cost = self._opening_costs.get(directory)
+        return cost is not None and len(self._mounts) + cost <= MOUNTS_MAX
 
     def mounts_left(self) -> int:
         """How many mounts a further tree may have.
@@ -58,27 +96,72 @@ class Table:
             self.has_noexec_programs = True
         else:
             self._mounts[path] = mount
+            self._note_repositories([path])
+
+    def _note_repositories(self, paths: Iterable[bytes]) -> None:
+        self._repositories.update(filter(None, map(repository_of, paths)))
 
     def add_tree(self, tree: Tree, *, is_library: bool) -> None:
         """Add a tree whose whole directories have been chosen. It needs ``settle``."""
         self._unsettled.append(tree)
         self.roots.append(tree.root)
         self.has_noexec_programs |= bool(tree.noexec_programs)
+        self.databases.update(tree.databases)
+        self._note_repositories(tree.directory_paths())
+        if tree.is_emptied():
+            self.emptied.add(tree.root)
         if is_library:
             self._libraries.add(tree)
 
-    def settle(self) -> list[bytes]:
-        """Enter the mounts of the added trees. Returns further directories to cache and add."""
+    def settle(self, opened: Collection[bytes]) -> list[bytes]:
+        """Enter the mounts of the added trees. Returns further directories to cache and add.
+
+        ``opened``: the real paths of the directories that the user wants open.
+        """
         room = MOUNTS_MAX - len(self._mounts)
         room -= fit([tree.top for tree in self._unsettled], room)
         packages = (package for tree in self._unsettled for package in tree.packages())
         fit([package for package in packages if package.has_own_budget], room)
+
+        self._open(opened)
 
         further: set[bytes] = set()
         for tree in self._unsettled:
             further.update(self._enter(tree))
         self._unsettled.clear()
         return sorted(further.difference(self.roots))
+
+    def _open(self, opened: Collection[bytes]) -> None:
+        """Open the trees of shards, and then these directories, as far as the limits allow."""
+        # The copies arrive in any order, but all nodes must open the same.
+        trees = sorted(self._unsettled, key=lambda tree: tree.root)
+        planned = len(self._mounts) + sum(tree.top.planned_mounts() for tree in trees)
+
+        for tree in trees:
+            further = tree.top.mounts_if_all_open() - tree.top.planned_mounts()
+            if planned + further <= MOUNTS_WITH_SHARDS_MAX and self._has_closed_shards(tree):
+                open_all(tree.top)
+                planned += further
+
+        for tree in trees if opened else ():
+            for directory in tree.top.visible():  # it goes on into a directory that is opened
+                is_crowded = directory.whole and not directory.one_mount
+                if not (is_crowded and tree.real_path_of(directory) in opened):
+                    continue
+
+                if planned + directory.further_mounts_if_open() <= MOUNTS_MAX:
+                    open_one(directory, MOUNTS_MAX - planned)
+                    planned += directory.mounts - 1
+
+    def _has_closed_shards(self, tree: Tree) -> bool:
+        """Whether a tree is mostly shards, and the user could write where it is mounted whole."""
+        if tree.layout.environments or tree in self._libraries:
+            return False
+
+        crowded = [tree.real_path_of(directory) for directory in tree.top.crowded()]
+        if not crowded or tree.count_small_files() > BUDGET:
+            return False
+        return any(side_by_side(partial(os.access, mode=os.W_OK), crowded))
 
     def _enter(self, tree: Tree) -> list[bytes]:
         """Enter the mounts of a tree, and return the directories that need their own copy."""
@@ -98,6 +181,7 @@ class Table:
                     self.crowded.add(real_path)
                     if not tree.layout.is_software(directory.path):
                         self.data.add(real_path)
+                        self._opening_costs[real_path] = directory.further_mounts_if_open()
 
         self.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())

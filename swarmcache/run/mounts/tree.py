@@ -20,11 +20,11 @@ from msgspec import Struct
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.core.directories.layout import is_in_any, layout_of
+from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
-from swarmcache.core.run.mounts import Directory
+from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
 from swarmcache.protocol.run import Mount
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.mounts.copy_check import is_noexec, list_copy, needs_exec
@@ -51,6 +51,8 @@ class Tree:
         self.top = Directory(root)
         self.noexec_programs: set[bytes] = set()  # they stay originals
         self.left_out_count = 0  # of the entries that are not copied, since they stay originals
+        self.databases: list[bytes] = []  # they stay originals, because each has a journal
+        self._has_exclusions = False
         self._copy = copy
         self._disk = user_directory_of(copy)
         self._is_noexec = is_noexec(copy)
@@ -100,6 +102,21 @@ class Tree:
 
     def real_path_of(self, directory: Directory) -> bytes:
         return self._real_paths.get(directory.path, directory.path)
+
+    def directory_paths(self) -> Iterable[bytes]:
+        return self._directories.keys()
+
+    def is_emptied(self) -> bool:
+        """Whether exclusions have left no file to mount."""
+        return self._has_exclusions and not any(each.files for each in self._directories.values())
+
+    def count_small_files(self) -> int:
+        """How many of the files that may be mounted are no shards. It decodes all entries."""
+        return sum(
+            entry.kind in _FILE_KINDS and entry.size_bytes < SHARD_MIN_BYTES
+            for path, entry in self.entries()
+            if os.path.dirname(path) in self._directories and path not in self._originals
+        )
 
     def packages(self) -> list[Directory]:
         """The installed packages that may be mounted."""
@@ -211,10 +228,21 @@ class Tree:
             self._add_copies(parent, [entry])
         else:
             self._originals.add(path)
+            if self._stays_for_journal(path, entry, project):
+                self.databases.append(path)
+
+    def _stays_for_journal(self, path: bytes, entry: Entry, project: Project) -> bool:
+        """Whether an original is a database that would be mounted if it had no journal."""
+        if path not in self.layout.open_databases or path.endswith(JOURNAL_SUFFIXES):
+            return False
+        if self._job.exclusions.excludes(self.root, entry.name, entry.source):
+            return False
+        return not is_in_any(path, project.recent_work) or is_in_any(path, project.named)
 
     def _verdict(self, path: bytes, entry: Entry, project: Project) -> Verdict:
         is_file = entry.kind in _FILE_KINDS
         is_excluded = self._job.exclusions.excludes(self.root, entry.name, entry.source)
+        self._has_exclusions |= is_excluded
         candidate = Candidate(path, is_file and not entry.size_bytes, is_excluded)
         verdict = decide(candidate, self.layout, project)
 

@@ -141,7 +141,8 @@ def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
 
     assert done.stdout == "refused\n" * 5
     (notice,) = (line for line in done.stderr.splitlines() if "sort your listings" in line)
-    assert notice.endswith(f"cannot create files in {tmp_path}/nfs/many")
+    many = tmp_path / "nfs/many"
+    assert notice.endswith(f"cannot create files in {many}; to allow that, add --mount '{many}/*'")
     results = [(tmp_path / "nfs" / each).read_bytes() for each in ("new", "few/new", "few/a")]
     assert results == [b"1\n", b"2\n", before] and "saved" not in done.stderr
 

@@ -1,0 +1,47 @@
+"""Tells the user where the rules of ``--mount`` may not give what the job expects."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from functools import partial
+from itertools import compress
+
+from swarmcache.client.calls.threads import side_by_side
+from swarmcache.run.reports import listed, send_problem
+
+NAMED_MAX = 12  # paths in a message, if the user may want to act on each
+
+
+def report_excluded(by_argument: Mapping[bytes, list[bytes]], kept: AbstractSet[bytes]) -> None:
+    """Name the arguments of whose paths the exclusions have ``kept`` none."""
+    names = [name for name, paths in by_argument.items() if paths and kept.isdisjoint(paths)]
+    if names:
+        send_problem(
+            f"--mount: nothing of {listed(names)} is cached, because --exclude or --writable"
+            " leaves all of it out",
+            kind="all excluded",
+        )
+
+
+def report_databases(databases: Iterable[bytes]) -> None:
+    """Name the SQLite databases that stay originals."""
+    if names := sorted(databases):
+        send_problem(
+            f"--mount: using the original of {listed(names, NAMED_MAX)}: an SQLite database with a"
+            " journal (-wal, -shm or -journal) may be in use, so a copy could lack changes",
+            kind="database",
+        )
+
+
+def report_closed_repositories(repositories: Iterable[bytes]) -> None:
+    """Name the Hub repositories to which the job could add a commit only without the mounts."""
+    closed = sorted(repositories)
+    writable = list(compress(closed, side_by_side(partial(os.access, mode=os.W_OK), closed)))
+    if writable:
+        send_problem(
+            f"--mount: the job cannot add a new commit to {listed(writable)}, so Hugging Face's"
+            " libraries may load an old one, or fail: use --mount hf://ORG/NAME instead",
+            kind="closed repository",
+        )

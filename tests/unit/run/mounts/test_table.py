@@ -1,0 +1,148 @@
+"""Which directories a job's table opens, and which Hub records it leaves to the job."""
+
+import os
+
+import pytest
+
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.core.run import mounts
+from swarmcache.core.run.mount_policy import Project
+from swarmcache.protocol.run import Options
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.mounts import table as table_module
+from swarmcache.run.mounts.table import Table
+from swarmcache.run.mounts.tree import Job, Tree
+
+BUDGET, WITH_SHARDS_MAX, MOUNTS_MAX = 3, 10, 20
+SHARD = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(mounts, "BUDGET", BUDGET)
+    monkeypatch.setattr(table_module, "BUDGET", BUDGET)
+    monkeypatch.setattr(table_module, "MOUNTS_WITH_SHARDS_MAX", WITH_SHARDS_MAX)
+    monkeypatch.setattr(table_module, "MOUNTS_MAX", MOUNTS_MAX)
+
+
+def files(directory, count, size_bytes=1):
+    return {f"{directory}/{size_bytes}-{number}": size_bytes for number in range(count)}
+
+
+def tree_of(root, sizes):
+    """A planned tree that is its own copy."""
+    entries = {}
+    for name, size_bytes in sizes.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+        entries[name] = Entry(name.encode(), Kind.FILE, size_bytes)
+        while name := os.path.dirname(name):
+            entries[name] = Entry(name.encode(), Kind.DIRECTORY)
+
+    snapshot = Snapshot(encode_snapshot([entries[name] for name in sorted(entries)]))
+    job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
+    tree = Tree(bytes(root), bytes(root), snapshot, job)
+    tree.judge(Project())
+    mounts.choose(tree.top, BUDGET, tree.packages())
+    return tree
+
+
+@pytest.fixture
+def settled(tmp_path):
+    def settle(inputs, opened=(), *, is_library=False):
+        table = Table()
+        for name, sizes in inputs.items():
+            table.add_tree(tree_of(tmp_path / name, sizes), is_library=is_library)
+        table.settle({bytes(tmp_path / name) for name in opened})
+        return table
+
+    return settle
+
+
+@pytest.fixture
+def wholes(tmp_path):
+    def of(table):
+        points = (os.fsdecode(mount.point) for mount in table.mounts() if mount.is_whole)
+        return sorted(os.path.relpath(point, tmp_path) for point in points)
+
+    return of
+
+
+@pytest.mark.parametrize(
+    ("sizes", "is_open"),
+    [
+        (files("d", 7, SHARD) | files("d", 3), True),
+        (files("d", 6, SHARD) | files("d", 4), False),
+        (files("d", 4, SHARD - 1), False),
+        (files("d", 10, SHARD), True),
+        (files("d", 11, SHARD), False),
+        (files("d", 5, SHARD) | {"pyvenv.cfg": 1}, False),
+    ],
+)
+def test_shards_are_mounted_singly_within_the_limits(settled, wholes, sizes, is_open):
+    table = settled({"set": sizes})
+
+    assert wholes(table) == ([] if is_open else ["set/d"])
+    assert not is_open or len(table.mounts()) == len(sizes)
+
+
+def test_shards_stay_whole_where_the_user_cannot_write(settled, wholes, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda *_, **__: False)
+
+    assert wholes(settled({"set": files("d", 5, SHARD)})) == ["set/d"]
+
+
+def test_a_library_stays_whole(settled, wholes):
+    assert wholes(settled({"lib": files("d", 5, SHARD)}, is_library=True)) == ["lib/d"]
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_inputs_share_the_limit_whichever_arrives_first(settled, wholes, order):
+    assert wholes(settled(dict.fromkeys(order, files("d", 6, SHARD)))) == ["b/d"]
+
+
+@pytest.mark.parametrize(("count", "can_open"), [(18, True), (19, False)])
+def test_a_pattern_opens_a_directory_exactly_if_the_table_says_so(
+    settled, wholes, tmp_path, count, can_open
+):
+    inputs = {"set": files("d", count) | files("d/inner", 3) | {"other": 1}}
+
+    said = settled(inputs).can_open(bytes(tmp_path / "set/d"))
+    table = settled(inputs, opened=["set/d"])
+
+    assert (said, wholes(table)) == (can_open, ["set/d/inner" if can_open else "set/d"])
+    assert len(table.mounts()) <= MOUNTS_MAX
+
+
+def test_patterns_share_the_limit_and_may_be_nested(settled, wholes):
+    sizes = files("a", 5) | files("a/inner", 5) | files("b", 15)
+
+    assert wholes(settled({"set": sizes}, opened=["set/a", "set/a/inner", "set/b"])) == ["set/b"]
+
+
+@pytest.mark.parametrize(
+    ("repository", "record"),
+    [("models--o--m", "refs/pr/1"), ("model", ".cache/huggingface/download/a.metadata")],
+)
+@pytest.mark.parametrize("blobs", [1, 4])
+def test_hub_records_stay_originals_unless_a_part_is_whole(
+    settled, tmp_path, repository, record, blobs
+):
+    top = tmp_path / "hub" / repository
+
+    table = settled({"hub": {f"{repository}/{record}": 1} | files(f"{repository}/blobs", blobs)})
+
+    is_mounted = bytes(top / record) in {mount.point for mount in table.mounts()}
+    closed = {bytes(top)} if blobs > BUDGET else set()
+    assert (is_mounted, table.closed_repositories()) == (bool(closed), closed)
+
+
+def test_a_repository_inside_a_whole_directory_is_closed_and_other_refs_are_mounted(
+    settled, tmp_path
+):
+    sizes = files("hub", 4) | {"hub/models--o--m/refs/main": 1, "genomes/refs/hg38": 1}
+
+    table = settled({"home": sizes})
+
+    assert table.closed_repositories() == {bytes(tmp_path / "home/hub/models--o--m")}
+    assert bytes(tmp_path / "home/genomes/refs/hg38") in {mount.point for mount in table.mounts()}
