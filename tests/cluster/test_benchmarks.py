@@ -67,6 +67,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("width --cases small_files", 4),
         pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
+        pytest.param("mounted_shards", 4, marks=pytest.mark.box),
         pytest.param("soak", 10, marks=pytest.mark.as_root),
     ],
 )
