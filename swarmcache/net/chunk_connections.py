@@ -48,6 +48,7 @@ WAKE_BYTES = 64 * 1024
 # ``tcpi_min_rtt`` of ``struct tcp_info`` (linux/tcp.h), in microseconds; since Linux 4.6.
 _MIN_RTT = struct.Struct("=148xI")
 _NO_RTT = 0xFFFFFFFF
+_LATE_TICK_S = LONG_SPAN_PLANNED_S / 2
 
 
 class Timeout:
@@ -71,6 +72,16 @@ class Timeout:
         self._deadline_s = deadline_s
         self._stall_s = stall_s
         self.tick_s = min(deadline_s, stall_s) / 4
+
+    @property
+    def may_turn_late(self) -> bool:
+        """Whether ``on_late`` has yet to be called."""
+        return self._on_late is not None
+
+    @property
+    def wake_up_s(self) -> float:
+        """For how long a wait for the peer may block, so that ``on_late`` is called in time."""
+        return min(self.tick_s, _LATE_TICK_S) if self.may_turn_late else self.tick_s
 
     def left_s(self) -> float:
         """The time until either expires. Raises PeerUnavailable if one has."""
@@ -130,14 +141,16 @@ class Connection:
         self.key: ClusterKey | None = None
         self._keys: SessionKeys | Records | None = None
         self._encrypted: EncryptedData | None = None  # the current response's data
-        self._tick_s = 0.0
+        self._tick_s = self._wake_up_s = 0.0
 
     def set_timeouts(self, timeout: Timeout) -> None:
         """Make blocking calls return often enough to check the timeouts."""
         if timeout.tick_s != self._tick_s:
             self._tick_s = timeout.tick_s
-            set_timeout(self.sock, socket.SO_RCVTIMEO, self._tick_s)
             set_timeout(self.sock, socket.SO_SNDTIMEO, self._tick_s)
+        if timeout.wake_up_s != self._wake_up_s:
+            self._wake_up_s = timeout.wake_up_s
+            set_timeout(self.sock, socket.SO_RCVTIMEO, self._wake_up_s)
 
     def handshake(self, keyring: Keyring, identity: bytes, timeout: Timeout) -> None:
         initiator = Initiator(keyring, "data", os.urandom(NONCE_BYTES), identity)
@@ -241,6 +254,14 @@ class Connection:
                 raise ConnectionResetError("the peer closed the connection")
             timeout.moved()
             filled += count
+
+
+def _connected(address: tuple[str, int], timeout: Timeout) -> socket.socket:
+    """Connect to one address. Raises OSError or PeerUnavailable."""
+    if timeout.may_turn_late:  # a host that is down never answers, and that must show in time
+        with suppress(TimeoutError):
+            return socket.create_connection(address, min(timeout.left_s(), LONG_SPAN_PLANNED_S))
+    return socket.create_connection(address, timeout.left_s())
 
 
 class _Bucket:
@@ -382,8 +403,8 @@ class ConnectionPool:
         *others, last = self._addresses(peer, timeout)
         for address in others:
             with suppress(OSError):
-                return socket.create_connection(address, timeout=timeout.left_s())
-        return socket.create_connection(last, timeout=timeout.left_s())
+                return _connected(address, timeout)
+        return _connected(last, timeout)
 
     def _addresses(self, peer: tuple[str, int], timeout: Timeout) -> list[tuple[str, int]]:
         """Resolve the peer's name within the timeout. Raises OSError or PeerUnavailable."""
