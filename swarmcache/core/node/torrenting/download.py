@@ -282,7 +282,9 @@ class Download:
 
         The others are missing again, and the peer is not preferred for them.
         """
-        request_s = self._window.spans[chunk].request_s(node, now_s)
+        span = self._window.spans[chunk]
+        span.is_begun |= count > 0
+        request_s = span.request_s(node, now_s)
         written = range_mask(chunk, count)
         self._hold(written)
         self._end_request(chunk, node, now_s)

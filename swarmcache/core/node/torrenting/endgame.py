@@ -4,7 +4,8 @@ It begins when no partner offers a missing chunk. A retry (``window.py``) may be
 any other request when it is overdue.
 
 A long span is expensive to repeat, and may only be waiting for this node's own disk. So it is
-overdue only when its peer has used up the time that was planned for it.
+overdue only when its peer has used up the time that was planned for it. Once a cut request has
+delivered its start, it is not repeated any more: a further one would be cut at the same place.
 """
 
 from __future__ import annotations
@@ -99,6 +100,6 @@ class Endgame:
         return [
             (max(since_s, pipeline.free_since_s) + self._patience_s(span, pipeline), span.first)
             for span in self._window.spans.values()
-            if len(span.asked) == 1 and span.chunks & ~held
+            if len(span.asked) == 1 and span.chunks & ~held and not span.is_begun
             for since_s, pipeline in span.asked.values()
         ]

@@ -27,6 +27,7 @@ class Span:
     count: int
     chunks: int  # the same as a mask
     asked: dict[str, tuple[float, Pipeline]]  # for each peer with a request: since when, and where
+    is_begun: bool = False  # a request that was cut has delivered its first chunks
 
     def request_s(self, node: str, now_s: float) -> float:
         """The mean time per request on this peer's pipeline, while this one was outstanding."""

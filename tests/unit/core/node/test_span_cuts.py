@@ -241,6 +241,19 @@ def test_a_long_span_that_waits_only_for_this_node_is_not_repeated(node):
     assert of(ev.FetchChunk, node.report_late(fetch))
 
 
+def test_a_span_whose_start_has_arrived_is_not_repeated_again(node):
+    fetch = last_span_with_a_second_holder(node)
+    node.wait(LONG_SPAN_PLANNED_S)
+    (duplicate,) = of(ev.FetchChunk, node.report_late(fetch))
+    node.wait(SPAN_MAX_S - LONG_SPAN_PLANNED_S + INSTANT_S)
+    node.report_late(duplicate)
+
+    assert not of(ev.FetchChunk, node.end_cut(fetch, 1) + node.wait(LONG_SPAN_PLANNED_S))
+
+    rest = of(ev.FetchChunk, node.end_cut(duplicate, 1))
+    assert min(each.chunk for each in rest) == fetch.chunk + 1
+
+
 def test_a_short_span_is_repeated_sooner(node):
     node.get(SMALL)
     node.offer(SMALL, HIGHER)
