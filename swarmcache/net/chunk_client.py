@@ -53,6 +53,7 @@ from swarmcache.runtime.executor import SHUTDOWN_S, BulkheadPool
 # hashing and writing are the slower ones, so further threads would only wait.
 THREADS_PER_PIPELINE_MAX = 4
 _CUT = "the pipeline was cut"
+_QUEUE_PROGRESS_S = 0.1  # a fast disk writes hundreds of sections meanwhile
 
 _PipelineKey = tuple[tuple[str, int], VersionId, int]  # the peer, and the number of the pipeline
 
@@ -180,6 +181,30 @@ class _Pipeline:
     is_closed: bool = False  # that section has arrived
 
 
+class _DiskQueue:
+    """The fetches that wait for this node: for a buffer, or for their write. Thread-safe.
+
+    All buffers drain through the same disks. So each written section is progress for all of these
+    fetches, of which a slow disk may serve only one in many seconds.
+    """
+
+    def __init__(self) -> None:
+        self._timeouts: dict[int, Timeout] = {}  # by thread
+        self._told_at_s = time.monotonic()
+
+    def enter(self, timeout: Timeout) -> None:
+        self._timeouts[threading.get_ident()] = timeout
+
+    def leave(self) -> None:
+        self._timeouts.pop(threading.get_ident(), None)
+
+    def section_written(self, now_s: float) -> None:
+        if now_s >= self._told_at_s + _QUEUE_PROGRESS_S:
+            self._told_at_s = now_s
+            for timeout in self._timeouts.copy().values():
+                timeout.report_progress(now_s)
+
+
 class ChunkFetcher:
     """Fetches from peers, with ``threads`` per pipeline and ``buffers_bytes_max`` of buffers.
 
@@ -196,6 +221,7 @@ class ChunkFetcher:
         download_rate_max_bytes_per_s: float | None = None,
     ) -> None:
         self._buffers = BufferPool(buffers_bytes_max)
+        self._disk_queue = _DiskQueue()
         self._rate = RateLimit(download_rate_max_bytes_per_s)
         self._pool = ConnectionPool(keyring, identity)
         threads_max = PIPELINES_MAX * threads
@@ -226,7 +252,8 @@ class ChunkFetcher:
         with ``keeps``. The timeouts start when the previous response has arrived, and exclude waits
         for a thread, for a buffer and for ``download_rate_max_bytes_per_s``.
 
-        ``on_progress`` is called now and then while bytes arrive or sections are written.
+        ``on_progress`` is called now and then while bytes arrive, and while the fetch waits for
+        a disk that writes any fetch's sections.
         ``on_cut`` gets the number of sections that a cut drops, while one of the others is still
         to be written. ``on_late``: as in ``Timeout``.
 
@@ -321,6 +348,7 @@ class ChunkFetcher:
         Its fetch is added to ``taken``, from which ``_resolve`` learns whose call has ended.
         """
         with ExitStack() as lent:
+            lent.callback(self._disk_queue.leave)
             with pipeline.receiving:
                 fetch = pipeline.fetches.popleft()
                 taken.append(fetch)
@@ -346,6 +374,7 @@ class ChunkFetcher:
 
         written_s = time.monotonic()
         fetch.timeout.report_progress(written_s)  # the other sections may wait long for the disk
+        self._disk_queue.section_written(written_s)
         return Timing(timing.turnaround_s + written_s - received_s, timing.receive_s)
 
     def _receive_section(
@@ -367,6 +396,7 @@ class ChunkFetcher:
             connection.receive_data(data, fetch.timeout, self._rate)
             timing = Timing(connection.round_trip_s(), time.monotonic() - began_s)
 
+        self._disk_queue.enter(fetch.timeout)
         try:
             if not fetch.keeps:
                 data = lent.enter_context(self._buffers.lend(section_bytes))
@@ -374,10 +404,12 @@ class ChunkFetcher:
             pipeline.requests.skip(str(error))
             raise
 
+        self._disk_queue.leave()
         fetch.timeout.resume()
         pipeline.timeout = fetch.timeout
         pipeline.requests.receive(fetch.timeout, read, None if rest is None else rest.request)
         fetch.timeout.pause()
+        self._disk_queue.enter(fetch.timeout)
         return data, timing
 
 

@@ -2,9 +2,10 @@
 
 import asyncio
 import os
+import socket
 import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial as bind
 from pathlib import Path
 from random import Random
@@ -217,6 +218,46 @@ async def test_a_written_section_is_progress(holder, keyring, partial, monkeypat
             await fetch(fetcher, peer, partial, **options)
 
     assert steps == ["write", "told"] * 6
+
+
+async def test_a_written_section_is_progress_for_a_span_that_awaits_the_disk(
+    holder, keyring, partial, monkeypatch
+):
+    writes, reached, told = [], threading.Event(), threading.Event()
+    clock = SimpleNamespace(monotonic=lambda: PATIENCE_S / 2 * min(len(writes), 1))
+    for module in (chunk_client, chunk_connections):
+        monkeypatch.setattr(module, "time", clock)
+
+    def wait_until_told(_):
+        reached.set()
+        assert told.wait(PATIENCE_S)
+
+    async with holder() as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            options = {"before": wait_until_told, "on_progress": told.set}
+            waiting = fetch(fetcher, peer, partial, 0, 2, **options)
+            await asyncio.to_thread(reached.wait, PATIENCE_S)
+            await fetch(fetcher, peer, partial, 2, 2, pipeline=1, before=writes.append)
+            await waiting
+
+    assert served_chunks(partial) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("queue_is_full", [False, True], ids=["silent", "no connection"])
+async def test_a_peer_that_does_not_answer_is_late_long_before_its_timeout(keyring, queue_is_full):
+    late = threading.Event()
+    request = ChunkRequest(FILE.version_id, 0, 0, 1)
+    sections = [Section(CHUNK_BYTES, DIGESTS[:32], print)]
+
+    with ExitStack() as stack:
+        fetcher = stack.enter_context(fetching(keyring, threads=1))
+        server = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        if queue_is_full:
+            stack.enter_context(socket.create_connection(server.getsockname()))
+
+        fetcher.fetch(server.getsockname(), 0, request, sections, 1000, 1000, on_late=late.set)
+
+        assert await asyncio.to_thread(late.wait, PATIENCE_S)
 
 
 async def fetch_and_cut(fetcher, peer, partial, section):
