@@ -8,22 +8,27 @@ name a commit that the cache lacks, for all later jobs.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 from swarmcache.base.paths import with_ancestors
 
-_IN_CACHE = re.compile(rb"(.*/(?:models|datasets|spaces)--[^/]+)/refs(?:/|$)", re.DOTALL)
-_IN_LOCAL_DIR = re.compile(rb"(.*)/\.cache/huggingface/download(?:/|$)", re.DOTALL)
+_CACHE_PREFIXES = (b"models--", b"datasets--", b"spaces--", b"kernels--")
+_IN_CACHE = b"/refs/"
+_IN_LOCAL_DIR = b"/.cache/huggingface/download/"
 
 
 def repository_of(path: bytes) -> bytes:
     """The directory of the repository among whose records a path is; empty for any other path."""
-    if b"/refs" not in path and b"/huggingface/" not in path:  # much faster than the patterns
-        return b""
+    path += b"/"
+    if _IN_LOCAL_DIR in path:
+        return path.rpartition(_IN_LOCAL_DIR)[0]
 
-    match = _IN_CACHE.match(path) or _IN_LOCAL_DIR.match(path)
-    return match[1] if match else b""
+    while _IN_CACHE in path:  # a ref may be named ``refs/pr/1`` itself
+        repository = path.rpartition(_IN_CACHE)[0]
+        if repository.rpartition(b"/")[2].startswith(_CACHE_PREFIXES):
+            return repository
+        path = repository + b"/"
+    return b""
 
 
 def closed_among(repositories: Iterable[bytes], wholes: Iterable[bytes]) -> set[bytes]:

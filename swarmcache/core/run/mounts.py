@@ -8,7 +8,6 @@ Invariant: no chosen directory is blocked, or lies inside another.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct, field
@@ -133,7 +132,7 @@ def fit(directories: Sequence[Directory], budget: int, least: int = 1) -> int:
 
 def open_all(top: Directory) -> None:
     """Mount all files singly, except in the directories that must be one mount."""
-    _choose(top, sys.maxsize, is_top=True)
+    _choose(top, top.mounts_if_all_open(), is_top=True)
 
 
 def open_one(directory: Directory, room: int) -> None:

@@ -122,7 +122,7 @@ def test_patterns_share_the_limit_and_may_be_nested(settled, wholes):
 
 @pytest.mark.parametrize(
     ("repository", "record"),
-    [("models--o--m", "refs/pr/1"), ("model", ".cache/huggingface/download/a.metadata")],
+    [("models--o--m", "refs/refs/pr/1"), ("model", ".cache/huggingface/download/a.metadata")],
 )
 @pytest.mark.parametrize("blobs", [1, 4])
 def test_hub_records_stay_originals_unless_a_part_is_whole(
