@@ -11,12 +11,12 @@ from urllib.parse import unquote, urlsplit
 
 TOKEN = "hf_secretTokenOfTheTest"
 LARGE_BYTES = 1000  # from this size on, a file is served from another host, as with Git LFS
-_API = re.compile(r"/api/(models|datasets)/([^/]+/[^/]+)(?:/(revision|tree)/([^/]+))?/?")
-_FILE = re.compile(r"/(?:(datasets)/)?([^/]+/[^/]+)/(resolve)/([^/]+)/(.+)")
+_API = re.compile(r"/api/(models|datasets|kernels)/([^/]+/[^/]+)(?:/(revision|tree)/([^/]+))?/?")
+_FILE = re.compile(r"/(?:(datasets|kernels)/)?([^/]+/[^/]+)/(resolve)/([^/]+)/(.+)")
 
 
-def commit_of(files):
-    return hashlib.sha1(repr(sorted(files.items())).encode()).hexdigest()
+def commit_of(files, algorithm="sha1"):
+    return hashlib.new(algorithm, repr(sorted(files.items())).encode()).hexdigest()
 
 
 def git_hash(content):
@@ -63,7 +63,8 @@ def _read(path):
 class MockHub(ThreadingHTTPServer):
     """``requests``: the method and path of each. ``refusal``: a status and headers for all of them.
 
-    Large files stop halfway while ``flowing`` is clear, and set ``stalled``.
+    Large files stop halfway while ``flowing`` is clear, and set ``stalled``, unless their content
+    is in ``never_stalled``.
     """
 
     daemon_threads = True
@@ -73,6 +74,7 @@ class MockHub(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.revisions, self.gated, self.renamed, self.blobs = {}, set(), {}, {}
         self.requests, self.refusal = [], None
+        self.commit_algorithm, self.never_stalled = "sha1", set()
         self.flowing, self.stalled = threading.Event(), threading.Event()
         self.flowing.set()
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
@@ -86,7 +88,7 @@ class MockHub(ThreadingHTTPServer):
         """A killed client resets its connection."""
 
     def push(self, files, repository="org/model", revision="main", kind="models"):
-        commit = commit_of(files)
+        commit = commit_of(files, self.commit_algorithm)
         self.revisions.setdefault((kind, repository), {}).update({revision: files, commit: files})
         self.blobs |= {blob_of(content): content for content in files.values()}
         return commit
@@ -105,7 +107,8 @@ class _Handler(BaseHTTPRequestHandler):
         if hub.refusal:
             return self._reply(*hub.refusal)
         if path.startswith("/cdn/"):
-            return self._reply(200, {}, hub.blobs[path.removeprefix("/cdn/")], large=True)
+            content = hub.blobs[path.removeprefix("/cdn/")]
+            return self._reply(200, {}, content, large=content not in hub.never_stalled)
         if not (match := _API.fullmatch(path) or _FILE.fullmatch(path)):
             return self._reply(404)
         kind, repository, action, revision, *name = match.groups()
@@ -118,16 +121,22 @@ class _Handler(BaseHTTPRequestHandler):
             return self._reply(404, {"X-Error-Code": "RevisionNotFound"})
         if action == "resolve":
             return self._file(repository, files, unquote(name[0]))
-        info = {"id": repository, "sha": commit_of(files)}
+        info = {"id": repository, "sha": commit_of(files, hub.commit_algorithm)}
         info["siblings"] = [{"rfilename": each} for each in files]
-        body = [_entry(*each) for each in files.items()] if action == "tree" else info
+        masked = self._lacks_access(repository)
+        body = [_entry(*each, masked) for each in files.items()] if action == "tree" else info
         return self._reply(200, {}, json.dumps(body).encode())
 
     do_HEAD = do_GET
 
+    def _lacks_access(self, repository):
+        has_token = self.headers["Authorization"] == f"Bearer {TOKEN}"
+        return repository in self.server.gated and not has_token
+
     def _file(self, repository, files, name):
-        hub, headers = self.server, {"X-Repo-Commit": commit_of(files)}
-        if repository in hub.gated and self.headers["Authorization"] != f"Bearer {TOKEN}":
+        hub = self.server
+        headers = {"X-Repo-Commit": commit_of(files, hub.commit_algorithm)}
+        if self._lacks_access(repository):
             return self._reply(401, {"X-Error-Code": "GatedRepo"})
         if (content := files.get(name)) is None:
             return self._reply(404, headers | {"X-Error-Code": "EntryNotFound"})
@@ -153,8 +162,9 @@ class _Handler(BaseHTTPRequestHandler):
                 self.wfile.write(body[len(body) // 2 :])
 
 
-def _entry(name, content):
+def _entry(name, content, masked):
     entry = {"type": "file", "path": name, "size": len(content), "oid": git_hash(content)}
     if len(content) >= LARGE_BYTES:
-        entry["lfs"] = {"oid": blob_of(content), "size": len(content), "pointerSize": 130}
+        sha256 = "*" * 64 if masked else blob_of(content)
+        entry["lfs"] = {"oid": sha256, "size": len(content), "pointerSize": 130}
     return entry

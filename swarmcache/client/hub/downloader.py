@@ -19,7 +19,7 @@ import msgspec
 
 from swarmcache.client.hub import files
 from swarmcache.client.hub.name import is_commit, is_inside
-from swarmcache.client.hub.repository import File, Repository
+from swarmcache.client.hub.repository import File, Repository, Tree
 from swarmcache.client.hub.tasks import Cause, Outcome, Task
 from swarmcache.runtime.process_setup import set_up_process
 
@@ -33,6 +33,7 @@ ABANDONED_S = 3600.0  # the age at which the temporary file of a killed download
 # Newer clients give each attempt a file of its own. Older ones resume ``BLOB.incomplete``.
 _NEVER_RESUMED = re.compile(r".*\.[0-9a-f]{8}\.incomplete")
 _DISK_ERRORS = (errno.EACCES, errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTDIR, errno.EROFS)
+_RUST_ERRNO = re.compile(r"\(os error (\d{1,4})\)")
 
 
 def main(parent: int) -> NoReturn:
@@ -43,18 +44,21 @@ def main(parent: int) -> NoReturn:
     os.dup2(2, 1)
     task = msgspec.json.decode(sys.stdin.buffer.readline(), type=Task)
     ended = threading.Event()
+    measure = _measurer(task)
 
     def send(message: Outcome | int) -> None:
         with suppress(OSError):
             os.write(output, b"\n%s\n" % msgspec.json.encode(message))
 
     def work() -> None:
+        nonlocal measure
         try:
+            if _unmask_hashes(task):
+                measure = _measurer(task)
             send(perform(task))
         finally:
             ended.set()
 
-    measure = _measurer(task)
     threading.Thread(target=work, daemon=True).start()
     while not ended.wait(REPORT_S) and os.getppid() == parent:
         send(measure())
@@ -73,7 +77,6 @@ def perform(task: Task) -> Outcome:
 def _look_up(task: Task, repository: Repository) -> str:
     """Ask the Hub for a revision's commit, store its list of files, and return the commit."""
     from huggingface_hub import HfApi, constants
-    from huggingface_hub.hf_api import RepoFile
 
     api, commit = HfApi(), task.revision
     timeout_s = constants.HF_HUB_ETAG_TIMEOUT
@@ -82,21 +85,53 @@ def _look_up(task: Task, repository: Repository) -> str:
     if not is_commit(commit := info.sha or ""):
         raise ValueError("the reply names no commit")
     if repository.tree(commit) is None:
-        tree = {}
-        for entry in api.list_repo_tree(
-            task.repository, recursive=True, revision=commit, repo_type=task.kind
-        ):
-            if isinstance(entry, RepoFile):
-                tree[entry.path] = file = File(entry.size, entry.blob_id)
-                if entry.lfs is not None:
-                    file.lfs_sha256, file.lfs_size = entry.lfs.sha256, entry.lfs.size
-                # It saves a request per file. The listing of a gated repository hides it.
-                if re.fullmatch("[0-9a-f]{64}", xet := getattr(entry, "xet_hash", None) or ""):
-                    file.xet_hash = xet
-        if not all(map(is_inside, tree)):
-            raise ValueError("the listing has a path outside the repository")
-        repository.set_tree(commit, tree)
+        repository.set_tree(commit, _list_files(task, commit))
     return commit
+
+
+def _list_files(task: Task, commit: str) -> Tree:
+    """Ask the Hub for the list of a commit's files."""
+    from huggingface_hub import HfApi
+    from huggingface_hub.hf_api import RepoFile
+
+    tree = {}
+    for entry in HfApi().list_repo_tree(
+        task.repository, recursive=True, revision=commit, repo_type=task.kind
+    ):
+        if isinstance(entry, RepoFile):
+            tree[entry.path] = file = File(entry.size, entry.blob_id)
+            if entry.lfs is not None:
+                file.lfs_sha256, file.lfs_size = entry.lfs.sha256, entry.lfs.size
+            # It saves a request per file. The listing of a gated repository hides it.
+            if re.fullmatch("[0-9a-f]{64}", xet := getattr(entry, "xet_hash", None) or ""):
+                file.xet_hash = xet
+
+    if not all(map(is_inside, tree)):
+        raise ValueError("the listing has a path outside the repository")
+    return tree
+
+
+def _unmask_hashes(task: Task) -> bool:
+    """Replace a stored list that masks the hashes of the task's files. Returns whether it did.
+
+    The progress is measured at files that are named after these hashes.
+    """
+    repository = Repository(os.fsdecode(task.cache), task.folder)
+    tree = (repository.tree(task.revision) if task.files else None) or {}
+    masked = [name for name in task.files if name in tree and tree[name].is_masked]
+    if not masked:
+        return False
+
+    try:
+        from huggingface_hub import get_hf_file_metadata, hf_hub_url
+
+        # Without access this request fails, and saves a listing that can take hundreds.
+        url = hf_hub_url(task.repository, masked[0], repo_type=task.kind, revision=task.revision)
+        get_hf_file_metadata(url)
+        repository.set_tree(task.revision, _list_files(task, task.revision))
+    except Exception:  # the download needs no hashes, and reports its own failure
+        return False
+    return True
 
 
 def _download(task: Task, repository: Repository) -> str:
@@ -167,7 +202,7 @@ def _exit() -> NoReturn:
 
 
 def _failure(error: BaseException) -> Outcome:
-    """Classify an exception. Its text is not used, since it can quote a token or a signed URL."""
+    """Classify an exception. Its text is not kept, since it can quote a token or a signed URL."""
     chain = list(_causes(error))
     responses = [getattr(each, "response", None) for each in chain]
     if (response := next((each for each in responses if each is not None), None)) is not None:
@@ -178,13 +213,27 @@ def _failure(error: BaseException) -> Outcome:
         )
         return Outcome(time.time(), "", cause, f"HTTP {status}", int(wait[1]) if wait else 0)
 
-    os_error = next((each for each in chain if isinstance(each, OSError) and each.strerror), None)
+    os_error = _os_error_in(chain)
     detail = str(os_error.strerror) if os_error else type(chain[-1]).__name__
     transports = ("httpx", "httpcore", "requests", "urllib3")
     if any(type(each).__module__.startswith(transports) for each in chain):
         return Outcome(time.time(), "", Cause.UNREACHABLE, detail)
     is_disk = os_error and not isinstance(os_error, ssl.SSLError) and os_error.errno in _DISK_ERRORS
     return Outcome(time.time(), "", Cause.CANNOT_WRITE if is_disk else Cause.OTHER, detail)
+
+
+def _os_error_in(chain: list[BaseException]) -> OSError | None:
+    """The error of the operating system among an exception's causes, if there is one."""
+    for error in chain:
+        if isinstance(error, OSError) and error.strerror:
+            return error
+
+    # ``hf_xet`` is written in Rust, and its exceptions have the errno only in their text.
+    for error in chain:
+        if found := _RUST_ERRNO.search(str(error)):
+            number = int(found[1])
+            return OSError(number, os.strerror(number))
+    return None
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

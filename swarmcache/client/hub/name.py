@@ -12,8 +12,8 @@ from urllib.parse import unquote
 from swarmcache.errors import SourceUnreadable
 
 SYNTAX = "hf://[datasets/]ORG/NAME[@REVISION][/PATH][?include=GLOB&exclude=GLOB]"
-_KINDS = {"models": "model", "datasets": "dataset", "spaces": "space"}
-_COMMIT = re.compile(r"[0-9a-f]{40}")
+_KINDS = {"models": "model", "datasets": "dataset", "spaces": "space", "kernels": "kernel"}
+_COMMIT = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # SHA-1 or SHA-256
 _WORD = re.compile(r"\w([\w.-]{0,94}\w)?", re.ASCII)
 # The Hub's own revisions with slashes. In any other, a slash is written as %2F.
 _SPECIAL_REVISION = re.compile(r"refs/(pr/\d+|convert/[\w-]+)(?=/|$)")
@@ -21,7 +21,7 @@ _SPECIAL_REVISION = re.compile(r"refs/(pr/\d+|convert/[\w-]+)(?=/|$)")
 
 @dataclass(frozen=True, slots=True)
 class HubName:
-    """A parsed ``hf://`` name. ``kind`` is "model", "dataset" or "space"."""
+    """A parsed ``hf://`` name. ``kind`` is "model", "dataset", "space" or "kernel"."""
 
     kind: str
     repository: str

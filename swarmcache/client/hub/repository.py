@@ -31,8 +31,16 @@ class File(msgspec.Struct, omit_defaults=True):
     xet_hash: str | None = None
 
     @property
+    def is_masked(self) -> bool:
+        """Whether the hash is asterisks, as a gated repository lists it without access."""
+        return (self.lfs_sha256 or "").startswith("*")
+
+    @property
     def blob(self) -> str:
-        return self.lfs_sha256 or self.blob_id
+        """Equal for equal contents. Unless the hash is masked, it is the name in ``blobs/``."""
+        if self.lfs_sha256 and not self.is_masked:
+            return self.lfs_sha256
+        return self.blob_id
 
 
 Tree = dict[str, File]

@@ -5,6 +5,7 @@ import os
 import subprocess
 import tarfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.client.hub import lock, resolver
+from swarmcache.client.hub.name import parse
+from swarmcache.client.hub.variables import Variables
 from swarmcache.commands.app import run
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
@@ -108,6 +111,52 @@ def test_a_crowd_fails_with_one_request_and_a_token_cures_it(client, node, hub, 
     assert (Path(answer).name, Path(answer).read_bytes()) == ("config.json", b"{}")
     stored = b"".join(content_of(cache).values()) + node.said().encode()
     assert TOKEN.encode() not in stored and b"hf_wrong" not in stored
+
+
+def test_a_download_after_a_refusal_shows_its_progress(hub, monkeypatch):
+    hub.push({"a.bin": b"a" * 3000, "b.bin": b"b" * 5000})
+    hub.gated.add("org/model")
+    names = [parse(NAME.encode())]
+    (refusal,) = resolver.Resolver(names, Variables(os.environ)).resolve()
+    assert "is gated" in str(refusal)
+    assert hub.count("GET", "/tree/") == 1
+
+    monkeypatch.setenv("HF_TOKEN", TOKEN)
+    monkeypatch.setattr(resolver, "REPORT_S", 0.0)
+    hub.never_stalled.add(b"a" * 3000)
+    reports = set()
+
+    def on_download(done_bytes, total_bytes):
+        reports.add((done_bytes, total_bytes))
+        if done_bytes >= 3000:
+            hub.flowing.set()
+
+    hub.flowing.clear()
+    end_s = time.monotonic() + 4 * PATIENCE_S
+    (result,) = resolver.Resolver(names, Variables(os.environ), end_s, on_download).resolve()
+
+    assert isinstance(result, resolver.Resolved)
+    assert {total_bytes for _, total_bytes in reports} == {8000}
+    assert max(reports)[0] >= 3000
+
+
+def test_a_commit_may_have_64_digits(client, hub, monkeypatch):
+    hub.commit_algorithm = "sha256"
+    commit = hub.push(FILES)
+
+    copy = client.get(NAME, strict=True)
+
+    assert content_of(copy) == FILES
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    assert client.get(NAME) == client.get(f"{NAME}@{commit}") == copy
+
+
+def test_a_kernel_is_downloaded_into_its_own_folder(client, hub, cache):
+    commit = hub.push(FILES, "org/name", kind="kernels")
+
+    copy = client.get("hf://kernels/org/name", strict=True)
+
+    assert content_of(copy) == content_of(cache / "kernels--org--name/snapshots" / commit) == FILES
 
 
 def test_a_killed_download_is_taken_over_and_leaves_nothing(client, node, hub, cache, monkeypatch):

@@ -1,10 +1,13 @@
 """The real huggingface_hub against a mock of the Hub, and the lock that guards it."""
 
+import errno
+import os
+
 import pytest
 
 from swarmcache.client.hub import downloader, lock, messages
 from swarmcache.client.hub.name import parse
-from swarmcache.client.hub.tasks import Task
+from swarmcache.client.hub.tasks import Cause, Task
 from tests.support.mock_hub import TOKEN, MockHub, blob_of, fill_cache
 
 
@@ -76,6 +79,17 @@ def test_a_listing_that_leaves_the_repository_is_refused(hub, tmp_path):
 def test_a_cache_that_cannot_be_written_is_named(hub, tmp_path):
     (cache := tmp_path / "file").touch()
     assert f"cannot write to the Hub cache {cache}" in message("hf://org/model", cache)
+
+
+@pytest.mark.parametrize(
+    ("number", "cause"), [(errno.ENOSPC, Cause.CANNOT_WRITE), (errno.ECONNRESET, Cause.OTHER)]
+)
+def test_only_the_errno_is_taken_from_the_text_of_a_xet_error(number, cause):
+    error = RuntimeError(f"https://cas.example/?key={TOKEN}: I/O error (os error {number})")
+
+    outcome = downloader._failure(error)
+
+    assert (outcome.cause, outcome.detail) == (cause, os.strerror(number))
 
 
 def test_the_librarys_lock_is_removed_once_nobody_downloads(tmp_path, monkeypatch):

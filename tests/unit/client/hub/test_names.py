@@ -14,6 +14,8 @@ from swarmcache.errors import SourceUnreadable
     ("text", "expected"),
     [
         ("hf://o/n/", HubName("model", "o/n")),
+        ("hf://kernels/o/n/build", HubName("kernel", "o/n", "main", "build")),
+        ("hf://models/kernels/n", HubName("model", "kernels/n")),
         ("hf://gpt2", HubName("model", "gpt2")),
         ("hf://gpt2@v1/a", HubName("model", "gpt2", "v1", "a")),
         ("hf://models/o/n@a%2Fb/c/d@e", HubName("model", "o/n", "a/b", "c/d@e")),
