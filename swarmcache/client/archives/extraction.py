@@ -116,7 +116,9 @@ class Extraction:
 
         is_shared = name == SHARED.name(self._source)
         commit = CommitExtraction(take_pins=directory.offers_pins and is_shared)
-        answer = archive.at(self._ask(commit, timed=False).path)
+        extracted = self._ask(commit, timed=False).path
+        answer = archive.at(extracted)
+        answer.copy_path = extracted
         answer.cached, answer.hit, answer.size_bytes = True, False, unpacker.size_bytes
         if self._why_original:
             answer.reason = f"unpacked from the original path: {self._why_original}"

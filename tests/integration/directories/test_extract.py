@@ -118,6 +118,7 @@ def test_a_tar_file_is_unpacked_once(client, tmp_path, compress):
 
     (top,) = {Path(each) for each in answers}
     assert sorted(each.hit for each in answers) == [False, True, True]
+    assert {each.copy_path for each in answers} == {bytes(top)}
     assert sorted(os.listdir(top)) == ["d", "empty", "hard", "run"]
     assert (top / "d/data").read_bytes() == b"new"
     assert (top / "d/data").stat().st_mtime == MTIME_S
