@@ -6,9 +6,10 @@ from importlib import import_module
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from swarmcache.base.console import fail
+from swarmcache.commands.usage import PlainUsage
 from swarmcache.errors import SwarmcacheError
 
 # The commands of each module, in the order of the manual. Each module has a typer ``app``.
@@ -71,8 +72,17 @@ def build_app(command: str | None = None) -> typer.Typer:
     app.callback()(_global_options)
     needed = [module for module, commands in COMMANDS.items() if command in commands]
     for module in needed or COMMANDS:
-        app.add_typer(import_module(f"swarmcache.commands.{module}").app)
+        app.add_typer(_commands_of(module))
     return app
+
+
+def _commands_of(module: str) -> typer.Typer:
+    """The ``app`` of a module, in which ``PlainUsage`` replaces typer's default class."""
+    commands: typer.Typer = import_module(f"swarmcache.commands.{module}").app
+    for command in commands.registered_commands:
+        if command.cls is TyperCommand:
+            command.cls = PlainUsage
+    return commands
 
 
 def run(arguments: list[str], app: typer.Typer | None = None) -> int:

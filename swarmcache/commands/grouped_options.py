@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from typer.core import TyperCommand
+from swarmcache.commands.usage import PlainUsage
 
 _OTHERS = "Other options"
 
 
-class GroupedOptions(TyperCommand):
+class GroupedOptions(PlainUsage):
     """Lists each option under its ``rich_help_panel``, which typer ignores in plain help.
 
     Arguments appear only in the usage line, under their ``metavar``.
     """
 
     # The types of the arguments are click's or typer's private ones, depending on its version.
-    def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        arguments = [each for each in self.params if each.param_type_name == "argument"]
-        return ["[OPTIONS]", *(str(each.metavar) for each in arguments)]
-
     def format_options(self, ctx: Any, formatter: Any) -> None:
         sections: dict[str, list[tuple[str, str]]] = {}
         for parameter in self.get_params(ctx):

@@ -34,9 +34,7 @@ def commands_page():
     group = typer.main.get_command(build_app())
     parts, common = [HEAD], {}
     for name, command in group.commands.items():
-        arguments = [each for each in command.params if each.param_type_name == "argument"]
-        names = [each.metavar or each.name.upper() for each in arguments]
-        usage = " ".join(["swarmcache", name, "[OPTIONS]", *names])
+        usage = " ".join(["swarmcache", name, *command.collect_usage_pieces(None)])
         text = inspect.cleandoc(command.help).replace("\b\n", "")
         parts.append(f"## {name}\n\n    {usage}\n\n{text}\n")
         rows, shared = [], []

@@ -790,6 +790,27 @@ def test_every_command_has_help() -> None:
         assert done.stdout.startswith(f"Usage: swarmcache {command}".encode())
 
 
+@pytest.mark.parametrize(
+    "usage",
+    [
+        "get [OPTIONS] FILE...",
+        "ls [OPTIONS] [PATH...]",
+        "env [OPTIONS] DIR",
+        "cp [OPTIONS] SRC... DST",
+        "run [OPTIONS] -- COMMAND...",
+        "exec [OPTIONS] -- COMMAND...",
+        "status [OPTIONS]",
+    ],
+)
+def test_a_usage_line_has_the_plain_names_of_the_arguments(usage, capsys):
+    name = usage.split()[0]
+
+    with pytest.raises(SystemExit):
+        build_app(name)([name, "--help"], prog_name="swarmcache")
+
+    assert capsys.readouterr().out.splitlines()[0] == f"Usage: swarmcache {usage}"
+
+
 def test_the_help_lists_each_command_once_with_its_whole_summary(capsys):
     app = build_app()
     with pytest.raises(SystemExit):
