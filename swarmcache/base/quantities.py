@@ -81,11 +81,12 @@ def _clock_time(text: str) -> str:
 
 def _terms(value: object) -> list[tuple[int, str]]:
     """Split "1h 30m" into scaled numbers and their units. Empty if the value is malformed."""
-    rest = str(value).strip().lower() if isinstance(value, (str, int, float)) else ""
+    text = str(value).strip().lower() if isinstance(value, (str, int, float)) else ""
     terms = []
-    while rest:
-        number, rest = _split(rest, "0123456789.")
-        unit, rest = _split(rest, "abcdefghijklmnopqrstuvwxyz")
+    position = 0
+    while position < len(text):
+        number, position = _token_at(text, position, "0123456789.")
+        unit, position = _token_at(text, position, "abcdefghijklmnopqrstuvwxyz")
         whole, point, fraction = number.partition(".")
         if not whole or (point and not fraction.isdigit()) or len(number) > DIGITS_MAX:
             return []
@@ -93,7 +94,16 @@ def _terms(value: object) -> list[tuple[int, str]]:
     return terms
 
 
-def _split(text: str, characters: str) -> tuple[str, str]:
-    """The leading run of these characters, and the rest without leading whitespace."""
-    rest = text.lstrip(characters)
-    return text[: len(text) - len(rest)], rest.lstrip()
+def _token_at(text: str, start: int, characters: str) -> tuple[str, int]:
+    """The run of these characters at ``start``, and the position after the whitespace behind it.
+
+    Returning the rest of the text instead would copy it for each token, in quadratic time.
+    """
+    end = start
+    while end < len(text) and text[end] in characters:
+        end += 1
+
+    following = end
+    while following < len(text) and text[following].isspace():
+        following += 1
+    return text[start:end], following

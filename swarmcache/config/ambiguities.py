@@ -11,6 +11,7 @@ from typing import NamedTuple
 from swarmcache.base.quantities import parse_size
 from swarmcache.base.units import DiskLimit
 from swarmcache.config.keys import Key, Setting, toml_value
+from swarmcache.config.parsers import BadEntry
 
 # A bare number below these was probably meant in a larger unit.
 BARE_MAX_AGE_MIN_S = 3600
@@ -63,10 +64,10 @@ def ambiguous_quantity(key: Key, setting: Setting, value: object) -> Ambiguity |
 def ambiguous_paths(paths: tuple[Path, ...], *, in_environment: bool) -> Iterator[Ambiguity]:
     """Check the items of a list of paths for patterns, and for several paths written as one.
 
-    Such a name is legal, so it is only ambiguous if it exists. Otherwise this raises ValueError
+    Such a name is legal, so it is only ambiguous if it exists. Otherwise this raises BadEntry
     with a text that can follow "expected".
     """
-    for path in map(str, paths):
+    for index, path in enumerate(map(str, paths)):
         if pattern := _PATTERN.search(path):
             parent = os.path.dirname(path[: pattern.start()])
             expected = "each path written out, because patterns are not expanded"
@@ -78,7 +79,7 @@ def ambiguous_paths(paths: tuple[Path, ...], *, in_environment: bool) -> Iterato
         else:
             continue
         if not os.path.lexists(path):
-            raise ValueError(expected)
+            raise BadEntry(expected, index)
         yield Ambiguity(f"the one directory {toml_value(path)}", f"write {expected}")
 
 

@@ -26,7 +26,7 @@ from swarmcache.config.origins import (
     from_file,
     from_options,
 )
-from swarmcache.config.parsers import parse_address
+from swarmcache.config.parsers import BadEntry, parse_address
 from swarmcache.config.schema import SECTIONS, Config, FileServerSettings, SiteSettings
 from swarmcache.errors import ConfigError
 
@@ -167,6 +167,9 @@ class _Reader:
             else:
                 found = list(filter(None, [ambiguous_quantity(key, setting, given.value)]))
         except ValueError as error:
+            if isinstance(error, BadEntry) and isinstance(given.value, (list, tuple)):
+                entry = show_value(given.value[error.index])
+                shown = f"{format_key(key)}, entry {error.index + 1} = {entry}"
             raise ConfigError(f"{given.place}: {shown}: expected {error}") from error
 
         for reading, remedy in found:
@@ -176,9 +179,16 @@ class _Reader:
 
     def _expanded(self, value: object) -> object:
         """Expand ``~`` and variables in a raw path, or in a list of them."""
-        if isinstance(value, (list, tuple)):
-            return [self._expanded_path(each) for each in value]
-        return self._expanded_path(value)
+        if not isinstance(value, (list, tuple)):
+            return self._expanded_path(value)
+
+        paths = []
+        for index, each in enumerate(value):
+            try:
+                paths.append(self._expanded_path(each))
+            except ValueError as error:
+                raise BadEntry(str(error), index) from error
+        return paths
 
     def _expanded_path(self, value: object) -> object:
         if isinstance(value, Path):  # from a program, or from a shell that has expanded variables

@@ -32,6 +32,14 @@ _NOT_HOSTS = (*NEVER, "all", "any", "auto", "default", "false", "true")
 Value = TypeVar("Value")
 
 
+class BadEntry(ValueError):
+    """The refusal of a list because of its entry at ``index``."""
+
+    def __init__(self, expected: str, index: int) -> None:
+        super().__init__(expected)
+        self.index = index
+
+
 def parse_chunk_size(value: object) -> int:
     """Parse a chunk size in bytes. Raises ValueError."""
     limits = f"{format_size(CHUNK_SIZE_MIN_BYTES)} to {format_size(CHUNK_SIZE_MAX_BYTES)}"
@@ -156,20 +164,27 @@ def parse_interface(value: object) -> str:
 def parse_paths(value: object) -> tuple[Path, ...]:
     """Parse a path or a list of distinct paths. Raises ValueError."""
     values = list(value) if isinstance(value, (list, tuple)) else [value]
-    try:
-        paths = tuple(parse_path(each) for each in values)
-    except ValueError as error:
-        raise ValueError("a path or a list of paths") from error
-    if not paths or len(set(paths)) < len(paths):
+    if not values:
         raise ValueError("a path or a list of different paths")
-    return paths
+
+    paths: dict[Path, int] = {}  # with the index of each
+    for index, each in enumerate(values):
+        try:
+            path = parse_path(each)
+        except ValueError as error:
+            raise BadEntry("a path or a list of paths", index) from error
+        if path in paths:
+            raise BadEntry(f"different paths, but entry {paths[path] + 1} is the same", index)
+        paths[path] = index
+    return tuple(paths)
 
 
 def parse_prefixes(value: object) -> tuple[Path, ...]:
     """Parse path prefixes, which must be absolute and free of ``..``. Raises ValueError."""
     prefixes = parse_paths(value)
-    if not all(prefix.is_absolute() and ".." not in prefix.parts for prefix in prefixes):
-        raise ValueError('absolute paths without "..", such as ["/work"]')
+    for index, prefix in enumerate(prefixes):
+        if not prefix.is_absolute() or ".." in prefix.parts:
+            raise BadEntry('absolute paths without "..", such as ["/work"]', index)
     return prefixes
 
 
@@ -182,8 +197,9 @@ def parse_site_paths(value: object) -> tuple[Path, ...]:
     paths = parse_prefixes_or_empty(value)
     if len(paths) > SITE_PATHS_MAX:
         raise ValueError(f"at most {SITE_PATHS_MAX} paths")
-    if any(len(os.fsencode(path)) >= PATH_MAX_BYTES for path in paths):
-        raise ValueError(f"paths of less than {PATH_MAX_BYTES} bytes")
+    for index, path in enumerate(paths):
+        if len(os.fsencode(path)) >= PATH_MAX_BYTES:
+            raise BadEntry(f"paths of less than {PATH_MAX_BYTES} bytes", index)
     return paths
 
 

@@ -140,6 +140,37 @@ def test_an_invalid_duration_is_refused(text: object) -> None:
         parse_duration(text)
 
 
+def test_parsing_a_long_duration_copies_each_character_a_few_times() -> None:
+    copied = []
+
+    class Text(str):
+        """Counts the characters of the strings that are cut out of it, and out of those."""
+
+        def _cut(self, part: str) -> Text:
+            copied.append(len(part))
+            return Text(part)
+
+        def __str__(self) -> str:
+            return self
+
+        def __getitem__(self, key):
+            return self._cut(super().__getitem__(key))
+
+        def lower(self):
+            return self._cut(super().lower())
+
+        def strip(self, characters=None):
+            return self._cut(super().strip(characters))
+
+        def lstrip(self, characters=None):
+            return self._cut(super().lstrip(characters))
+
+    text = Text("1h " * 1000)
+
+    assert parse_duration(text) == 1000 * 3600
+    assert len(text) < sum(copied) < 20 * len(text)
+
+
 @given(st.floats(0, DURATION_MAX_S))
 def test_a_formatted_duration_is_read_back_exactly(duration_s: float) -> None:
     assert parse_duration(format_duration(duration_s)) == duration_s
@@ -566,7 +597,7 @@ def test_none_unsets_an_optional_setting(tmp_path: Path) -> None:
         ("[cache]\nmin_free = '101%'", 'cache.min_free = "101%"', '"0%" to "100%" of the disk'),
         ("[cache]\nmin_age = 'old'", 'cache.min_age = "old"', "a duration such as"),
         ("[cache]\ndir = []", "cache.dir = []", "a path or a list of different paths"),
-        ("[cache]\ndir = ['/a', '/a']", "cache.dir = ['/a', '/a']", "different paths"),
+        ("[cache]\ndir = ['/a', '/a']", 'cache.dir, entry 2 = "/a"', "different paths"),
         ("[cache]\ndir = ''", 'cache.dir = ""', "a path"),
         ("[get]\nstall = 0", "get.stall = 0", "more than 0"),
         ("[transfer]\nbuffers_max = '8MiB'", "transfer.buffers_max", "at least 16MiB"),
@@ -606,6 +637,32 @@ def test_an_error_names_the_file_the_key_and_what_was_expected(
 
     assert message.startswith(f"{file}: {key}")
     assert expected in message
+
+
+@pytest.mark.parametrize("index", [1, 12, 30])
+@pytest.mark.parametrize(
+    ("wrong", "expected"),
+    [
+        ("/nfs/datasets/corpus-0/", "different paths, but entry 1 is the same"),
+        ("nfs/models", "absolute paths"),
+        ("/nfs/../models", "absolute paths"),
+        ("", "a path"),
+        ("/nfs/*/models", "each path written out"),
+        ("/nfs/$NOT_SET", "NOT_SET"),
+        pytest.param("/x" * 2048, "paths of less than 4096 bytes", id="long"),
+    ],
+)
+def test_the_refusal_of_a_long_list_names_the_wrong_entry(
+    tmp_path: Path, wrong: str, expected: str, index: int
+) -> None:
+    paths = [f"/nfs/datasets/corpus-{number}" for number in range(30)]
+    paths.insert(index, wrong)
+    file = write(tmp_path / "config.toml", f"[site]\npaths = {paths}")
+
+    subject, _, cause = error_of(file=file).partition(": expected ")
+
+    assert subject.startswith(f'{file}: site.paths, entry {index + 1} = "{wrong[:100]}')
+    assert expected in cause
 
 
 def test_an_error_names_the_variable() -> None:
