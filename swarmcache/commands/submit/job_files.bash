@@ -3,6 +3,7 @@
 
 exec 199>/dev/null
 readonly __record_fd=$SWARMCACHE_RECORD_FD __cds_done=$SWARMCACHE_CDS_DONE
+readonly __options_with_value=" $SWARMCACHE_OPTIONS_WITH_VALUE " __mounts_max=$SWARMCACHE_MOUNTS_MAX
 PATH=$SWARMCACHE_TOOLS PWD=$SWARMCACHE_CWD FUNCNEST=64 __cds=0 __stack=()
 hash -r
 ulimit -c 0 -t 20 -v 2097152
@@ -38,20 +39,51 @@ swarmcache() {
   done
 }
 
-# The inputs, and then the command that "run" would start.
+# Records the options of "run" that have a value, and follows the command that it would start.
 __run() {
-  while [[ ${1-} == -* ]]; do
-    case $1 in
-      --) shift; break ;;
-      --prefetch | --env) shift; __want "${1-}" >&199 ;;
-      --prefetch=* | --env=*) __want "${1#*=}" >&199 ;;
-      --data | --extract) shift; __want "${1#*=}" >&199 ;;
-      --data=* | --extract=*) __want "${1#*=*=}" >&199 ;;
-      --hosts | --cache-dir | --interface | --start-timeout | --share) shift ;; # and its value
-    esac
-    shift
+  local word option= previous= awaits_value= has_separator= taken=0 mounts=0 recorded=()
+  for word; do [[ $word == -- ]] && has_separator=1; done
+
+  for word; do
+    if [[ $awaits_value ]]; then
+      recorded+=("$option=$word")
+      awaits_value=
+    elif [[ $word == -- ]]; then
+      break
+    elif [[ $word == -*=* ]]; then
+      option=${word%%=*}
+      recorded+=("$word")
+    elif [[ $word == -* ]]; then
+      option=$word
+      [[ $__options_with_value == *" $option "* ]] && awaits_value=1
+    elif [[ $has_separator ]] && __is_further_path "$option" "$word" "$previous"; then
+      # A pattern may give a million mounts, which would crowd out the later records.
+      if [[ $option != --mount ]] || ((++mounts < __mounts_max)); then
+        recorded+=("$option=$word")
+      fi
+    else
+      break
+    fi
+    previous=$word
+    ((++taken))
   done
+
+  printf '%s\0' run "$PWD" "${#recorded[@]}" "${recorded[@]}" >&"$__record_fd"
+  shift "$taken"
   command_not_found_handle "$@"
+}
+
+# Whether WORD is one more path of OPTION, as in "--mount A B --", and not the job's program.
+__is_further_path() {
+  local option=$1 word=$2 previous=$3
+  case $option in
+    --mount | --prefetch | --exclude | --writable) ;;
+    *) return 1 ;;
+  esac
+
+  [[ $word == *[/*]* ]] && return 0
+  [[ $word == *.* && $previous == *".${word##*.}" ]] && return 0
+  [[ -e $PWD/$word ]]
 }
 
 # Options may appear anywhere; only the first name is used.
@@ -126,7 +158,8 @@ sort() {
   swarmcache-sort "$@"
 }
 
-readonly -f __want __run swarmcache cf command_not_found_handle cd pwd pushd popd source . sed awk sort
+readonly -f __want __run __is_further_path swarmcache cf command_not_found_handle
+readonly -f cd pwd pushd popd source . sed awk sort
 for __name in $(compgen -b); do
   case $__name in
     : | \[ | break | continue | declare | echo | eval | exit | export | false | getopts | let | local) ;;

@@ -38,6 +38,8 @@ from threading import Thread
 
 from swarmcache.client.calls.threads import call, side_by_side
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
+from swarmcache.commands.submit.requests import OPTIONS_WITH_VALUE, Request, Use, inputs_of_run
+from swarmcache.commands.submit.samples import SAMPLE_FILES_MAX
 from swarmcache.core.run.changed_variables import callers_variables
 
 # Programs that have no option or command for writing.
@@ -85,7 +87,7 @@ class DryRun:
     """A job script prepared for dry runs: one for a job, or one per task of an array.
 
         with DryRun(script, directory) as dry_run:
-            paths = dry_run.files({"SLURM_ARRAY_TASK_ID": "1"})
+            requests = dry_run.requests({"SLURM_ARRAY_TASK_ID": "1"})
 
     ``directory`` is where the job will start. Raises NoPreference if it is not a shell script.
     """
@@ -107,13 +109,15 @@ class DryRun:
     def __exit__(self, *_: object) -> None:
         self._tools.cleanup()
 
-    def files(self, variables: Mapping[str, str], timeout_s: float = DRY_RUN_MAX_S) -> list[bytes]:
-        """Return the absolute paths of the existing files that the script requests, in order.
+    def requests(
+        self, variables: Mapping[str, str], timeout_s: float = DRY_RUN_MAX_S
+    ) -> list[Request]:
+        """Return the script's requests in order: its mounts, and the other paths that exist.
 
         ``variables`` are those that the scheduler sets; they extend this process's environment.
         """
         deadline_s = time.monotonic() + timeout_s
-        found: dict[bytes, None] = {}
+        found: dict[Request, None] = {}
         # A restricted bash cannot change its directory. So a ``cd`` ends the run, and the script is
         # started again in the new directory.
         where, cds_done = self._directory, 0
@@ -123,13 +127,19 @@ class DryRun:
             for kind, value, *more in _records(self._run(where, environment, deadline_s)):
                 if kind == b"cd":
                     where, cds_done, moved = Path(os.fsdecode(value)), int(more[0]), True
+                elif kind == b"run":
+                    found.update(dict.fromkeys(inputs_of_run(value, more)))
                 else:
-                    found[value] = None
+                    found[Request(value)] = None
             if not moved:
                 break
-        paths = list(found)[:FILES_MAX]
+
+        # A mount may be a pattern, and only a limited number of mounts is ever looked up.
+        others = [request for request in found if request.use is not Use.MOUNT][:FILES_MAX]
+        paths = [request.path for request in others]
         exist = call(lambda _: side_by_side(os.path.exists, paths), paths)
-        return list(compress(paths, exist))
+        existing = set(compress(others, exist))
+        return [request for request in found if request.use is Use.MOUNT or request in existing]
 
     def _environment(self, variables: Mapping[str, str], cds_done: int) -> dict[str, str]:
         own = {
@@ -143,6 +153,8 @@ class DryRun:
             "SWARMCACHE_DRY_RUN": "1",
             "SWARMCACHE_TOOLS": self._tools.name,
             "SWARMCACHE_CDS_DONE": str(cds_done),
+            "SWARMCACHE_OPTIONS_WITH_VALUE": " ".join(OPTIONS_WITH_VALUE),
+            "SWARMCACHE_MOUNTS_MAX": str(SAMPLE_FILES_MAX[Use.MOUNT]),
             "SWARMCACHE_CWD": str(self._directory),
         }
 
@@ -207,11 +219,19 @@ def _install_tools(tools: Path, text: bytes) -> None:
 
 
 def _records(output: bytes) -> Iterator[list[bytes]]:
-    """Parse the records: ["file", path] and, only as the last one, ["cd", path, count]."""
-    fields = output.split(b"\0")
-    while len(fields) > (count := 3 if fields[0] == b"cd" else 2):  # drops a truncated record
-        yield fields[:count]
-        del fields[:count]
+    """Parse the records, and drop a truncated one.
+
+    They are ["file", path], ["run", directory, *options], and at the end ["cd", path, count].
+    """
+    fields = iter(output.split(b"\0")[:-1])
+    with suppress(StopIteration, ValueError):  # background processes may mix their long records
+        for kind in fields:
+            record = [kind, next(fields)]
+            if kind == b"cd":
+                record.append(next(fields))
+            elif kind == b"run":
+                record += [next(fields) for _ in range(int(next(fields)))]
+            yield record
 
 
 def _prelude() -> str:

@@ -21,10 +21,20 @@ from swarmcache.errors import LocalError
 
 SCRIPT_MAX_BYTES = 4 << 20  # Slurm's default max_script_size
 TASKS_MAX = 1000  # per array; each task needs its own dry run and placement
+# FIRST[-LAST[:STEP]]. No task id has more digits, and ``int`` refuses thousands of them.
+_TASK_RANGE = re.compile(r"(\d{1,20})(?:-(\d{1,20})(?::(\d{1,20}))?)?")
 
 
 class NoPreference(LocalError):
     """No node can be preferred for this job. The message gives the reason."""
+
+
+class OversizedScript(NoPreference):
+    """The script on stdin is too large to analyse. ``head`` is the part that has been read."""
+
+    def __init__(self, head: bytes) -> None:
+        super().__init__(f"the job script on stdin has more than {SCRIPT_MAX_BYTES >> 20} MiB")
+        self.head = head
 
 
 @dataclass(frozen=True)
@@ -100,7 +110,10 @@ def read_submission(
 
     if sys.stdin is None or sys.stdin.isatty() or not _is_script_on_stdin(words[1:]):
         raise NoPreference("the command line names no file that begins with #!")
-    text = sys.stdin.buffer.read()
+    text = sys.stdin.buffer.read(SCRIPT_MAX_BYTES + 1)
+    if len(text) > SCRIPT_MAX_BYTES:
+        raise OversizedScript(text)
+
     options = _directives(text, directive, slurm) + from_environment + words[1:]
     return Submission(words, JobScript(_with_interpreter(text, slurm), "sh"), options, slurm, text)
 
@@ -163,8 +176,8 @@ def array_tasks(text: str) -> list[int]:
     """Expand an array specification such as ``1-7:2,9%3`` to task ids. Raises NoPreference."""
     tasks: dict[int, None] = {}
     for part in text.partition("%")[0].split(","):
-        match = re.fullmatch(r"(\d+)(?:-(\d+)(?::(\d+))?)?", part.strip())
-        if match is None or match[3] == "0":
+        match = _TASK_RANGE.fullmatch(part.strip())
+        if match is None or int(match[3] or 1) == 0:
             raise NoPreference(f"cannot parse the array specification {text!r}")
 
         first = int(match[1])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import BinaryIO, ClassVar
 
 from swarmcache.base.console import abandon_stdout
 from swarmcache.client.locate import NodeBytes
@@ -119,12 +120,17 @@ def query(
 
 
 def submit(
-    words: Sequence[str], stdin: bytes | None, then: Callable[[str], None] | None = None
+    words: Sequence[str],
+    stdin: bytes | None,
+    then: Callable[[str], None] | None = None,
+    *,
+    rest: BinaryIO | None = None,
 ) -> int:
     """Run the submission command, passing on its stdout and exit code. Raises CannotSubmit.
 
-    ``stdin`` replaces this process's stdin. ``then`` is called with the first line of output, which
-    names the job, while the command may still be running (``sbatch --wait``).
+    ``stdin`` replaces this process's stdin, and is followed by the content of ``rest``. ``then`` is
+    called with the first line of output, which names the job, while the command may still be
+    running (``sbatch --wait``).
     """
     # An inherited SIG_IGN for SIGCHLD would discard the exit code.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -141,6 +147,8 @@ def submit(
         assert process.stdin is not None
         with suppress(BrokenPipeError), process.stdin:  # the program reports its own error
             process.stdin.write(stdin)
+            if rest is not None:
+                shutil.copyfileobj(rest, process.stdin)
     if then is not None:
         assert process.stdout is not None
         with process.stdout:

@@ -8,6 +8,7 @@ submitted unchanged with a notice. stdout and the exit code are always the sched
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -22,10 +23,14 @@ from swarmcache.commands.submit.grid_engine import GridEngine
 from swarmcache.commands.submit.job_files import DRY_RUN_MAX_S, DryRun
 from swarmcache.commands.submit.job_script import (
     NoPreference,
+    OversizedScript,
     array_tasks,
     names_at_scheduler,
     read_submission,
 )
+from swarmcache.commands.submit.prefetch import paths_to_prefetch
+from swarmcache.commands.submit.requests import Request, Use
+from swarmcache.commands.submit.samples import sample_inputs
 from swarmcache.commands.submit.scheduler import Placement, Rankings, Scheduler, submit
 from swarmcache.commands.submit.slurm import Slurm
 from swarmcache.commands.submit.slurm_prolog import comment_for
@@ -35,8 +40,9 @@ from swarmcache.terminal.output import printing
 SCHEDULERS: dict[str, type[Scheduler]] = {"sbatch": Slurm, "qsub": GridEngine}
 TASK_VARIABLES = (b"SLURM_ARRAY_TASK_ID", b"SGE_TASK_ID")
 ARRAY_DRY_RUN_MAX_S = 30.0  # for all tasks of an array together
+NO_FILES = "the job script requests no existing file"
 
-FilesOfTasks = dict[int | None, list[bytes]]  # by task id; None if the job is not an array
+RequestsOfTasks = dict[int | None, list[Request]]  # by task id; None if the job is not an array
 
 
 def run_submit(
@@ -62,16 +68,19 @@ def run_submit(
             variables=kind.variables_read,
             slurm=kind is Slurm,
         )
+    except OversizedScript as error:  # the scheduler's own limit may be higher
+        report(f"{error}: no node is preferred")
+        return _show(words) if dry_run else submit(words, error.head, rest=sys.stdin.buffer)
     except NoPreference as error:
         report(f"{error}: no node is preferred")
         return _show(words) if dry_run else submit(words, None)
 
     scheduler, placement = kind(submission), Placement([], "")
     try:
-        wanted = _files_of_tasks(scheduler)
-        common = common_files(wanted)
-        if prefetch and common and not submission.has("--comment"):
-            placement = Placement([f"--comment={comment_for(common)}"], "")
+        wanted = _requests_of_tasks(scheduler)
+        writes_comment = prefetch and not submission.has("--comment")
+        if writes_comment and (paths := paths_to_prefetch(wanted.values())):
+            placement = Placement([f"--comment={comment_for(paths)}"], "")
         scheduler.check()
         chosen = scheduler.place(_rank(scheduler, client, wanted), wait=wait)
         placement = replace(chosen, options=placement.options + chosen.options)
@@ -104,32 +113,25 @@ def _show(words: list[str], task_nodes: Mapping[int, str] | None = None) -> int:
 # --- finding the job's files ----------------------------------------------------------------------
 
 
-def _files_of_tasks(scheduler: Scheduler) -> FilesOfTasks:
-    """Return the files that the job, or each task of an array, requests. Raises NoPreference."""
+def _requests_of_tasks(scheduler: Scheduler) -> RequestsOfTasks:
+    """Return the requests of the job, or of each task of an array. Raises NoPreference."""
     script = scheduler.submission.script
     array = scheduler.array()
     tasks: list[int | None] = [None] if array is None else list(array_tasks(array))
     if not any(variable in script.text for variable in TASK_VARIABLES):
         tasks = tasks[:1]
     deadline_s = time.monotonic() + (DRY_RUN_MAX_S if len(tasks) == 1 else ARRAY_DRY_RUN_MAX_S)
-    found: FilesOfTasks = {}
+    found: RequestsOfTasks = {}
     with DryRun(script, Path(scheduler.directory())) as dry_run:
         for task in tasks:
             left_s = min(DRY_RUN_MAX_S, deadline_s - time.monotonic())
             if left_s <= 0:
                 report(f"only {len(found)} of {len(tasks)} tasks were analysed before the timeout")
                 break
-            found[task] = dry_run.files(scheduler.variables(task), left_s)
+            found[task] = dry_run.requests(scheduler.variables(task), left_s)
     if not any(found.values()):
-        raise NoPreference("the job script requests no existing file")
+        raise NoPreference(NO_FILES)
     return found
-
-
-def common_files(wanted: FilesOfTasks) -> list[bytes]:
-    """Return the files that every task requests."""
-    first, *others = wanted.values()
-    common = set(first).intersection(*others)
-    return [path for path in first if path in common]
 
 
 # --- ranking nodes --------------------------------------------------------------------------------
@@ -139,25 +141,33 @@ def _report_unreadable(path: bytes, reason: str) -> None:
     report(f"{os.fsdecode(path)!r}: {reason}")
 
 
-def _files_by_path(paths: list[bytes]) -> dict[bytes, list[bytes]]:
-    return {
-        path: list(files_of(members, _report_unreadable))
-        for path, members in zip(paths, members_by_path(paths, None), strict=True)
+def _files_by_request(wanted: RequestsOfTasks) -> dict[Request, list[bytes]]:
+    """Expand the requests into their files, and omit those that have none."""
+    gets = {each: None for requests in wanted.values() for each in requests if each.use is Use.GET}
+    paths = [request.path for request in gets]
+    expanded = {
+        request: list(files_of(members, _report_unreadable))
+        for request, members in zip(gets, members_by_path(paths, None), strict=True)
     }
 
+    expanded |= sample_inputs(wanted.values())
+    return {request: files for request, files in expanded.items() if files}
 
-def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Rankings:
+
+def _rank(scheduler: Scheduler, client: Client, wanted: RequestsOfTasks) -> Rankings:
     """Rank nodes by their cached bytes. Raises NoPreference and the errors of ``locate``."""
-    paths = {path: None for files in wanted.values() for path in files}  # an ordered set
-    # Expand directories and bundles into their files, and locate each file once.
-    members = call(lambda _: _files_by_path(list(paths)), ())
+    members = call(lambda _: _files_by_request(wanted), ())
+    if not members:
+        raise NoPreference(NO_FILES)
+
+    # Locate each file once.
     files = list(dict.fromkeys(file for expanded in members.values() for file in expanded))
     located = call(lambda _: list(locate_files(client.connections, files, on_notice=report)), ())
     found = dict(zip(files, located, strict=True))
     nodes = scheduler.nodes()
 
-    def rank(paths: Iterable[bytes]) -> list[NodeBytes]:
-        held = rank_hosts(found[file] for path in paths for file in members[path])
+    def rank(requests: Iterable[Request]) -> list[NodeBytes]:
+        held = rank_hosts(found[file] for each in requests for file in members.get(each, ()))
         names = names_at_scheduler((each.node for each in held), nodes)
         return [replace(each, node=names[each.node]) for each in held if each.node in names]
 
@@ -166,8 +176,11 @@ def _rank(scheduler: Scheduler, client: Client, wanted: FilesOfTasks) -> Ranking
         reasons = {file.reason: None for file in found.values() if file.reason}
         raise NoPreference("; ".join(["no node holds files of the job", *reasons]))
     # Tasks need rankings of their own only if their files differ.
-    if len({tuple(sorted(paths)) for paths in wanted.values()}) == 1:
+    paths_of_tasks = {
+        frozenset(each.path for each in requests if each in members) for requests in wanted.values()
+    }
+    if len(paths_of_tasks) == 1:
         return Rankings(whole)
     return Rankings(
-        whole, {task: rank(paths) for task, paths in wanted.items() if task is not None}
+        whole, {task: rank(requests) for task, requests in wanted.items() if task is not None}
     )

@@ -9,7 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import typer
 
+from swarmcache.commands.run.command import app as run_app
 from swarmcache.commands.submit.job_files import DryRun, rewrite
 from swarmcache.commands.submit.job_script import JobScript, NoPreference
 from swarmcache.core.run.changed_variables import record_of
@@ -41,8 +43,8 @@ def dry_run(tmp_path: Path, data: Path) -> LookInto:
             list(arguments),
         )
         with DryRun(script, tmp_path) as looking:
-            found = looking.files({"DATA": str(data), **variables}, timeout_s)
-        return [os.path.relpath(os.fsdecode(path), data) for path in found]
+            found = looking.requests({"DATA": str(data), **variables}, timeout_s)
+        return [os.path.relpath(os.fsdecode(each.path), data) for each in found]
 
     return dry_run
 
@@ -59,6 +61,12 @@ def dry_run(tmp_path: Path, data: Path) -> LookInto:
         ("cd $DATA; swarmcache run --prefetch a --hosts d --prefetch=b -- srun cf c", "abc"),
         ("cd $DATA; swarmcache run -- train --prefetch a; swarmcache start --prefetch b", "b"),
         ("cd $DATA; swarmcache run --share d --env a --data B=b --extract=C=c -- train d", "abc"),
+        ("cd $DATA; swarmcache run --mount a b --exclude d e --mount=c -- train f", "abc"),
+        ("swarmcache run --prefetch $DATA/[ab] --writable '*.db' --data C=$DATA/c -- x", "abc"),
+        ("cd $DATA; swarmcache run --mount a train d --data E=e -- f; cf b", "ab"),
+        ("cd $DATA; swarmcache run --mount a d e; swarmcache run --mount b cf c -- d", "abc"),
+        ("HOME=$DATA; swarmcache run --mount hf://org/name --mount ~/a --mount '' -- x", "a"),
+        ("cd $DATA; cf $(swarmcache run --share cf --mount a -- cf b)", "ab"),
         ("swarmcache cf -m 3 $DATA/a ignored", "a"),
         ("/usr/local/bin/cf $DATA/a; $HOME/venv/bin/swarmcache get $DATA/b", "ab"),
         ('"$HOME/bin/cf" $DATA/a; X=$(/usr/local/cache-manager/cf $DATA/b)', "ab"),
@@ -105,6 +113,33 @@ def test_requested_files_are_found(
     (tmp_path / "inc.sh").write_text("FROM_INC=$DATA/a\n")
 
     assert dry_run(text) == list(files)
+
+
+def test_every_option_of_run_is_understood(dry_run: LookInto) -> None:
+    """A new option fails here until it is declared an input or not."""
+    inputs = {"--mount": "b", "--prefetch": "b", "--env": "b", "--data": "B=b", "--extract": "B=b"}
+    settings = {"--exclude", "--writable", "--max-stale", "--extract-limit", "--share", "--hosts"}
+    settings |= {"--cache-dir", "--interface", "--start-timeout"}
+    parameters = typer.main.get_command(run_app).commands["run"].params
+    options = [each for each in parameters if each.param_type_name == "option"]
+    flags = {name for each in options if each.is_flag for name in each.opts}
+    assert {name for each in options for name in each.opts} == {*inputs, *settings, *flags}
+
+    def found_with(words: str) -> list[str]:
+        return dry_run(f"cd $DATA; swarmcache run {words} --prefetch a -- train c")
+
+    for name, value in inputs.items():
+        assert found_with(f"{name} {value}") == found_with(f"{name}={value}") == ["b", "a"], name
+    for name in settings:
+        assert found_with(f"{name} b") == found_with(f"{name}=b") == ["a"], name
+    for name in flags:
+        assert found_with(name) == ["a"], name
+
+
+def test_the_matches_of_a_huge_pattern_do_not_hide_later_requests(dry_run: LookInto) -> None:
+    found = dry_run("swarmcache run --mount $DATA/{1..1500} --env $DATA/a -- x; cf $DATA/b")
+
+    assert found[999:] == ["1000", "a", "b"]
 
 
 def test_a_script_sees_its_arguments_and_the_variables_of_its_task(dry_run: LookInto) -> None:
@@ -289,7 +324,7 @@ def test_a_missing_job_directory_yields_no_files(tmp_path: Path) -> None:
     script = JobScript(b"#!/bin/sh\ncf /etc/passwd\n", "job")
 
     with DryRun(script, tmp_path / "missing") as dry_run:
-        assert dry_run.files({}) == []
+        assert dry_run.requests({}) == []
 
 
 @pytest.mark.parametrize("piece", [b'"$(a) ', b'"', b"$(", b"((", b"[[ ", b">", b"/a", b"!"])

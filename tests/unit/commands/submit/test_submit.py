@@ -26,11 +26,14 @@ from swarmcache.client.locate import FileLocations, Replica
 from swarmcache.commands.submit import scheduler, slurm, slurm_prolog, submit
 from swarmcache.commands.submit.grid_engine_requests import read_requests
 from swarmcache.commands.submit.job_script import (
+    SCRIPT_MAX_BYTES,
     NoPreference,
     array_tasks,
     names_at_scheduler,
     read_submission,
 )
+from swarmcache.commands.submit.prefetch import paths_to_prefetch
+from swarmcache.commands.submit.requests import Request
 from swarmcache.commands.submit.scheduler import CannotSubmit
 from swarmcache.commands.submit.slurm_prolog import comment_for, files_in
 from swarmcache.commands.submit.slurm_prolog import main as prolog
@@ -180,6 +183,42 @@ def test_a_job_is_pinned_to_the_best_available_node(
 
     assert programs.calls("sbatch") == [["--nodelist=n2", "-p", "gpu", job, "x", ""]]
     assert capfd.readouterr() == ("Submitted batch job 77\n", "swarmcache: prefers n2\n")
+
+
+@pytest.mark.parametrize(
+    ("options", "node"),
+    [("--mount .", "n2"), ("--mount '[ac]'", "n1"), ("--mount a b --exclude b", "n1")],
+)
+def test_a_job_is_pinned_to_the_node_that_holds_its_mounts(
+    programs: Programs, files: Files, tmp_path: Path, options: str, node: str
+) -> None:
+    (tmp_path / "set").mkdir()
+    files.add("set/a", 10, "n1")
+    files.add("set/b", 20, "n2")
+
+    run("sbatch", script(f"cd set; swarmcache run {options} -- srun train"))
+
+    assert programs.calls("sbatch") == [[f"--nodelist={node}", "job.sh", ""]]
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ("--mount b --data A=a", "ab"),
+        ("--mount b --exclude x --data A=a", "a"),
+        ("--writable x --mount b --data A=a", "a"),
+        ("--mount . --mount 'b*' --mount missing --data A=a", "a"),
+    ],
+)
+def test_only_inputs_that_are_needed_whole_are_prefetched(
+    programs: Programs, files: Files, tmp_path: Path, options: str, named: str
+) -> None:
+    job = script(f"#SBATCH --nodelist=n1\nswarmcache run {options} -- train")
+
+    run("sbatch", job, prefetch=True)
+
+    ((comment, *_),) = programs.calls("sbatch")
+    assert files_in(comment.removeprefix("--comment=")) == [bytes(tmp_path / n) for n in named]
 
 
 def test_a_job_that_does_not_start_is_unpinned(programs: Programs, files: Files) -> None:
@@ -461,6 +500,25 @@ def test_stdin_is_not_read_if_an_argument_may_be_the_script(
         monkeypatch.setattr(sys, "stdin", pipe)
 
         assert run(*words, dry_run=True) == 0
+
+
+def test_an_oversized_script_on_stdin_is_passed_on_without_being_analysed(
+    programs: Programs,
+    files: Files,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    text = b"#!/bin/sh\ncf a\n#" + b"x" * SCRIPT_MAX_BYTES + b"\nlast line\n"
+    stdin = io.BytesIO(text)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(stdin))
+
+    assert run("sbatch", dry_run=True) == 0
+    assert stdin.tell() == SCRIPT_MAX_BYTES + 1
+    assert "stdin has more than 4 MiB" in capfd.readouterr().err
+
+    stdin.seek(0)
+    assert run("sbatch") == 0
+    assert programs.calls("sbatch") == [[text.decode()]]
 
 
 def test_an_invalid_file_name_does_not_prevent_submission(
@@ -760,7 +818,13 @@ def test_array_specifications_are_expanded(text: str, tasks: list[int]) -> None:
     assert array_tasks(text) == tasks
 
 
-@pytest.mark.parametrize("text", ["", "a", "1-", "1-2:0", "-1", "0-99999999", "1-500,600-1200"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *["", "a", "1-", "1-2:0", "1-2:00", "-1", "0-99999999", "1-500,600-1200"],
+        pytest.param("1" * 5000, id="digits"),
+    ],
+)
 def test_an_invalid_or_huge_array_is_refused(text: str) -> None:
     with pytest.raises(NoPreference):
         array_tasks(text)
@@ -769,9 +833,10 @@ def test_an_invalid_or_huge_array_is_refused(text: str) -> None:
 @pytest.mark.timeout(10)
 def test_many_tasks_may_ask_for_many_files() -> None:
     paths = [b"/nfs/%d" % number for number in range(4000)]
-    wanted: submit.FilesOfTasks = {task: [b"own %d" % task, *paths] for task in range(300)}
+    common = [Request(path) for path in paths]
+    of_tasks = [[Request(b"own %d" % task), *common] for task in range(300)]
 
-    assert submit.common_files(wanted) == paths
+    assert paths_to_prefetch(of_tasks) == paths
 
 
 def test_nodes_map_to_scheduler_names_if_unambiguous() -> None:
