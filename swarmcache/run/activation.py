@@ -118,7 +118,7 @@ def _conda_variables(prefix: str) -> dict[str, str]:
                 content = json.load(file)
                 values = content.get("env_vars", {}) if path.endswith("/state") else content
                 found |= {name: str(value) for name, value in values.items()}
-        except (OSError, ValueError, AttributeError) as error:
+        except (OSError, ValueError, AttributeError, RecursionError) as error:
             raise LocalError(f"--env: cannot read the variables in {path}: {error}") from error
     return {name: value for name, value in found.items() if value != "***unset***"}
 

@@ -182,6 +182,14 @@ def test_the_job_gets_the_limits_of_a_script_that_leaves_a_process_behind(prefix
     assert context.limits[resource.RLIMIT_STACK] == resource.getrlimit(resource.RLIMIT_STACK)
 
 
+def test_deeply_nested_conda_variables_are_refused(prefix):
+    (prefix / "conda-meta").mkdir()
+    (prefix / "conda-meta/state").write_text('{"x":' + "[" * 500_000 + "]" * 500_000 + "}")
+
+    with pytest.raises(LocalError, match=r"cannot read the variables in .*/conda-meta/state"):
+        activate(prefix)
+
+
 def test_a_conda_environment_replaces_the_active_one(prefix, tmp_path):
     former = tmp_path / "former"
     for each in (prefix / "conda-meta", former / "conda-meta", former / "etc/conda/deactivate.d"):
