@@ -9,7 +9,6 @@ Invariant: nothing is removed that the source has, or that lies outside the copy
 from __future__ import annotations
 
 import csv
-import glob
 import os
 import shutil
 import stat
@@ -18,9 +17,10 @@ from contextlib import suppress
 from functools import cache
 
 from swarmcache.client.environments.layer import Layer, read
+from swarmcache.client.environments.libraries import in_libraries
 
 _SUFFIX = b".dist-info"
-_PACKAGES = b"lib/python*/site-packages/*" + _SUFFIX
+_PACKAGES = b"python*/site-packages/*" + _SUFFIX
 
 
 def is_missing(source: bytes, name: bytes) -> bool:
@@ -41,7 +41,7 @@ def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> li
     packages = [
         (top, name)
         for top in (layer.copy, layer.path)  # site-packages may be a real directory of the layer
-        for name in glob.glob(_PACKAGES, root_dir=top)
+        for name in in_libraries(top, _PACKAGES)
         if _is_of_a_job(os.path.join(top, name)) and is_added(name)
     ]
 

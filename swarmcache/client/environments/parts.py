@@ -5,7 +5,6 @@ A *part* is the environment's directory, or a path of its base Python.
 
 from __future__ import annotations
 
-import glob
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -15,13 +14,11 @@ from swarmcache.client import prefetched
 from swarmcache.client.answers import Answer
 from swarmcache.client.calls.names import absolute
 from swarmcache.client.directory_options import DirectoryOptions
+from swarmcache.client.environments.libraries import in_libraries
 from swarmcache.client.files.source import real_path_of
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.runtime.server_stat import refresh_attributes
-
-# pip, uv and conda change one of these directories whenever they install or remove a package.
-_INSTALLED_INTO = (b"bin", b"conda-meta", b"lib/*/site-packages")
 
 
 def get_part(request: Request, unneeded: list[bytes], max_stale_s: float | None) -> Answer:
@@ -65,7 +62,11 @@ def _has_same_packages(copy: bytes, source: bytes) -> bool:
 
     The directories of a copy have the mtimes that the scan saw.
     """
-    for name in (name for each in _INSTALLED_INTO for name in glob.glob(each, root_dir=copy)):
+    # pip, uv and conda change one of these directories whenever they install or remove a package.
+    names = [name for name in (b"bin", b"conda-meta") if os.path.lexists(os.path.join(copy, name))]
+    names += in_libraries(copy, b"*/site-packages")
+
+    for name in names:
         original = os.path.join(source, name)
         refresh_attributes(original, -1)
         try:

@@ -17,21 +17,18 @@ import msgspec
 
 from swarmcache.client.environments import prompts
 from swarmcache.client.environments.layer import Derived, Layer, Text, read
+from swarmcache.client.environments.libraries import in_libraries
 from swarmcache.client.environments.prefixes import Relocation, anchored
 from swarmcache.client.environments.venvs import CONFIG, Getters, interpreters, is_venv, plan_venv
 from swarmcache.client.files.source import real_path_of
 
 HEAD_BYTES = 4096  # a file is binary if these contain a NUL
 
-# Files with one entry of ``sys.path`` per line.
-_PATH_FILES = (b"lib/*/site-packages/*.pth", b"lib/*/site-packages/*.egg-link")
+# Below ``lib`` and ``lib64``: files with one entry of ``sys.path`` per line, and import hooks.
+_PATH_FILES = (b"*/site-packages/*.pth", b"*/site-packages/*.egg-link")
+_EDITABLE_FINDERS = b"*/site-packages/__editable__*.py"
 # Other files outside ``bin`` in which pip, uv and conda record the path of an environment.
-_RECORDING_FILES = (
-    b"lib/*/site-packages/__editable__*.py",
-    b"share/jupyter/kernels/*/kernel.json",
-    b"conda-meta/state",
-    CONFIG,
-)
+_RECORDING_FILES = (b"share/jupyter/kernels/*/kernel.json", b"conda-meta/state", CONFIG)
 _SHARED_LIBRARY = re.compile(r"\.so(\.[\d.]+)?$")
 _SHEBANG_PREFIX = re.compile(rb"""#!(?:/bin/sh\n'''exec' ["']?)? ?(/[^\n]*?)/bin/python""")
 _OTHER_SHEBANG = re.compile(rb"#!(?! ?\S*/python[\d.]*\s)")
@@ -129,7 +126,8 @@ def conversions(
 
     # All scripts, because some find the environment through their own real path.
     texts = list(scripts)
-    for name in files(layer, _matches(layer, *_PATH_FILES, *_RECORDING_FILES)):
+    of_packages = in_libraries(layer.copy, *_PATH_FILES, _EDITABLE_FINDERS)
+    for name in files(layer, [*of_packages, *_matches(layer, *_RECORDING_FILES)]):
         if relocation.applies_to(read(os.path.join(layer.copy, name))):
             texts.append(name)
     # The interpreter derives its prefix from its real path, so it cannot be a link.
@@ -150,7 +148,7 @@ def read_scripts(layer: Layer) -> dict[bytes, bytes]:
 
 def path_files(layer: Layer) -> dict[bytes, bytes]:
     """The files with entries of ``sys.path``, and their content."""
-    names = files(layer, _matches(layer, *_PATH_FILES))
+    names = files(layer, in_libraries(layer.copy, *_PATH_FILES))
     return {name: read(os.path.join(layer.copy, name)) for name in names}
 
 
@@ -185,7 +183,7 @@ def conda_paths(layer: Layer) -> list[CondaPath]:
     for name in _matches(layer, b"conda-meta/*.json"):
         try:
             package = msgspec.json.decode(read(os.path.join(layer.copy, name)), type=_CondaPackage)
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, RecursionError) as error:
             raise ValueError(f"{os.fsdecode(name)}: {error}") from error
         paths += package.paths_data.paths
     return paths

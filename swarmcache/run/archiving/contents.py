@@ -86,8 +86,19 @@ def _archived_roots() -> list[str]:
     A standard library on a node's own disk costs the server nothing, and differs among nodes.
     """
     library = os.path.dirname(os.__file__)
-    candidates = (code_archive.SITE_DIRECTORY, library, f"{library}/lib-dynload")
+    usual = (code_archive.SITE_DIRECTORY, library, f"{library}/lib-dynload")
+    candidates = [entry for each in usual for entry in _in_both_libraries(each)]
     return list(filter(code_archive.is_on_file_server, filter(os.path.isdir, candidates)))
+
+
+def _in_both_libraries(directory: str) -> list[str]:
+    """A directory, and its counterpart in ``lib64`` or ``lib`` if Python searches that too.
+
+    On RHEL and SUSE, compiled packages are installed below ``lib64`` and the others below ``lib``.
+    """
+    below_lib = directory.replace("/lib64/", "/lib/")
+    counterparts = [entry for entry in sys.path if entry.replace("/lib64/", "/lib/") == below_lib]
+    return list(dict.fromkeys([directory, *counterparts]))
 
 
 def _settled_stamps(roots: list[str]) -> dict[str, tuple[int, int] | None]:
@@ -95,8 +106,9 @@ def _settled_stamps(roots: list[str]) -> dict[str, tuple[int, int] | None]:
 
     If one is very recent, this waits, so that any later change gives a different timestamp.
     """
-    with suppress(OSError):  # the first import of a top-level module would change the stamp
-        os.mkdir(f"{code_archive.SITE_DIRECTORY}/__pycache__")
+    for directory in _in_both_libraries(code_archive.SITE_DIRECTORY):
+        with suppress(OSError):  # the first import of a top-level module would change the stamp
+            os.mkdir(f"{directory}/__pycache__")
 
     # A package that is installed in the user's directory takes the place of ours.
     user_directories = [site.getusersitepackages()] if site.ENABLE_USER_SITE else []

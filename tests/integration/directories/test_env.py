@@ -31,6 +31,7 @@ pytestmark = pytest.mark.slow
 
 PYTHON = "python{}.{}".format(*sys.version_info)
 SITE = f"lib/{PYTHON}/site-packages"
+SITE_64 = f"lib64/{PYTHON}/site-packages"
 ADD_SITE_PACKAGES = f"import site, sys; site.addsitedir(sys.prefix + '/{SITE}')\n"
 TOOL = '''"""Docstring."""
 from __future__ import annotations
@@ -96,6 +97,12 @@ def source(tmp_path):
         (prefix / "bin" / name).symlink_to(base / "bin" / PYTHON)
     install_tool(prefix)
     return prefix.resolve()
+
+
+def separate_lib64(prefix):
+    """Replace the usual link by a directory, as on RHEL."""
+    (prefix / "lib64").unlink(missing_ok=True)
+    write(prefix / SITE_64 / "compiled.py", "")
 
 
 @contextmanager
@@ -310,11 +317,14 @@ def test_a_venv_leaves_the_packages_in_a_copy_of_its_whole_base_python(client, s
         assert Path(copy, SITE, "of_base.py").is_file()
 
 
+@pytest.mark.parametrize("site", [SITE, SITE_64])
 def test_the_scan_of_a_prefetch_counts_until_a_package_is_installed(
-    node, client, source, monkeypatch
+    node, client, source, monkeypatch, site
 ):
+    if site == SITE_64:
+        separate_lib64(source)
     roots, scan, began_s = [], agent.scan_directory, time.time()
-    os.utime(source / SITE, (1, 1))
+    os.utime(source / site, (1, 1))
     command = [*COMMAND, "run", "--prefetch", source, "--", "printenv", prefetched.VARIABLE]
     environ = {"SWARMCACHE_SOCKET": node.socket, "PATH": os.defpath}
     of_the_job = subprocess.check_output(command, env=environ, text=True)
@@ -330,7 +340,7 @@ def test_the_scan_of_a_prefetch_counts_until_a_package_is_installed(
     assert scans(max_stale_s=0) == 1
     assert scans(prefetched.describe([bytes(source)], 0, began_s - prefetched.VALID_S)) == 1
     assert scans(prefetched.describe([bytes(source.parent)], began_s, time.time())) == 1
-    write(source / SITE / "installed.py", "")
+    write(source / site / "installed.py", "")
     assert scans() == 1
 
 
@@ -443,6 +453,31 @@ def test_what_a_job_has_installed_with_pip_is_gone_for_the_next(client, tmp_path
     assert packages(printed) == packages(prefix)
     assert not any(Path(printed, each).exists() for each in ("bin/new", f"{SITE}/new"))
     assert client.env(prefix).reason == ""
+
+
+def test_a_separate_lib64_is_relocated_and_cleaned_like_lib(client, source, tmp_path):
+    separate_lib64(source)
+    (source.parent / "beside").mkdir()
+    write(source / SITE_64 / "paths.pth", f"{source}/src\n../../../../beside\n")
+    write(source / SITE_64 / "__editable___finder.py", f"PATH = '{source}/src'\n")
+    layer = client.env(source, strict=True)
+    site = Path(layer, SITE_64)
+    write(site / "new/__init__.py", "")
+    write(site / "new-1.dist-info/RECORD", "new/__init__.py,,\n")
+
+    assert "removed new-1," in client.env(source).reason
+
+    assert not (site / "new").exists()
+    assert (site / "paths.pth").read_text().split() == [f"{layer}/src", f"{tmp_path}/linked/beside"]
+    assert (site / "__editable___finder.py").read_text() == f"PATH = '{layer}/src'\n"
+
+
+def test_a_deeply_nested_conda_record_gives_the_original_path(client, tmp_path):
+    write(tmp_path / "env/conda-meta/a.json", '{"x":' + "[" * 500_000 + "]" * 500_000 + "}")
+
+    answer = client.env(tmp_path / "env")
+
+    assert not answer.cached and "conda-meta/a.json" in answer.reason
 
 
 PLACEHOLDER = ("/build/_h_env" + "_placehold" * 30)[:255]
