@@ -17,10 +17,11 @@ def paths_to_prefetch(of_tasks: Collection[Sequence[Request]]) -> list[bytes]:
 
     Mounts come last: they tend to be large, and the comment has room for only the first paths.
     """
-    first, *others = ([each for each in task if not each.exclusions] for task in of_tasks)
-    paths_of_others = ({request.path for request in task} for task in others)
-    common_paths = {request.path for request in first}.intersection(*paths_of_others)
-    common = [request for request in first if request.path in common_paths]
+    first, *others = of_tasks
+    common_paths = _without_exclusions(first)
+    for task in others:
+        common_paths &= _without_exclusions(task)
+    common = [each for each in first if each.path in common_paths and not each.exclusions]
 
     copied = [request for request in common if request.use is not Use.MOUNT]
     mounts = [request for request in common if request.use is Use.MOUNT]
@@ -29,6 +30,10 @@ def paths_to_prefetch(of_tasks: Collection[Sequence[Request]]) -> list[bytes]:
 
     chosen = [*copied, *compress(mounts, are_whole)]
     return list(dict.fromkeys(request.path for request in chosen))
+
+
+def _without_exclusions(requests: Sequence[Request]) -> set[bytes]:
+    return {request.path for request in requests if not request.exclusions}
 
 
 def _is_needed_whole(mount: Request) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
+from typing import NamedTuple
 
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.commands.fast_parser import RUN
@@ -16,7 +16,7 @@ _INPUT_OPTIONS = ("--mount", "--prefetch", "--env", *_NAMED_INPUT_OPTIONS)
 _EXCLUDING_OPTIONS = ("--exclude", "--writable")
 
 
-class Use(Enum):
+class Use(IntEnum):
     """How a script requests a path."""
 
     GET = auto()  # with ``get``, ``env`` or ``cf``
@@ -24,8 +24,7 @@ class Use(Enum):
     COPY = auto()  # as any other input of ``run`` or ``start``
 
 
-@dataclass(frozen=True)
-class Request:
+class Request(NamedTuple):
     """A requested path, which is absolute. That of a mount may be a pattern or a prefix.
 
     Only a mount has ``exclusions``, and the ``working_directory`` of its ``run``.
