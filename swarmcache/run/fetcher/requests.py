@@ -207,8 +207,6 @@ def _get_packed_environment(client: Client, request: Request, stale_s: float | N
     """The answer with the environment's layer. Its ``copy_path`` is the extraction around that."""
     # Without a value, the call would rely on the site list.
     answer = client.env(request.paths[0], None, request.on_progress, max_stale_s=stale_s or 0.0)
-
-    # After a miss it names the copy of the archive, which the job does not read.
     answer.copy_path = os.path.dirname(os.fsencode(answer))
     return answer
 
