@@ -141,6 +141,8 @@ def open_one(directory: Directory, room: int) -> None:
     directory.whole = False
 
     for child in directory.children:
+        _choose(child, BUDGET, is_top=child.has_own_budget)  # the parent's files have closed it
         child.mounts = child.planned_mounts()
+
     budget = min(BUDGET, room + 1 - directory.files)
     directory.mounts = directory.files + fit(directory.children, budget)

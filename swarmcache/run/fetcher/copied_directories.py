@@ -19,7 +19,7 @@ class CopiedDirectories:
     def __init__(self) -> None:
         self._has_data = self._has_told_of_order = False
         self._closed: list[bytes] = []
-        self._openable: list[bytes] = []  # among them
+        self._patterns: list[bytes] = []  # each opens one of them
         self._group_writable: list[bytes] = []
 
     def add_data(self, name: bytes, copy: bytes, original_mode: int) -> None:
@@ -30,14 +30,14 @@ class CopiedDirectories:
             if os.stat(copy).st_mode & ~original_mode & stat.S_IWGRP:
                 self._group_writable.append(name)
 
-    def add_closed(self, name: bytes, *, can_open: bool = False) -> None:
+    def add_closed(self, name: bytes, pattern: bytes = b"") -> None:
         """Note a directory that is mounted whole, although the job may want to write there.
 
-        ``can_open``: a further ``--mount 'NAME/*'`` would mount its files singly.
+        ``pattern``: the ``DIR/*`` with which a further ``--mount`` would mount its files singly.
         """
         self._closed.append(name)
-        if can_open:
-            self._openable.append(name)
+        if pattern:
+            self._patterns.append(pattern)
 
     def report(self) -> None:
         """Tell what is new. The kinds let the coordinator print one line for all nodes."""
@@ -59,16 +59,17 @@ class CopiedDirectories:
                 kind="writable by the group",
             )
         self._has_told_of_order = self._has_data
-        self._closed, self._openable, self._group_writable = [], [], []
+        self._closed, self._patterns, self._group_writable = [], [], []
 
     def _advice(self) -> list[str]:
         """How to open one of the closed directories, if the user may write in it."""
-        candidates = sorted(self._openable)[:_TRIED_MAX]
-        name = next((each for each in candidates if os.access(each, os.W_OK)), None)
-        if name is None:
+        candidates = sorted(self._patterns)[:_TRIED_MAX]
+        usable = (each for each in candidates if os.access(os.path.dirname(each), os.W_OK))
+        pattern = next(usable, None)
+        if pattern is None:
             return []
 
-        option = "--mount " + shlex.quote(os.fsdecode(name) + "/*")
+        option = "--mount " + shlex.quote(os.fsdecode(pattern))
         if len(self._closed) == 1:
             return [f"to allow that, add {option}"]
         return [f"to allow that in one, add for example {option}"]

@@ -284,7 +284,7 @@ class Mounting:
 
         for mount in outcome.mounted:
             if mount.point in self._table.crowded:
-                directories.add_closed(mount.point, can_open=self._table.can_open(mount.point))
+                directories.add_closed(mount.point, self._table.pattern_to_open(mount.point))
             if mount.point in self._table.data:
                 directories.add_data(mount.point, mount.copy, mount.mode)
 

@@ -12,6 +12,7 @@ import os
 from collections.abc import Collection, Iterable
 from functools import partial
 
+from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.directories.layout import Layout
 from swarmcache.core.run.hub_records import closed_among, repository_of
@@ -47,7 +48,7 @@ class Table:
         self.databases: set[bytes] = set()  # they stay originals, because each has a journal
         self.has_noexec_programs = False
         self._repositories: set[bytes] = set()  # of the Hub, whose records are in the trees
-        self._opening_costs: dict[bytes, int] = {}  # the further mounts, for directories of data
+        self._crowded_data: dict[bytes, Directory] = {}  # by real path
         self._mounts: dict[bytes, Mount] = {}  # by mount point
         self._unsettled: list[Tree] = []
         self._libraries: set[Tree] = set()
@@ -72,10 +73,15 @@ class Table:
         paths = [path for mount in wholes for path in (mount.point, mount.source)]
         return closed_among(self._repositories, paths)
 
-    def can_open(self, directory: bytes) -> bool:
-        """Whether a further ``--mount 'DIRECTORY/*'`` would open it, and cost the job no copy."""
-        cost = self._opening_costs.get(directory)
-        return cost is not None and len(self._mounts) + cost <= MOUNTS_MAX
+    def pattern_to_open(self, point: bytes) -> bytes:
+        """The argument of a further ``--mount`` that opens a directory; empty if none would.
+
+        It has the path within the input, so that the files behind a link are not mounted twice.
+        """
+        directory = self._crowded_data.get(point)
+        if directory is None or len(self._mounts) + directory.further_mounts_if_open() > MOUNTS_MAX:
+            return b""
+        return directory.path + b"/*"
 
     def mounts_left(self) -> int:
         """How many mounts a further tree may have.
@@ -132,7 +138,7 @@ class Table:
         return sorted(further.difference(self.roots))
 
     def _open(self, opened: Collection[bytes]) -> None:
-        """Open the trees of shards, and then these directories, as far as the limits allow."""
+        """Open the trees of shards, then these directories and those above, within the limits."""
         # The copies arrive in any order, but all nodes must open the same.
         trees = sorted(self._unsettled, key=lambda tree: tree.root)
         planned = len(self._mounts) + sum(tree.top.planned_mounts() for tree in trees)
@@ -143,10 +149,11 @@ class Table:
                 open_all(tree.top)
                 planned += further
 
-        for tree in trees if opened else ():
+        wanted = {above for path in opened for above in with_ancestors(path)}
+        for tree in trees if wanted else ():
             for directory in tree.top.visible():  # it goes on into a directory that is opened
                 is_crowded = directory.whole and not directory.one_mount
-                if not (is_crowded and tree.real_path_of(directory) in opened):
+                if not (is_crowded and tree.real_path_of(directory) in wanted):
                     continue
 
                 if planned + directory.further_mounts_if_open() <= MOUNTS_MAX:
@@ -181,7 +188,7 @@ class Table:
                     self.crowded.add(real_path)
                     if not tree.layout.is_software(directory.path):
                         self.data.add(real_path)
-                        self._opening_costs[real_path] = directory.further_mounts_if_open()
+                        self._crowded_data[real_path] = directory
 
         self.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())

@@ -51,7 +51,8 @@ def test_the_advice_names_only_a_directory_that_would_take_files(tmp_path, capfd
     (tmp_path / "a b").mkdir()
     directories = CopiedDirectories()
     for name, can_open in closed.items():
-        directories.add_closed(bytes(tmp_path / name), can_open=can_open)
+        path = bytes(tmp_path / name)
+        directories.add_closed(path, path + b"/*" if can_open else b"")
 
     directories.report()
 

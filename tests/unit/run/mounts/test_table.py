@@ -107,11 +107,21 @@ def test_a_pattern_opens_a_directory_exactly_if_the_table_says_so(
 ):
     inputs = {"set": files("d", count) | files("d/inner", 3) | {"other": 1}}
 
-    said = settled(inputs).can_open(bytes(tmp_path / "set/d"))
+    said = bool(settled(inputs).pattern_to_open(bytes(tmp_path / "set/d")))
     table = settled(inputs, opened=["set/d"])
 
     assert (said, wholes(table)) == (can_open, ["set/d/inner" if can_open else "set/d"])
     assert len(table.mounts()) <= MOUNTS_MAX
+
+
+def test_a_pattern_opens_the_small_subdirectories_too(settled, wholes):
+    assert wholes(settled({"set": files("d", 5) | files("d/cache", 2)}, opened=["set/d"])) == []
+
+
+def test_a_pattern_opens_a_directory_inside_a_whole_one(settled, wholes):
+    sizes = files("d", 5) | files("d/inner", 5) | files("d/other", 5)
+
+    assert wholes(settled({"set": sizes}, opened=["set/d/inner"])) == ["set/d/other"]
 
 
 def test_patterns_share_the_limit_and_may_be_nested(settled, wholes):
