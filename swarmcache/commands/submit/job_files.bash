@@ -40,50 +40,56 @@ swarmcache() {
 }
 
 # Records the options of "run" that have a value, and follows the command that it would start.
+# The script may have made any plain name read-only.
 __run() {
-  local word option= previous= awaits_value= has_separator= taken=0 mounts=0 recorded=()
-  for word; do [[ $word == -- ]] && has_separator=1; done
+  local __word __option= __previous= __awaits_value= __has_separator= __taken=0 __further=0
+  local __recorded=()
+  for __word; do [[ $__word == -- ]] && __has_separator=1 && break; done
 
-  for word; do
-    if [[ $awaits_value ]]; then
-      recorded+=("$option=$word")
-      awaits_value=
-    elif [[ $word == -- ]]; then
+  for __word; do
+    # A pattern may give a million mounts, which would crowd out the later records.
+    if ((__further >= __mounts_max - 1)) && [[ $__option == --mount && $__word != -* ]]; then
+      ((++__taken))
+      continue
+    fi
+
+    # A value may be missing, because a command that sets its variable has not run.
+    if [[ $__awaits_value && $__word != --* ]]; then
+      __recorded+=("$__option=$__word")
+      __awaits_value=
+    elif [[ $__word == -- ]]; then
       break
-    elif [[ $word == -*=* ]]; then
-      option=${word%%=*}
-      recorded+=("$word")
-    elif [[ $word == -* ]]; then
-      option=$word
-      [[ $__options_with_value == *" $option "* ]] && awaits_value=1
-    elif [[ $has_separator ]] && __is_further_path "$option" "$word" "$previous"; then
-      # A pattern may give a million mounts, which would crowd out the later records.
-      if [[ $option != --mount ]] || ((++mounts < __mounts_max)); then
-        recorded+=("$option=$word")
-      fi
+    elif [[ $__word == -* ]]; then
+      __option=${__word%%=*} __awaits_value= __further=0
+      [[ $__word == *=* ]] && __recorded+=("$__word")
+      [[ $__options_with_value == *" $__word "* ]] && __awaits_value=1
+    elif [[ $__has_separator ]] && __is_further_path; then
+      __recorded+=("$__option=$__word")
+      ((++__further))
     else
       break
     fi
-    previous=$word
-    ((++taken))
+    __previous=$__word
+    ((++__taken))
   done
 
-  printf '%s\0' run "$PWD" "${#recorded[@]}" "${recorded[@]}" >&"$__record_fd"
-  shift "$taken"
+  printf '%s\0' run "$PWD" "${#__recorded[@]}" "${__recorded[@]}" >&"$__record_fd"
+  shift "$__taken"
   command_not_found_handle "$@"
 }
 
-# Whether WORD is one more path of OPTION, as in "--mount A B --", and not the job's program.
+# For __run: whether its word is one more path, as in "--mount A B --", and not the job's program.
 __is_further_path() {
-  local option=$1 word=$2 previous=$3
-  case $option in
+  case $__option in
     --mount | --prefetch | --exclude | --writable) ;;
     *) return 1 ;;
   esac
+  [[ $__word == *.* && $__previous == *".${__word##*.}" ]] && return 0
 
-  [[ $word == *[/*]* ]] && return 0
-  [[ $word == *.* && $previous == *".${word##*.}" ]] && return 0
-  [[ -e $PWD/$word ]]
+  local __path=$__word
+  [[ $__path == /* ]] || __path=$PWD/$__path
+  ((__further == 0)) && [[ -f $__path && -x $__path ]] && return 1
+  [[ $__word == *[/*]* || -e $__path ]]
 }
 
 # Options may appear anywhere; only the first name is used.

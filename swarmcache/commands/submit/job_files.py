@@ -154,7 +154,7 @@ class DryRun:
             "SWARMCACHE_TOOLS": self._tools.name,
             "SWARMCACHE_CDS_DONE": str(cds_done),
             "SWARMCACHE_OPTIONS_WITH_VALUE": " ".join(OPTIONS_WITH_VALUE),
-            "SWARMCACHE_MOUNTS_MAX": str(SAMPLE_FILES_MAX[Use.MOUNT]),
+            "SWARMCACHE_MOUNTS_MAX": str(SAMPLE_FILES_MAX),
             "SWARMCACHE_CWD": str(self._directory),
         }
 

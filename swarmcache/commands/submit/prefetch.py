@@ -25,7 +25,7 @@ def paths_to_prefetch(of_tasks: Collection[Sequence[Request]]) -> list[bytes]:
 
     copied = [request for request in common if request.use is not Use.MOUNT]
     mounts = [request for request in common if request.use is Use.MOUNT]
-    del mounts[SAMPLE_FILES_MAX[Use.MOUNT] :]
+    del mounts[SAMPLE_FILES_MAX:]
     are_whole = call(lambda _: side_by_side(_is_needed_whole, mounts), ())
 
     chosen = [*copied, *compress(mounts, are_whole)]

@@ -19,9 +19,8 @@ _EXCLUDING_OPTIONS = ("--exclude", "--writable")
 class Use(IntEnum):
     """How a script requests a path."""
 
-    GET = auto()  # with ``get``, ``env`` or ``cf``
+    COPY = auto()  # with ``get``, ``env`` or ``cf``, or as another input of ``run`` or ``start``
     MOUNT = auto()  # with ``run --mount``
-    COPY = auto()  # as any other input of ``run`` or ``start``
 
 
 class Request(NamedTuple):
@@ -31,7 +30,7 @@ class Request(NamedTuple):
     """
 
     path: bytes
-    use: Use = Use.GET
+    use: Use = Use.COPY
     exclusions: tuple[bytes, ...] = ()
     working_directory: bytes = b""
 
@@ -51,4 +50,4 @@ def inputs_of_run(directory: bytes, words: Iterable[bytes]) -> Iterator[Request]
         if option == "--mount":
             yield Request(path, Use.MOUNT, exclusions, directory)
         else:
-            yield Request(path, Use.COPY)
+            yield Request(path)

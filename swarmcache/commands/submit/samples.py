@@ -1,6 +1,6 @@
-"""Picks the files by which ``submit`` judges the inputs of ``run``.
+"""Picks the files by which ``submit`` judges the mounts of ``run``.
 
-An input is often a whole dataset, and walking that would hold up the submission for minutes.
+A mount is often a whole dataset, and walking that would hold up the submission for minutes.
 
 Invariant: the number of calls to the file server has a limit, whatever the inputs contain.
 """
@@ -25,8 +25,7 @@ from swarmcache.protocol.run import Options
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.mounts.sources import parents_of
 
-# For all inputs of one use together. Locating a file takes about 1.5 ms.
-SAMPLE_FILES_MAX = {Use.MOUNT: 1000, Use.COPY: 10_000}
+SAMPLE_FILES_MAX = 1000  # for all mounts together. Locating a file takes about 1.5 ms
 # A walk also meets directories, and names that are not wanted. A name needs no call of its own.
 LOOKUPS_PER_FILE = 2
 NAMES_PER_FILE = 100
@@ -35,23 +34,21 @@ DEPTH_MAX = 100  # well within Python's recursion limit
 
 
 def sample_inputs(of_tasks: Iterable[Sequence[Request]]) -> dict[Request, list[bytes]]:
-    """Return some files for each input of ``run``, given the requests of each task.
+    """Return some files for each mount, given the requests of each task.
 
-    The inputs share their limit equally. If there are too many, the first of each task count.
+    The mounts share the limit equally. If there are too many, the first of each task count.
     """
     in_turns = dict.fromkeys(filter(None, chain.from_iterable(zip_longest(*of_tasks))))
-    shares: dict[Request, int] = {}
-    for use, files_max in SAMPLE_FILES_MAX.items():
-        inputs = [request for request in in_turns if request.use is use][:files_max]
-        shares |= {request: files_max // len(inputs) for request in inputs}
+    mounts = [request for request in in_turns if request.use is Use.MOUNT][:SAMPLE_FILES_MAX]
+    share = SAMPLE_FILES_MAX // max(len(mounts), 1)
 
     exclusions_of = cache(_exclusions)
 
     def sample(request: Request) -> list[bytes]:
-        walk = _Walk(shares[request], exclusions_of(request.exclusions, request.working_directory))
-        return list(islice(walk.files_of(request.path), shares[request]))
+        walk = _Walk(share, exclusions_of(request.exclusions, request.working_directory))
+        return list(islice(walk.files_of(request.path), share))
 
-    return dict(zip(shares, side_by_side(sample, shares), strict=True))
+    return dict(zip(mounts, side_by_side(sample, mounts), strict=True))
 
 
 def _exclusions(globs: tuple[bytes, ...], working_directory: bytes) -> Exclusions:

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from swarmcache.base.console import report
@@ -143,11 +144,12 @@ def _report_unreadable(path: bytes, reason: str) -> None:
 
 def _files_by_request(wanted: RequestsOfTasks) -> dict[Request, list[bytes]]:
     """Expand the requests into their files, and omit those that have none."""
-    gets = {each: None for requests in wanted.values() for each in requests if each.use is Use.GET}
-    paths = [request.path for request in gets]
+    requests = dict.fromkeys(chain.from_iterable(wanted.values()))
+    copies = [request for request in requests if request.use is Use.COPY]
+    paths = [request.path for request in copies]
     expanded = {
         request: list(files_of(members, _report_unreadable))
-        for request, members in zip(gets, members_by_path(paths, None), strict=True)
+        for request, members in zip(copies, members_by_path(paths, None), strict=True)
     }
 
     expanded |= sample_inputs(wanted.values())

@@ -1,17 +1,17 @@
-"""``submit`` examines a limited part of the inputs of ``run``."""
+"""``submit`` examines a limited part of the mounts of ``run``."""
 
 import os
 
 import pytest
 
+from swarmcache.commands.submit import samples
 from swarmcache.commands.submit.requests import Request, Use
-from swarmcache.commands.submit.samples import SAMPLE_FILES_MAX, sample_inputs
+from swarmcache.commands.submit.samples import sample_inputs
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    monkeypatch.setitem(SAMPLE_FILES_MAX, Use.MOUNT, 6)
-    monkeypatch.setitem(SAMPLE_FILES_MAX, Use.COPY, 8)
+    monkeypatch.setattr(samples, "SAMPLE_FILES_MAX", 6)
 
 
 def create(directory, *names):
@@ -48,12 +48,12 @@ def test_each_form_of_a_mount_gives_its_files(tmp_path, argument, exclusions, fi
     assert sample(tmp_path, argument, *exclusions) == files
 
 
-def test_the_inputs_of_all_tasks_share_one_limit(tmp_path):
+def test_the_mounts_of_all_tasks_share_one_limit(tmp_path):
     create(tmp_path, *(f"{name}/{number}" for name in "abc" for number in range(10)))
     copy = Request(bytes(tmp_path / "c"), Use.COPY)
     tasks = [[Request(bytes(tmp_path / name), Use.MOUNT), copy] for name in "ab"]
 
-    assert [len(files) for files in sample_inputs(tasks).values()] == [3, 3, 8]
+    assert [len(files) for files in sample_inputs(tasks).values()] == [3, 3]
 
 
 def test_of_too_many_mounts_each_task_keeps_its_first():
