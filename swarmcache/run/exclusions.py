@@ -51,7 +51,11 @@ class Exclusions:
 
         if real_path and self.excludes_path(real_path):
             return True
-        return (real_path or root + b"/" + name) in self._logs
+        return self.is_log(real_path or root + b"/" + name)
+
+    def is_log(self, path: bytes) -> bool:
+        """Whether a path is one of the job's output files, which need no option to stay out."""
+        return path in self._logs
 
     def excluded_among(self, root: bytes, paths: list[bytes]) -> set[bytes]:
         """Those of some paths below ``root``, and behind no link, that this ``excludes``."""

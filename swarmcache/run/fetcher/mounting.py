@@ -91,6 +91,7 @@ class Mounting:
         self._shortages = copying.shortages
 
         kept = {*files, *directories} - self._table.emptied
+        kept.update(path for path in sources.files if exclusions.is_log(os.path.normpath(path)))
         mount_notices.report_excluded(sources.by_argument, kept)
         return copying
 

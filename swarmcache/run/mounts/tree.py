@@ -112,9 +112,11 @@ class Tree:
 
     def count_small_files(self) -> int:
         """How many of the files that may be mounted are no shards. It decodes all entries."""
+        files = {path: entry for path, entry in self.entries() if entry.kind in _FILE_KINDS}
+        shards = {entry.name for entry in files.values() if entry.size_bytes >= SHARD_MIN_BYTES}
         return sum(
-            entry.kind in _FILE_KINDS and entry.size_bytes < SHARD_MIN_BYTES
-            for path, entry in self.entries()
+            (entry.target if entry.kind is Kind.HARD_LINK else entry.name) not in shards
+            for path, entry in files.items()
             if os.path.dirname(path) in self._directories and path not in self._originals
         )
 
@@ -242,7 +244,9 @@ class Tree:
     def _verdict(self, path: bytes, entry: Entry, project: Project) -> Verdict:
         is_file = entry.kind in _FILE_KINDS
         is_excluded = self._job.exclusions.excludes(self.root, entry.name, entry.source)
-        self._has_exclusions |= is_excluded
+        if is_excluded and not self._job.exclusions.is_log(entry.source or path):
+            self._has_exclusions = True
+
         candidate = Candidate(path, is_file and not entry.size_bytes, is_excluded)
         verdict = decide(candidate, self.layout, project)
 

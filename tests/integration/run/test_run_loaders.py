@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from swarmcache.core.run.mounts import BUDGET
-from tests.integration.run.test_run_inputs import run
+from tests.integration.run.test_run_inputs import SWARMCACHE, run
 from tests.integration.run.test_run_mount import crowd, originals_under, put
 from tests.support.mock_hub import MockHub, commit_of, fill_cache
 
@@ -152,3 +152,15 @@ def test_run_names_the_inputs_of_which_exclusions_leave_nothing(tmp_path):
 
     names = ", ".join(f"{tmp_path}/nfs/{name}" for name in ("named", "emptied", "file.ckpt"))
     assert f"nothing of {names} is cached" in done.stderr
+
+
+@pytest.mark.parametrize("path", ["logs", "logs/job.out"])
+def test_the_jobs_own_log_does_not_count_as_an_exclusion(tmp_path, path):
+    (tmp_path / "logs").mkdir()
+    command = [SWARMCACHE, "run", "--cache-dir=cache", f"--mount={path}", "--", "true"]
+    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(tmp_path / "no-daemon")}
+
+    with open(tmp_path / "logs/job.out", "w") as log:
+        subprocess.run(command, cwd=tmp_path, env=environ, stdout=log, stderr=log, check=True)
+
+    assert "nothing of" not in (tmp_path / "logs/job.out").read_text()
