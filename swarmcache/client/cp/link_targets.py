@@ -128,7 +128,7 @@ def _names_layer(path: bytes) -> bool:
 
 
 def leads_to_copy_of(source: bytes, real_target: bytes, modes: Modes) -> bool:
-    """Whether a job's link leads to the cached copy of a target, under any name of that copy.
+    """Whether a source that ends in a cache is a job's link to the copy of a target.
 
     A copy can be named after a link to its original, or after another hard link. A path from
     swarmcache does not count, even if it is a link: a job names it to restore the original.
@@ -148,7 +148,7 @@ def leads_to_copy_of(source: bytes, real_target: bytes, modes: Modes) -> bool:
 
         is_for_target = modes.real_original_of(path) == real_target
         if not text:
-            return is_for_target or (has_passed_target and bool(modes.original_of(path)))
+            return is_for_target or has_passed_target
 
         if is_for_target and not modes.is_of_job(path, status):
             has_passed_target = True

@@ -336,17 +336,96 @@ def test_what_a_job_has_made_in_an_environment_arrives_again_and_again(client, t
         assert [(original / name).read_text() for name in ("models/latest", "notes")] == [text] * 2
 
 
-def test_a_file_on_another_disk_arrives_although_its_original_is_gone(get, work, data, tmp_path):
+def put_link_of_cache(path, target):
+    path.unlink()
+    path.symlink_to(target)
+    os.utime(path, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
+
+
+@pytest.fixture
+def spread(get, data, tmp_path):
+    """A copy of ``data`` whose file ``a`` is on another disk."""
     (tmp_path / "other").mkdir()
     with LocalDaemons(tmp_path / "other") as local:
         local.start_tracker()
         with Client(local.start_daemon().socket) as other:
             elsewhere = other.get(data / "a", strict=True)
-    (link := get(data) / "a").unlink()
-    link.symlink_to(elsewhere)
-    os.utime(link, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
+
+    put_link_of_cache((copy := get(data)) / "a", elsewhere)
+    return copy
+
+
+def test_a_file_on_another_disk_arrives_although_its_original_is_gone(work, data, spread):
     shutil.rmtree(data)
 
-    assert errors(cp(f"{link.parent}/.", work)) == {}
+    assert errors(cp(f"{spread}/.", work)) == {}
 
     assert ((work / "a").is_symlink(), (work / "a").read_text()) == (False, "first")
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_file_on_another_disk_replaces_its_original_only_if_edited(data, spread, is_edited):
+    (data / "a").write_text("user")
+    if is_edited:
+        replace((spread / "a").resolve(), b"job")
+
+    assert errors(cp(f"{spread}/.", data)) == {}
+
+    assert (data / "a").read_text() == ("job" if is_edited else "user")
+
+
+def test_links_of_the_cache_that_lead_to_no_cached_file_stay_links(get, work, data):
+    put_link_of_cache((copy := get(data)) / "a", data / "a")
+    put_link_of_cache(copy / "b", "empty")
+
+    assert errors(cp(f"{copy}/.", work)) == {}
+
+    assert [os.readlink(work / name) for name in "ab"] == [str(data / "a"), "empty"]
+
+
+def test_a_relocated_file_arrives_where_it_replaces_no_original(client, tmp_path):
+    venv.create(original := tmp_path / "venv", symlinks=True)
+    source = Path(client.env(original, strict=True), "bin/activate")
+    (original / "bin/activate").unlink()
+    (tmp_path / "activate").write_text("other")
+
+    for directory in (tmp_path, original / "bin"):
+        assert errors(plain_cp(source, directory)) == {}
+        assert (directory / "activate").read_text() == source.read_text()
+
+
+def test_a_link_to_the_second_name_of_another_file_is_followed(get, work, twins):
+    (work / "a").symlink_to(get(twins) / "second")
+
+    assert (errors(plain_cp(work / "a", twins)), (twins / "a").read_bytes()) == ({}, LARGE)
+
+
+def test_without_r_a_link_to_a_cached_directory_is_refused(get, work, data):
+    (work / "data").symlink_to(get(data))
+    (data / "new").touch()
+    os.utime(data, (1, 1))
+
+    assert set(errors(plain_cp(work / "data", data.parent))) == {"data"}
+
+
+def test_of_a_directory_behind_a_projects_link_only_the_edits_arrive(get, work, data, dataset):
+    (work / "dataset").symlink_to(get(data) / "input")
+    (work / "dataset/result").write_text("done")
+    (dataset / "file").write_text("user")
+
+    assert errors(cp(work / "dataset", dataset.parent)) == {}
+
+    assert visible(dataset) == {"file": b"user", "result": b"done"}
+
+
+@pytest.mark.parametrize("reason", ["it dangles", "other data"])
+def test_an_unedited_copy_replaces_a_link_that_does_not_lead_to_its_data(
+    get, work, data, dataset, reason
+):
+    (work / "input").symlink_to(get(data) / ("input" if reason == "it dangles" else "empty"))
+    if reason == "it dangles":
+        shutil.rmtree(dataset)
+
+    assert errors(cp(work / "input", data)) == {}
+
+    assert ((data / "input").is_symlink(), (data / "input").is_dir()) == (False, True)

@@ -243,6 +243,32 @@ async def test_a_written_section_is_progress_for_a_span_that_awaits_the_disk(
     assert served_chunks(partial) == [0, 1, 2, 3]
 
 
+async def test_a_span_that_has_ended_gets_no_further_progress(
+    holder, keyring, partial, monkeypatch
+):
+    writes, on_progress = [], mock.Mock()
+    clock = SimpleNamespace(monotonic=lambda: PATIENCE_S / 2 * len(writes))
+    for module in (chunk_client, chunk_connections):
+        monkeypatch.setattr(module, "time", clock)
+    both = threading.Barrier(2, timeout=PATIENCE_S)
+    ended = threading.Event()
+
+    def write_later(number):
+        both.wait()
+        ended.wait(PATIENCE_S)
+        writes.append(number)
+
+    async with holder() as peer:
+        with fetching(keyring, threads=1) as fetcher:
+            later = fetch(fetcher, peer, partial, 2, 2, pipeline=1, before=write_later)
+            options = {"before": lambda _: both.wait(), "on_progress": on_progress}
+            await fetch(fetcher, peer, partial, 0, 2, **options)
+            ended.set()
+            await later
+
+    on_progress.assert_not_called()
+
+
 @pytest.mark.parametrize("queue_is_full", [False, True], ids=["silent", "no connection"])
 async def test_a_peer_that_does_not_answer_is_late_long_before_its_timeout(keyring, queue_is_full):
     late = threading.Event()

@@ -4,6 +4,7 @@ import pytest
 
 from swarmcache.chunks import FileVersion, range_mask
 from swarmcache.core.node import events as ev
+from swarmcache.core.node.span_cuts import SpanCuts
 from swarmcache.core.node.torrenting.endgame import HEDGE_MIN_S
 from swarmcache.core.node.torrenting.in_flight import BUFFERS_MAX_BYTES
 from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S, SPAN_MAX_S
@@ -99,6 +100,15 @@ def test_a_long_span_is_cut_once_when_it_has_taken_too_long(node):
     assert not of(ev.CutPipeline, node.wait(SPAN_MAX_S - INSTANT_S))
     assert of(ev.CutPipeline, node.wait(2 * INSTANT_S)) == cuts_for(fetches)
     assert not of(ev.CutPipeline, node.wait(2 * SPAN_MAX_S))
+
+
+def test_each_pipeline_is_cut_at_its_own_time(node):
+    first, second, *_ = node.get(BIG)
+    cuts = SpanCuts(node.state.downloads.flights)
+    cuts.request_began(first, 1.0)
+    cuts.request_began(second, 0.0)
+
+    assert cuts.take_late(SPAN_MAX_S) == cuts_for([second])
 
 
 def test_a_short_span_is_never_cut(node):

@@ -30,12 +30,15 @@ def files(directory, count, size_bytes=1):
 
 
 def tree_of(root, sizes):
-    """A planned tree that is its own copy."""
+    """A planned tree that is its own copy. A name in place of a size makes a hard link."""
     entries = {}
     for name, size_bytes in sizes.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).touch()
-        entries[name] = Entry(name.encode(), Kind.FILE, size_bytes)
+        if isinstance(size_bytes, str):
+            entries[name] = Entry(name.encode(), Kind.HARD_LINK, target=size_bytes.encode())
+        else:
+            entries[name] = Entry(name.encode(), Kind.FILE, size_bytes)
         while name := os.path.dirname(name):
             entries[name] = Entry(name.encode(), Kind.DIRECTORY)
 
@@ -86,10 +89,45 @@ def test_shards_are_mounted_singly_within_the_limits(settled, wholes, sizes, is_
     assert not is_open or len(table.mounts()) == len(sizes)
 
 
+@pytest.mark.parametrize("size_bytes", [1, SHARD])
+def test_a_hard_link_counts_as_its_first_name_does(settled, wholes, size_bytes):
+    sizes = {"d/a": size_bytes} | {f"d/link{number}": "d/a" for number in range(4)}
+
+    assert wholes(settled({"set": sizes})) == ([] if size_bytes == SHARD else ["set/d"])
+
+
 def test_shards_stay_whole_where_the_user_cannot_write(settled, wholes, monkeypatch):
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
 
     assert wholes(settled({"set": files("d", 5, SHARD)})) == ["set/d"]
+
+
+def test_one_writable_directory_opens_all_shards(settled, wholes, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda path, mode: path.endswith(b"/b"))
+
+    assert wholes(settled({"set": files("a", 4, SHARD) | files("b", 4, SHARD)})) == []
+
+
+def test_the_shards_of_a_later_input_are_opened_within_the_common_limit(settled, wholes):
+    inputs = {"a": files("d", 2), "b": files("d", 4, SHARD), "c": files("d", 5, SHARD)}
+
+    assert wholes(settled(inputs)) == ["c/d"]
+
+
+@pytest.mark.parametrize(("count", "closed"), [(15, []), (16, ["b/d"])])
+def test_the_patterns_of_all_inputs_may_use_up_the_limit(settled, wholes, count, closed):
+    inputs = {"a": files("d", 5), "b": files("d", count)}
+
+    assert wholes(settled(inputs, opened=["a/d", "b/d"])) == closed
+
+
+def test_no_pattern_opens_a_container_image(settled, wholes, tmp_path):
+    inputs = {"set": files("image/.singularity.d", 1)}
+
+    table = settled(inputs, opened=["set/image"])
+
+    assert wholes(table) == ["set/image"]
+    assert not table.pattern_to_open(bytes(tmp_path / "set/image"))
 
 
 def test_a_library_stays_whole(settled, wholes):
@@ -145,6 +183,14 @@ def test_hub_records_stay_originals_unless_a_part_is_whole(
     is_mounted = bytes(top / record) in {mount.point for mount in table.mounts()}
     closed = {bytes(top)} if blobs > BUDGET else set()
     assert (is_mounted, table.closed_repositories()) == (bool(closed), closed)
+
+
+def test_each_repository_with_a_whole_directory_is_closed(settled, tmp_path):
+    names = ["models--o--a", "datasets--o--b"]
+
+    table = settled({name: {"refs/main": 1} | files("blobs", 4) for name in names})
+
+    assert table.closed_repositories() == {bytes(tmp_path / name) for name in names}
 
 
 def test_a_repository_inside_a_whole_directory_is_closed_and_other_refs_are_mounted(
