@@ -41,8 +41,9 @@ from swarmcache.run.fetcher.requests import Query
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
+from swarmcache.run.mounts.namespace import find as find_namespace
 from swarmcache.run.mounts.projects import Projects
-from swarmcache.run.mounts.sources import Sources, outermost
+from swarmcache.run.mounts.sources import Sources, opened_by, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
@@ -60,12 +61,13 @@ class Mounting:
         self._channel = channel
         self._warn = channel.warn
         self._stopwatch = channel.requests.stopwatch
-        self._table = Table()
+        self._table = Table(_points_so_far(order))
         self._sources = Sources()
         self._shortages: Mapping[bytes, Shortage] = {}
 
-        all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
-        self._projects = Projects(options, lambda: self._expand(all_paths))
+        # Under ``--no-wait``, each input has a round of its own.
+        self._all_paths = [given.path for given in options.inputs if given.kind is Kind.MOUNT]
+        self._projects = Projects(options, lambda: self._expand(self._all_paths))
 
     # --- caching ---------------------------------------------------------------------------------
 
@@ -133,7 +135,7 @@ class Mounting:
     def _settle(self) -> list[bytes]:
         """Finish the plans so far, and return further directories that need their own copy."""
         with self._timed():
-            return self._table.settle(self._sources.opened)
+            return self._table.settle(opened_by(self._all_paths))
 
     @contextmanager
     def _timed(self) -> Iterator[None]:
@@ -301,6 +303,13 @@ class Mounting:
             ]
             if warning := lack_of_bytecode(copies, prefix):
                 self._warn(warning)
+
+
+def _points_so_far(order: Fetch) -> list[bytes]:
+    """The mount points of the job's earlier rounds."""
+    namespace = find_namespace(order.directories)
+    points = read_points(namespace.directory) if namespace else ()
+    return [point for point in points if not point.endswith(b"/")]
 
 
 def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:

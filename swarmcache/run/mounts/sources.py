@@ -50,7 +50,6 @@ class Sources:
         self.set_names: dict[bytes, bytes] = {}
         self.directories: list[bytes] = []
         self.by_argument: dict[bytes, list[bytes]] = {}  # the files and directories of each
-        self.opened: set[bytes] = set()  # each DIR of an argument ``DIR/*``
         self.aliases: set[bytes] = set()  # the links by which directories were named
         self.environments: list[bytes] = []
         self.interpreters: set[bytes] = set()  # the programs of base Pythons, among the files
@@ -59,9 +58,6 @@ class Sources:
 
     def add(self, argument: bytes, matches: Iterable[Examined]) -> None:
         """Add the files, directories and bundles of a ``--mount``. Raises SourceUnreadable."""
-        if argument.endswith(b"/*"):
-            self.opened.add(os.path.realpath(os.path.dirname(argument)))
-
         added = self.by_argument.setdefault(argument, [])
         for match in matches:
             listed = read_if_bundle(match.path, None)
@@ -117,6 +113,12 @@ def _in_real_parent(path: bytes) -> bytes:
     """A path with all links resolved, except for its last part."""
     parent, name = os.path.split(path)
     return os.path.join(os.path.realpath(parent), name)
+
+
+def opened_by(arguments: Iterable[bytes]) -> set[bytes]:
+    """The real path of each DIR for which an argument is ``DIR/*``."""
+    directories = [os.path.dirname(each) for each in arguments if each.endswith(b"/*")]
+    return set(side_by_side(os.path.realpath, directories))
 
 
 def outermost(paths: Iterable[bytes], directories: Collection[bytes]) -> list[bytes]:

@@ -14,7 +14,7 @@ from functools import partial
 
 from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.directories.layout import Layout
+from swarmcache.core.directories.layout import Layout, is_in_any
 from swarmcache.core.run.hub_records import closed_among, repository_of
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import (
@@ -33,9 +33,10 @@ from swarmcache.run.mounts.tree import Tree, file_mount
 
 
 class Table:
-    """Which copy is mounted where."""
+    """Which copy is mounted where. ``earlier_points``: those of the job's earlier rounds."""
 
-    def __init__(self) -> None:
+    def __init__(self, earlier_points: Collection[bytes] = ()) -> None:
+        self._earlier_points = earlier_points
         self.roots: list[bytes] = []  # of all added trees
         self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
         self.data: set[bytes] = set()  # those of them that are not software
@@ -141,7 +142,7 @@ class Table:
         """Open the trees of shards, then these directories and those above, within the limits."""
         # The copies arrive in any order, but all nodes must open the same.
         trees = sorted(self._unsettled, key=lambda tree: tree.root)
-        planned = len(self._mounts) + sum(tree.top.planned_mounts() for tree in trees)
+        planned = self._count_entered() + sum(tree.top.planned_mounts() for tree in trees)
 
         for tree in trees:
             further = tree.top.mounts_if_all_open() - tree.top.planned_mounts()
@@ -159,6 +160,12 @@ class Table:
                 if planned + directory.further_mounts_if_open() <= MOUNTS_MAX:
                     open_one(directory, MOUNTS_MAX - planned)
                     planned += directory.mounts - 1
+
+    def _count_entered(self) -> int:
+        """The job's mounts so far. An input that is requested again counts only once."""
+        roots = set(self.roots)
+        others = (point for point in self._earlier_points if not is_in_any(point, roots))
+        return len(self._mounts.keys() | others)
 
     def _has_closed_shards(self, tree: Tree) -> bool:
         """Whether a tree is mostly shards, and the user could write where it is mounted whole."""

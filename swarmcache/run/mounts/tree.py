@@ -22,6 +22,7 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
+from swarmcache.core.run.hub_records import repository_of
 from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
 from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
@@ -118,6 +119,7 @@ class Tree:
             (entry.target if entry.kind is Kind.HARD_LINK else entry.name) not in shards
             for path, entry in files.items()
             if os.path.dirname(path) in self._directories and path not in self._originals
+            if not repository_of(path)  # a ``local_dir`` has a record for each shard
         )
 
     def packages(self) -> list[Directory]:

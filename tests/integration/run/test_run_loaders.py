@@ -74,6 +74,18 @@ def test_datasets_shuffles_among_small_files_after_the_advice(tmp_path):
     assert "cannot create files" not in done.stderr
 
 
+def test_a_pattern_opens_its_directory_although_the_input_comes_in_another_round(tmp_path):
+    crowd(tmp_path / "nfs/set")
+    put(tmp_path / "nfs", "top")
+    task = """until grep -q /nfs/top /proc/self/mountinfo; do sleep 0.1; done
+        until ! test -w nfs/set/0.jpg; do sleep 0.1; done; touch nfs/set/new"""
+
+    done = run(tmp_path, "--no-wait", "--mount=nfs", "--mount=nfs/set/*", "--", "sh", "-c", task)
+
+    assert done.returncode == 0, done.stderr
+    assert "cannot create files" not in done.stderr
+
+
 def download(tmp_path, hub, *arguments, mount):
     variables = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HOME": str(tmp_path)}
     variables |= {"HF_HUB_CACHE": str(tmp_path / "nfs/hub"), "HF_HUB_ETAG_TIMEOUT": "100"}

@@ -243,9 +243,7 @@ async def test_a_written_section_is_progress_for_a_span_that_awaits_the_disk(
     assert served_chunks(partial) == [0, 1, 2, 3]
 
 
-async def test_a_span_that_has_ended_gets_no_further_progress(
-    holder, keyring, partial, monkeypatch
-):
+async def test_an_ended_span_gets_no_further_progress(holder, keyring, partial, monkeypatch):
     writes, on_progress = [], mock.Mock()
     clock = SimpleNamespace(monotonic=lambda: PATIENCE_S / 2 * len(writes))
     for module in (chunk_client, chunk_connections):

@@ -104,7 +104,7 @@ def test_a_long_span_is_cut_once_when_it_has_taken_too_long(node):
 
 def test_each_pipeline_is_cut_at_its_own_time(node):
     first, second, *_ = node.get(BIG)
-    cuts = SpanCuts(node.state.downloads.flights)
+    cuts = SpanCuts(flights=None)
     cuts.request_began(first, 1.0)
     cuts.request_began(second, 0.0)
 

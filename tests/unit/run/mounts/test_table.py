@@ -52,8 +52,8 @@ def tree_of(root, sizes):
 
 @pytest.fixture
 def settled(tmp_path):
-    def settle(inputs, opened=(), *, is_library=False):
-        table = Table()
+    def settle(inputs, opened=(), *, is_library=False, earlier=()):
+        table = Table([bytes(tmp_path / name) for name in earlier])
         for name, sizes in inputs.items():
             table.add_tree(tree_of(tmp_path / name, sizes), is_library=is_library)
         table.settle({bytes(tmp_path / name) for name in opened})
@@ -128,6 +128,19 @@ def test_no_pattern_opens_a_container_image(settled, wholes, tmp_path):
 
     assert wholes(table) == ["set/image"]
     assert not table.pattern_to_open(bytes(tmp_path / "set/image"))
+
+
+@pytest.mark.parametrize(("earlier", "closed"), [("other", ["set/d"]), ("set/d", [])])
+def test_the_mounts_of_earlier_rounds_count_once(settled, wholes, earlier, closed):
+    table = settled({"set": files("d", 6, SHARD)}, earlier=files(earlier, 6, SHARD))
+
+    assert wholes(table) == closed
+
+
+def test_the_hubs_records_do_not_count_as_small_files(settled, wholes):
+    sizes = files("d", 4, SHARD) | files(".cache/huggingface/download", 4)
+
+    assert wholes(settled({"set": sizes})) == []
 
 
 def test_a_library_stays_whole(settled, wholes):
