@@ -115,21 +115,23 @@ def test_a_job_that_ends_with_the_removal_is_told_and_keeps_its_exit_code(tmp_pa
 
 
 def test_a_file_system_below_an_emptied_directory_is_read_only_too(tmp_path):
-    (tmp_path / "data/inner").mkdir(parents=True)
+    for name in ("data/a", "data/b", "other", "copy"):
+        (tmp_path / name).mkdir(parents=True)
     program = """import os
 from swarmcache.protocol.run import Mount
 from swarmcache.run import system_calls
 from swarmcache.run.mounts.mounter import unmount_emptied
 point = os.path.abspath(b"data")
 system_calls.unshare()
-os.mkdir("other"), os.mkdir("copy")
-system_calls.bind(b"other", point + b"/inner")
+for name in (b"/a", b"/b"):
+    system_calls.bind(b"other", point + name)
 system_calls.bind(b"copy", point)
 open("other/file", "w").close()
 unmount_emptied([Mount(point, point, b"copy", b"", is_whole=True)])
-print(os.path.exists("data/inner/file"), os.access("data/inner", os.W_OK))
+for inner in ("data/a", "data/b"):
+    print(os.path.exists(inner + "/file"), os.access(inner, os.W_OK))
 """
 
     seen = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, text=True)
 
-    assert seen.split() == ["True", "False"]
+    assert seen.split() == ["True", "False"] * 2
