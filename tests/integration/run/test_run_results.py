@@ -48,7 +48,7 @@ def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
     assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
 
 
-@pytest.mark.parametrize("content", ["xxx", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("content", ["x" * (1 << 20), LARGE], ids=["small", "large"])
 @pytest.mark.parametrize("given", ["d", "d/file"])
 @pytest.mark.parametrize("is_edited", [True, False])
 def test_get_of_a_touched_file_saves_it_only_if_its_content_differs(
