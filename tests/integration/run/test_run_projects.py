@@ -220,7 +220,7 @@ def test_pip_can_add_a_package_and_fails_to_replace_one_without_damage(tmp_path)
     done = run(tmp_path, "--mount=v", "sh", "-c", script)
 
     assert done.returncode == 1 and done.stderr.count("--exclude PATH") == 1
-    assert "read-only mode, or --data NAME=PATH if you use neither" in done.stderr
+    assert "name all existing files that the command writes" in done.stderr
     imports = [tmp_path / "v/bin/python", "-c", "import tool, tool_util, other"]
     assert subprocess.check_output(imports).split() == [b"1", b"3"]
     assert (tool / "Empty/__init__.py").exists()
