@@ -24,7 +24,10 @@ LATENCY_MS, RUNS, USER = 1.0, 3, 61_000
 WHOLE, SINGLY = "mounted whole", "mounted singly"
 _MODES = {WHOLE: 0o555, SINGLY: 0o755}
 _UNITS = {"start": "s", "job": "s", "end": "s", "server operations": ""}
-_JOB = 'touch "$1/began"; head -qc1 "$0"/* >/dev/null; touch "$1/ended"'
+# It fails unless the directory is mounted as the variant says.
+_JOB = """touch "$1/began"; head -qc1 "$0"/* >/dev/null; touch "$1/ended"
+test "$(grep -c " $0" /proc/self/mountinfo)" = "$2"
+"""
 
 
 def measure(options: Options) -> list[Figure]:
@@ -62,7 +65,7 @@ class _Node:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swarm-")))
         directory.chmod(0o755)
         self._command = options.command
-        self._server = SlowServer(directory, round(latency_ms * 1000), stack)
+        self._server = SlowServer(directory, round(latency_ms * 1000), stack, writable=True)
         self._host = self._server.add_host()
 
         self._scratch = directory / "scratch"
@@ -82,8 +85,10 @@ class _Node:
         self._server.drop_caches()
 
         data = self._server.mount_point / "shards"
+        mounts = len(os.listdir(self._original)) if variant == SINGLY else 1
         command: list[str | Path] = [self._command, "run", "--keep-cache", "--mount", data]
-        command += ["--cache-dir", self._scratch, "--", "sh", "-ec", _JOB, data, self._scratch]
+        command += ["--cache-dir", self._scratch, "--"]
+        command += ["sh", "-ec", _JOB, data, self._scratch, str(mounts)]
 
         started_s = time.time()
         _, counts = self._server.counting(
