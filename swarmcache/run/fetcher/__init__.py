@@ -1,1 +1,1 @@
-"""The agent's child that gets the job's inputs, as a client of the daemon."""
+"""The fetcher: the agent's child process, which requests the job's inputs from the daemon."""

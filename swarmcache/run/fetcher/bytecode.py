@@ -1,4 +1,4 @@
-"""Notices Python modules without bytecode, as uv installs them."""
+"""Finds installed Python modules that have no bytecode. uv installs them that way."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ def lack_of_bytecode(copies: Iterable[bytes], environment: bytes) -> str:
 
 
 def _directories_of_packages(copies: Iterable[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Each with its files. ``--env`` gives a layer of links, which lies inside the real copy."""
+    """Yield each directory of installed packages in these copies, with the names of its files.
+
+    For ``--env``, the path is a layer of links inside the real copy, which is searched instead.
+    """
     for copy in copies:
         for directory, _, names in os.walk(copy.partition(LAYER_NAME)[0]):
             if is_among_packages(directory + b"/") and LAYER_NAME not in directory:

@@ -23,7 +23,7 @@ class CopiedDirectories:
         self._group_writable: list[bytes] = []
 
     def add_data(self, name: bytes, copy: bytes, original_mode: int) -> None:
-        """Note a directory that is not software, so that the job may divide it or pass it on."""
+        """Note a directory of data, whose order of listing and whose mode may matter to the job."""
         self._has_data = True
         # With root's daemon, the group's bits are the mask of the ACL that admits the user.
         with suppress(OSError):
@@ -40,7 +40,7 @@ class CopiedDirectories:
             self._patterns.append(pattern)
 
     def report(self) -> None:
-        """Tell what is new. The kinds let the coordinator print one line for all nodes."""
+        """Warn of the directories noted since the last call. Nodes' warnings merge by ``kind``."""
         tells_of_order = self._has_data and not self._has_told_of_order
         parts = [_SORT] if tells_of_order else []
         if self._closed:
@@ -62,7 +62,7 @@ class CopiedDirectories:
         self._closed, self._patterns, self._group_writable = [], [], []
 
     def _advice(self) -> list[str]:
-        """How to open one of the closed directories, if the user may write in it."""
+        """Advice that names the ``--mount`` which makes a read-only directory writable, if any."""
         candidates = sorted(self._patterns)[:_TRIED_MAX]
         usable = (each for each in candidates if os.access(os.path.dirname(each), os.W_OK))
         pattern = next(usable, None)

@@ -34,13 +34,13 @@ _NO_ROOM = (ReasonCode.NO_SPACE, ReasonCode.USER_LIMIT)
 
 
 class Recipient(Protocol):
-    """What plans the mounts of the copies."""
+    """Receives the copies, and plans their mounts."""
 
     def query_for(self, directory: bytes) -> Query:
-        """The query for a directory, without what stays the original anyway."""
+        """The query for a directory. It excludes the entries that will not be mounted."""
 
     def add(self, path: bytes, answer: Answer) -> None:
-        """Take a copy. Only one thread at a time calls this."""
+        """Plan the mounts of a copy. Only one thread at a time calls this."""
 
     def mounts_left(self) -> int:
         """How many mounts a further directory may have."""
@@ -49,7 +49,7 @@ class Recipient(Protocol):
 class Channel(Struct, frozen=True):
     """A round's access to the daemon and to the user.
 
-    ``wait_for_room`` returns once the job's other inputs have their room, or at once with False if
+    ``wait_for_room`` waits until the job's other inputs are cached. It returns False at once if
     some of them come in later rounds. ``rivals``: the number of those other inputs.
     """
 
@@ -70,14 +70,14 @@ class _Input(Struct, frozen=True):
 
 @dataclass
 class Shortage:
-    """How much is cached of an input for which the room did not suffice."""
+    """The cached part and the full size of an input that did not fit into the cache."""
 
     cached_bytes: int
     size_bytes: int
 
 
 class Copying:
-    """The requests of one round's mounts. Methods raise OSError and SwarmcacheError."""
+    """Requests the copies that one round mounts. Methods raise OSError and SwarmcacheError."""
 
     def __init__(self, sources: Sources, channel: Channel, recipient: Recipient) -> None:
         self.is_complete = True  # all paths are cached whole
@@ -141,7 +141,7 @@ class Copying:
         return bulky
 
     def _sets_of(self, files: list[bytes]) -> list[_Input]:
-        """Group files that compete for room together, such as the matches of one pattern."""
+        """Group the files into sets that count as one input each, such as a pattern's matches."""
         by_name: dict[bytes, list[bytes]] = defaultdict(list)
         for path in files:
             by_name[self._sources.set_names[path]].append(path)

@@ -23,14 +23,14 @@ from swarmcache.run.reports import listed, send_problem
 
 
 class EarlierStates:
-    """Judges and reports the earlier states of one job's inputs."""
+    """Decides which earlier states one job may use, and tells the user of those that it uses."""
 
     def __init__(self, inputs: Sequence[Input]) -> None:
         self._inputs = inputs
         self._used: dict[tuple[bytes, ...], list[Done]] = {}  # by the paths of a query
 
     def are_allowed(self, states: Sequence[Done]) -> bool:
-        """Whether the job may use these answers, which rely on the setting."""
+        """Whether the job may use these earlier states: each must be of its only input there."""
         return all(self._inputs_in(state.listed_root) <= 1 for state in states)
 
     def note_used(self, paths: Sequence[bytes], states: list[Done]) -> None:

@@ -15,7 +15,7 @@ _WRITTEN = "files were written or in use in or beside it, so the job keeps the o
 
 
 class Linking:
-    """The links of one node."""
+    """Points the links of a job's inputs on one node at their copies."""
 
     def __init__(self, order: Fetch, reporter: Reporter) -> None:
         self._order = order
@@ -24,7 +24,7 @@ class Linking:
         self._targets: dict[int, bytes] = {}  # by the index of their input
 
     def switch(self, job_input: JobInput) -> None:
-        """Turn the link of an input to its copy, or warn that it stays.
+        """Point an input's link at its copy, or warn that the job keeps the original.
 
         Raises OSError, SwarmcacheError.
         """

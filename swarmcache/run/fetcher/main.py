@@ -35,7 +35,7 @@ from swarmcache.run.writes import FILE_CLOCK_LAG_S
 
 
 class _Fetcher:
-    """The driver of ``Rounds``."""
+    """Feeds events to the state machine ``Rounds``, and carries out its effects."""
 
     _round: Round
 
@@ -64,7 +64,7 @@ class _Fetcher:
         self._rounds = rounds.Rounds(self._inputs)
 
     def run(self) -> None:
-        """Return when no further round can bring a copy."""
+        """Fetch the inputs in rounds, until no further round can bring a copy."""
         signal.signal(DETACH_SIGNAL, self._detach_and_exit)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [DETACH_SIGNAL])
 
@@ -158,7 +158,10 @@ class _Fetcher:
             send_problem(handover.writes_reach(originals))
 
     def _may_match_writable(self, job_input: JobInput) -> bool:
-        """Whether ``--writable`` may apply. A search of a directory's original would be slow."""
+        """Whether a ``--writable`` glob may match this input.
+
+        True for any directory or bundle, to avoid listing it.
+        """
         if job_input.directory_mode or may_be_bundle(job_input.given.path, None):
             return True
         return any(map(self._context.exclusions.is_writable_file, job_input.paths))

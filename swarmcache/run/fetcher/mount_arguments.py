@@ -10,7 +10,7 @@ from swarmcache.run.mounts.sources import Examined, examine, matches_of
 
 
 def meant_by(argument: bytes) -> list[Examined]:
-    """What the argument of a ``--mount`` names. A missing path may be a prefix or a pattern."""
+    """Examine the paths that a ``--mount`` names. A missing path may be a prefix or a pattern."""
     matches = []
     if not os.path.lexists(argument):
         matches = neighbours.members_of(argument) or matches_of(argument)

@@ -15,7 +15,7 @@ NAMED_MAX = 12  # paths in a message, if the user may want to act on each
 
 
 def report_excluded(by_argument: Mapping[bytes, list[bytes]], kept: AbstractSet[bytes]) -> None:
-    """Name the arguments of whose paths the exclusions have ``kept`` none."""
+    """Warn of each argument whose paths are all excluded. ``kept``: the paths that are not."""
     names = [name for name, paths in by_argument.items() if paths and kept.isdisjoint(paths)]
     if names:
         send_problem(
@@ -26,7 +26,7 @@ def report_excluded(by_argument: Mapping[bytes, list[bytes]], kept: AbstractSet[
 
 
 def report_databases(databases: Iterable[bytes]) -> None:
-    """Name the SQLite databases that stay originals."""
+    """Warn of the SQLite databases that are not mounted, because they have a journal."""
     if names := sorted(databases):
         send_problem(
             f"--mount: using the original of {listed(names, NAMED_MAX)}: an SQLite database with a"
@@ -36,7 +36,7 @@ def report_databases(databases: Iterable[bytes]) -> None:
 
 
 def report_closed_repositories(repositories: Iterable[bytes]) -> None:
-    """Name the Hub repositories to which the job could add a commit only without the mounts."""
+    """Warn of the Hub repositories in which the mounts keep the job from adding a commit."""
     closed = sorted(repositories)
     writable = list(compress(closed, side_by_side(partial(os.access, mode=os.W_OK), closed)))
     if writable:

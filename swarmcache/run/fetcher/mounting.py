@@ -50,7 +50,10 @@ from swarmcache.run.reports import listed, send, send_problem
 
 
 class Mounting:
-    """The mounts of one round. Call ``fetch``, and ``mount`` once the other threads are idle."""
+    """Plans and makes the mounts of one round.
+
+    Call ``fetch``, and then ``mount`` once the other threads are idle.
+    """
 
     def __init__(self, order: Fetch, job: Job, channel: Channel) -> None:
         options = order.options
@@ -116,7 +119,10 @@ class Mounting:
         return root in self._sources.libraries and root not in self._sources.directories
 
     def _not_to_copy(self, root: bytes) -> list[bytes]:
-        """Globs of what stays the original. Without any, the scan is that of a plain ``get``."""
+        """The globs of the entries below ``root`` that the copy leaves out.
+
+        Only globs that may match are returned: without any, a plain ``get`` can share the scan.
+        """
         globs = [*self._job.exclusions.globs, *self._projects.unneeded(root)]
         if os.path.lexists(os.path.join(root, GIT)):
             globs.insert(0, GIT)
@@ -292,7 +298,10 @@ class Mounting:
                 directories.add_data(mount.point, mount.copy, mount.mode)
 
     def _report_bytecode(self, outcome: Outcome) -> None:
-        """Only what is mounted whole matters: elsewhere the first job stores its bytecode."""
+        """Warn if an environment lacks bytecode in a directory that is mounted whole.
+
+        Python cannot write any there. Elsewhere, the first job stores its bytecode.
+        """
         wholes = [mount for mount in outcome.mounted if mount.is_whole]
         for prefix in self._sources.environments:
             copies = [mount.copy for mount in wholes if is_within(mount.point, prefix)]
@@ -317,7 +326,7 @@ def _overlaps(directory: bytes, paths: Iterable[bytes]) -> bool:
 
 
 def _may_match_in(root: bytes, glob: bytes) -> bool:
-    """False only for an absolute glob that cannot match anything below ``root``."""
+    """Whether a glob may match a path below ``root``. True for any relative glob."""
     start = literal_start(glob)
     return not glob.startswith(b"/") or is_below(start, root) or root.startswith(start)
 

@@ -37,7 +37,7 @@ def members_of(prefix: bytes) -> list[bytes]:
 
 
 def journal_of(path: bytes) -> bytes:
-    """The file with the changes that an SQLite database lacks so far; empty if there is none."""
+    """The path of an SQLite database's journal, if that has any content; else empty."""
     database = os.path.realpath(path)
     for journal in (database + b"-wal", database + b"-journal"):
         if os.path.isfile(journal) and os.path.getsize(journal):
@@ -48,7 +48,7 @@ def journal_of(path: bytes) -> bytes:
 class Neighbours:
     """Links the neighbours of a job's files. Methods raise OSError.
 
-    ``copies``: those that the job has got so far. A link leads there rather than to the original.
+    ``copies``: the job's copies so far. A link leads to one of them rather than to the original.
     """
 
     def __init__(self, copies: Set[bytes]) -> None:
@@ -58,7 +58,7 @@ class Neighbours:
         self._listings: dict[bytes, list[bytes]] = {}  # of the directories on the file server
 
     def link(self, path: bytes, original: bytes, complete: Container[bytes]) -> bool:
-        """Fill the directory of a path, and return whether the limits allowed that.
+        """Link the neighbours of ``original`` beside ``path``. Returns False if there are too many.
 
         A neighbour that contains another input is a real directory. It is filled too,
         unless it is among the ``complete`` ones.
@@ -90,7 +90,7 @@ class Neighbours:
             self.has_linked_original = True
 
     def _closest_first(self, directory: bytes, file_name: bytes) -> list[bytes]:
-        """The names to link, by the length of the start that they share with a file's name."""
+        """The names to link in a directory. Those that begin most like ``file_name`` come first."""
         if directory not in self._listings:
             self._listings[directory] = first_names(directory)
 
@@ -116,7 +116,7 @@ def link_beside_shared_copy(path: bytes) -> None:
 
 
 def link_earlier_results(directory: bytes) -> None:
-    """Link a directory of a view to what earlier jobs have added to the shared one.
+    """In a view's directory, link the files that earlier jobs have added to the shared one.
 
     Call it after the neighbours are linked, since an original is preferred. Raises OSError.
     """
@@ -136,7 +136,7 @@ def _is_outdated_index(result: bytes) -> bool:
 
 
 def _is_result(status: os.stat_result) -> bool:
-    """Whether a job has made this. A permanent daemon's files are read-only or sticky."""
+    """Whether a job has created this entry. A permanent daemon's are read-only or sticky."""
     if stat.S_ISLNK(status.st_mode):
         return False
     return status.st_mode & (stat.S_IWUSR | stat.S_ISVTX) == stat.S_IWUSR

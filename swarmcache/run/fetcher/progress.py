@@ -52,7 +52,7 @@ class NodeProgress:
         self._has_advanced = True
 
     def take_report(self) -> Fetching:
-        """The totals, and whether the node has advanced since the last report."""
+        """Return the node's totals, and whether it has advanced since the last call."""
         has_advanced = self._has_advanced
         self._has_advanced = False
 

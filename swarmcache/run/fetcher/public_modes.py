@@ -31,7 +31,7 @@ def first_exposed(copies: Sequence[Answer]) -> str | None:
 
 
 def _private_files(copy: Answer) -> Iterator[tuple[str, int]]:
-    """Yield each private original as what follows the copy's path, and its mode."""
+    """Yield the files of a copy whose originals are private: the path's suffix, and the mode."""
     if isinstance(copy, DirectoryAnswer) and copy.snapshot:
         for entry in Snapshot(copy.snapshot).entries():
             if entry.mode and exposes(READABLE_BY_ALL, entry.mode):

@@ -1,4 +1,4 @@
-"""What the fetcher tells its agent about copies and problems."""
+"""Reports the fetcher's copies and problems to its agent."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Reporter:
                     self.warn(job_input, f"{text}; using the original path")
 
     def announce_copy(self, job_input: JobInput, answer: Answer) -> None:
-        """Report a copy under both of its names: where it is stored, and what the job is given."""
+        """Report a copy under both of its paths: the stored one, and the one that the job gets."""
         since_ns = time.time_ns()
         sizes = {answer.copy_path: 0, os.fsencode(answer): answer.size_bytes}
         for path, size_bytes in sizes.items():

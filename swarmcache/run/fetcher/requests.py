@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Query:
-    """Paths of one kind to cache. An environment or an archive comes alone."""
+    """A request to cache paths of one kind. For an environment or an archive, it has one path."""
 
     kind: Kind
     paths: list[bytes]
@@ -87,7 +87,7 @@ class Requests:
         return answers
 
     def space_at(self, paths: list[bytes]) -> Space | None:
-        """The room for the sources with these real paths; None if the daemon cannot tell."""
+        """Ask the daemon how much room it has for these real paths. None if it cannot tell."""
         try:
             with Client() as client:
                 return space_at(client.connections, paths)
@@ -115,7 +115,7 @@ class Requests:
     def _get_from_any_daemon(self, query: Query) -> tuple[list[Answer], list[Done]]:
         """Send a query, and repeat it if it fails while another job replaces the daemon.
 
-        Returns the answers, and the earlier states that they have.
+        Returns the answers, and the earlier states among them (``earlier_states.py``).
         """
         progress = self.progress.add_request()
         while True:
@@ -204,7 +204,10 @@ class Requests:
 
 
 def _get_packed_environment(client: Client, request: Request, stale_s: float | None) -> Answer:
-    """The answer with the environment's layer. Its ``copy_path`` is the extraction around that."""
+    """Unpack a packed environment in the cache.
+
+    The answer is the path of its layer, and ``copy_path`` is the extraction that contains that.
+    """
     # Without a value, the call would rely on the site list.
     answer = client.env(request.paths[0], None, request.on_progress, max_stale_s=stale_s or 0.0)
     answer.copy_path = os.path.dirname(os.fsencode(answer))

@@ -42,7 +42,7 @@ if TYPE_CHECKING:  # a job without mounts does not import it
 
 
 class Context(Struct, frozen=True):
-    """What the rounds of a fetcher share."""
+    """The objects that all rounds of a fetcher share."""
 
     order: Fetch
     began_ns: int  # by the wall clock
@@ -56,7 +56,7 @@ class Context(Struct, frozen=True):
 
 
 class Round:
-    """A running round. Its public methods are for the main thread."""
+    """Fetches a round's inputs in threads, and switches them. Only the main thread may call it."""
 
     def __init__(
         self, context: Context, start: rounds.StartRound[JobInput], *, is_first: bool
@@ -74,7 +74,7 @@ class Round:
         threading.Thread(target=self._fetch_all, args=(start.inputs,), daemon=True).start()
 
     def switch(self, inputs: Sequence[JobInput]) -> None:
-        """Switch one linked input, or all mounted ones."""
+        """Switch the job from originals to copies, for one linked input or for all mounted ones."""
         with self._reporter.catching(inputs):
             switches = self._mount() if inputs[0].is_mount else self._link(inputs[0])
             if self._context.order.directories:
@@ -86,7 +86,7 @@ class Round:
         return self._mounting.mount(self._context.namespace, self._context.directories)
 
     def _link(self, job_input: JobInput) -> list[Link]:
-        """Turn an input's link. Returns an entry for the watcher if the link can be turned back."""
+        """Point an input's link at its copy. Returns what the watcher needs to undo that."""
         assert job_input.copy is not None
         if self._is_guarded:  # what the job writes into the copy must be newer than the copy
             time.sleep(FILE_CLOCK_LAG_S)
@@ -161,7 +161,7 @@ class Round:
         self._context.post(rounds.Arrived(batch, switch_last=True))
 
     def _wait_for_room(self) -> bool:
-        """Let the inputs that are not mounted go first, since they cannot be cached in part.
+        """Wait for the linked inputs. They go first, since they cannot be cached in part.
 
         Returns False at once if further inputs come in later rounds.
         """
@@ -183,7 +183,7 @@ class Round:
                 self._accept(job_input, own_answers)
 
     def _accept(self, job_input: JobInput, answers: Sequence[Answer]) -> None:
-        """Take the answer for an input that is not mounted. A prefix has one for each member."""
+        """Record the copies of a linked input. A prefix has one answer for each member."""
         if self._is_first and not any(answer.usable for answer in answers):
             self._reporter.refuse(job_input, "; ".join(answers[0].complaints()))
             return
@@ -245,7 +245,7 @@ def _warn_of_public_modes(job_input: JobInput) -> None:
 
 
 def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
-    """Divide inputs into those that share a thread. The mounted ones come last."""
+    """Group the inputs into batches, one for each thread. The mounted ones come last."""
     batches: dict[str | JobInput, list[JobInput]] = defaultdict(list)
     for job_input in inputs:
         if job_input.is_mount:

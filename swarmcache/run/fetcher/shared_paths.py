@@ -1,7 +1,8 @@
 """Links the neighbours of a job's file beside its shared copy, where the job needs no view.
 
-Only there are the job's cached directories real ones beside the file. In a cache that outlasts the
-job, that place must have nothing of other jobs, since it may be outdated.
+At the shared path, the job's cached directories are real directories beside the file. In a view,
+they are symbolic links. If the cache outlasts the job, the shared directory must hold nothing of
+other jobs, since their copies may be outdated.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from swarmcache.run.workspace.shared_links import SharedLinks
 
 
 class SharedPaths:
-    """The job's files that stay at their shared paths. Methods raise OSError.
+    """Decides which files stay at their shared paths, and links their neighbours there.
 
-    ``copies``: those that the job has got so far.
+    ``copies``: the job's copies so far. Methods raise OSError.
     """
 
     def __init__(self, order: Fetch, copies: Set[bytes]) -> None:
@@ -36,7 +37,10 @@ class SharedPaths:
         self._ends_with_job = is_alone and not order.options.keep_cache
 
     def may_have(self, job_input: JobInput, copies: list[bytes]) -> bool:
-        """Whether a file or prefix, whose real copies these are, can do without a view."""
+        """Whether this input can stay at its path in the shared cache.
+
+        ``copies``: the real paths of its cached files.
+        """
         user_directory = user_directory_of(os.path.dirname(copies[0]))
         original_directory = os.path.realpath(os.path.dirname(job_input.given.path)).rstrip(b"/")
         directory = user_directory + original_directory

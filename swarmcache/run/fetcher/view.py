@@ -38,7 +38,7 @@ _NO_HARD_LINKS = (
 
 
 class View:
-    """A view that this job has taken. Methods raise OSError and SwarmcacheError.
+    """Takes a view for this job, and fills it. Methods raise OSError and SwarmcacheError.
 
     A ``copy`` is a shared path below ``user_directory``, and a ``path`` is one in the view.
     """
@@ -68,7 +68,7 @@ class View:
             replace_link(path, target)
 
     def add_hard_links(self, copies: Sequence[bytes]) -> None:
-        """Add shared files. Unlike a symbolic link, each has its real path in the view."""
+        """Hard-link shared copies into the view, so that their real paths are in the view too."""
         if not self.has_hard_links:
             for copy in copies:
                 self._add_without_daemon(copy)
@@ -81,7 +81,7 @@ class View:
             self.hard_links.update(paths)
 
     def _add_without_daemon(self, copy: bytes) -> None:
-        """In place of a hard link, make a private copy of a file that fits, or a symbolic link."""
+        """Add a file without a hard link: as a private copy if it fits, else as a symbolic link."""
         if fits_private_copy([os.path.getsize(copy)]):
             self.add_private_copy(copy)
         else:
@@ -89,7 +89,7 @@ class View:
             self.add_symlink(self.path_of(copy), copy)
 
     def add_private_copy(self, copy: bytes) -> None:
-        """Copy a file or directory for this job alone. What the view has of it already stays."""
+        """Copy a file or directory into the view. Entries that the view already has are kept."""
         self._make_directories(os.path.dirname(self.path_of(copy)))
         directories = []
         files = []

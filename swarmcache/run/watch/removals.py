@@ -22,7 +22,7 @@ class HeldCaches:
         self._fds: dict[bytes, list[int]] = {}
 
     def add(self, copy: bytes) -> None:
-        """Hold the cache that has this copy."""
+        """Keep the directories of this copy's cache open, so that their removal can be noticed."""
         if any(is_within(copy, disk) for disk in self._fds):
             return
 
