@@ -55,14 +55,15 @@ class Forked(subprocess.Popen):
         start_new_session=False,
         namespaces=None,
     ):
+        from testbed import no_cloud  # the fork server, which runs this file, cannot import it
+
         python, option, code, *arguments = map(os.fsdecode, command)
         assert (python, option) == (sys.executable, "-c"), command
         status = Path("/proc/self/status").read_text()
-        variables = (os.environ if env is None else env).items()
         self._request = {
             "code": code,
             "arguments": arguments,
-            "environment": {os.fsdecode(name): os.fsdecode(value) for name, value in variables},
+            "environment": no_cloud.completed(os.environ if env is None else env),
             "directory": os.path.abspath(os.fsdecode(cwd or ".")),
             "umask": int(status.partition("Umask:")[2].split()[0], 8),
             "user": user,

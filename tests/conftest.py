@@ -18,6 +18,7 @@ from swarmcache.client.connection import local_socket
 from swarmcache.runtime.file_workers import pool
 from swarmcache.runtime.start_up import lasting_imports
 from swarmcache.storage.cache_dir import CacheDir
+from testbed import no_cloud
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
 
@@ -35,6 +36,7 @@ os.environ["SSL_CERT_FILE"] = os.devnull
 # swarmcache distrusts a directory that its group may write, and other users must read what the
 # tests make. A test about the umask sets its own.
 os.umask(0o022)
+no_cloud.isolate()
 
 LONG_FOLDERS = ("cluster", "simulation", "faults", "integration")
 # The first words of the modules that take minutes, mostly in a guest or in Slurm's jobs.

@@ -21,6 +21,7 @@ from types import TracebackType
 
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.demo.processes import OWN_COMMAND, Program
+from testbed import no_cloud
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 CONNECT_MAX_S = 10.0
@@ -31,8 +32,9 @@ STARTING_MAX = 8  # with more daemons starting on two cores, none may be ready i
 def clean_environment() -> None:
     """Remove the variables that would distort results from this process and its children.
 
-    These are the user's settings, and the one that disables the bytecode cache.
+    These are the user's settings, also for S3, and the one that disables the bytecode cache.
     """
+    no_cloud.isolate()
     for name in list(os.environ):
         if name.startswith("SWARMCACHE_"):
             del os.environ[name]

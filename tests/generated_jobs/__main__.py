@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from testbed import no_cloud
 from tests.generated_jobs import releases
 from tests.generated_jobs.campaign import Campaign, has_cached_enough
 from tests.generated_jobs.comparison import COMMAND_FAILS
@@ -158,6 +159,7 @@ def print_summary(reports, failures):
 
 
 def main():
+    no_cloud.isolate()
     arguments = parse_arguments()
     seeds = arguments.seed or choose_seeds(arguments)
     if arguments.show:

@@ -11,6 +11,7 @@ from swarmcache.run.coordinator.containers import bind_variables
 from swarmcache.run.coordinator.invocation import activated_here, invocation
 from swarmcache.run.inputs import ENVIRONMENT
 from swarmcache.run.job import Context
+from testbed import no_cloud
 
 INPUTS = [
     Input(Kind.ENVIRONMENT, b"/nfs/venv", ENVIRONMENT),
@@ -41,7 +42,8 @@ def under_run(environ, links=b"/links"):
 def submitted(environ, program="sbatch"):
     output = os.fsdecode(subprocess.check_output([program, "-0"], env=environ))
     pairs = (entry.split("=", 1) for entry in output.split("\0")[:-1])
-    return {name: value for name, value in pairs if name not in ("_", "SHLVL", "PWD")}
+    added = {"_", "SHLVL", "PWD", *no_cloud.variables()}
+    return {name: value for name, value in pairs if name not in added}
 
 
 @pytest.mark.parametrize("program", ["sbatch", "qsub", "bsub"])
