@@ -1,4 +1,4 @@
-"""The test cluster (``testbed/box.py``) for benchmarks: delayed links, disks in memory."""
+"""The test cluster (``testbed/box/``) for benchmarks: delayed links, disks in memory."""
 
 from __future__ import annotations
 

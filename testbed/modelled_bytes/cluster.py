@@ -8,7 +8,7 @@
         other.get(model).wait(200)
         print(other.read_bytes)
 
-All processes run on one ``Host`` of ``box.py`` and talk over its loopback. Their files are
+All processes run on one ``Host`` of ``box/`` and talk over its loopback. Their files are
 preallocated on one sparse XFS image. Paths are the same inside the host and outside.
 """
 

@@ -18,19 +18,16 @@ from pathlib import Path
 import pytest
 
 from testbed.box import (
-    Access,
     Box,
-    Burst,
     Gate,
     Host,
     Process,
-    _bursts,
-    _hosts_peak,
-    _state,
     require,
     setting_variables,
     wait_until,
 )
+from testbed.box.bursts import Access, Burst, group_bursts, hosts_peak
+from testbed.box.processes import process_state
 
 pytestmark = pytest.mark.box
 
@@ -337,12 +334,12 @@ def test_a_stopped_process_does_nothing_until_it_is_continued(box: Box, tmp_path
     fifo = box.directory / "words"
     os.mkfifo(fifo)
     process = node.start(["sh", "-c", 'read word < "$0"; echo got $word', fifo])
-    wait_until(lambda: _state(process.pid) == "S", TIMEOUT_S, "the reader to wait")
+    wait_until(lambda: process_state(process.pid) == "S", TIMEOUT_S, "the reader to wait")
     node.stop(process)
-    assert _state(process.pid) == "T"
+    assert process_state(process.pid) == "T"
     writer = os.open(fifo, os.O_RDWR)
     os.write(writer, b"it\n")
-    assert (_state(process.pid), process.stdout) == ("T", "")
+    assert (process_state(process.pid), process.stdout) == ("T", "")
     node.cont(process)
     assert process.wait(TIMEOUT_S) == 0
     os.close(writer)
@@ -453,27 +450,27 @@ def ends(bursts: list[Burst]) -> list[tuple[float, float]]:
 
 def test_a_burst_tolerates_reordered_reads() -> None:
     reads = [read_at(0.00, 0), read_at(0.01, 256), read_at(0.02, 128), read_at(0.03, 384)]
-    assert ends(_bursts(reads, pause_s=0.1)) == [(0.0, 0.04)]
+    assert ends(group_bursts(reads, pause_s=0.1)) == [(0.0, 0.04)]
 
 
 def test_a_pause_ends_a_burst() -> None:
     reads = [read_at(0.0, 0), read_at(5.0, 128)]
-    assert ends(_bursts(reads, pause_s=0.1)) == [(0.0, 0.01), (5.0, 5.01)]
+    assert ends(group_bursts(reads, pause_s=0.1)) == [(0.0, 0.01), (5.0, 5.01)]
 
 
 def test_a_seek_starts_a_new_burst() -> None:
     reads = [read_at(0.0, 0), read_at(0.02, 8192), read_at(0.04, 128)]
-    assert ends(_bursts(reads, pause_s=0.1)) == [(0.0, 0.05), (0.02, 0.03)]
+    assert ends(group_bursts(reads, pause_s=0.1)) == [(0.0, 0.05), (0.02, 0.03)]
 
 
 def test_the_peak_counts_hosts_that_read_at_one_instant() -> None:
     def burst(host: str, begin_s: float, end_s: float) -> Burst:
         return Burst(host, "file", begin_s, end_s, 0)
 
-    assert _hosts_peak([]) == 0
-    assert _hosts_peak([burst("node1", 0, 2), burst("node1", 1, 3), burst("node2", 4, 5)]) == 1
-    assert _hosts_peak([burst("node1", 0, 2), burst("node2", 1, 3), burst("node3", 2.5, 4)]) == 2
-    assert _hosts_peak([burst("node1", 0, 1), burst("node2", 1, 2)]) == 2
+    assert hosts_peak([]) == 0
+    assert hosts_peak([burst("node1", 0, 2), burst("node1", 1, 3), burst("node2", 4, 5)]) == 1
+    assert hosts_peak([burst("node1", 0, 2), burst("node2", 1, 3), burst("node3", 2.5, 4)]) == 2
+    assert hosts_peak([burst("node1", 0, 1), burst("node2", 1, 2)]) == 2
 
 
 def test_settings_become_environment_variables() -> None:
