@@ -155,7 +155,7 @@ box-packages: ## install the Debian packages of the cluster tests (as root)
 	apt-get update -qq && $(APT_INSTALL) $(BOX_PACKAGES) >/dev/null \
 	    || echo "could not install:$$missing; tests marked box will be skipped"
 
-bench-packages: box-packages .venv/conda-3.12/.ready
+bench-packages: box-packages
 	@dpkg -s $(BENCH_PACKAGES) >/dev/null 2>&1 \
 	    || { apt-get update -qq && $(APT_INSTALL) $(BENCH_PACKAGES) >/dev/null; } \
 	    || echo "could not install $(BENCH_PACKAGES); some benchmarks will be skipped"

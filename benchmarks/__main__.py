@@ -14,72 +14,49 @@ from typing import Any
 from benchmarks.cases import (
     api,
     compare,
-    compare_directory,
     cp_cephfs,
-    dashboard,
     dilation_error,
-    directories,
-    directory_costs,
-    directory_swarm,
     disk_cost,
     encryption,
     hit,
     job_start,
-    lists,
-    many_files,
     memory,
     mounted_shards,
     own_start,
-    pair,
     prediction,
     real_size,
     round_trips,
     run_costs,
     second_job,
     serial_cost,
-    single,
     site_users,
-    sizes,
-    slow_reads,
     soak,
-    swarm,
-    tracker_restart,
     tracker_scale,
     whole_job,
-    width,
 )
 from benchmarks.tools import versions
-from benchmarks.tools.datasets import SHAPES
 from benchmarks.tools.local_cluster import clean_environment
 from benchmarks.tools.report import Figure, Options, Skipped, machine, table
 from benchmarks.tools.rivals import TOOLS
-from swarmcache.base.quantities import parse_size
 from testbed.box import NODES_MAX
 from testbed.dilation import FACTOR_MAX, DilationUnavailable
 from testbed.slow_server import SlowServerUnavailable
 
 BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "compare": compare.measure,
-    "swarm": swarm.measure,
-    "pair": pair.measure,
     "encryption": encryption.measure,
-    "single": single.measure,
-    "slow_reads": slow_reads.measure,
     "whole_job": whole_job.measure,
     "own_start": own_start.measure,
     "run_few": run_costs.measure_few,
     "run_images": run_costs.measure_images,
     "run_million": run_costs.measure_million,
     "job_start": job_start.measure,
-    "job_conda": job_start.measure_conda,
-    "job_shards": job_start.measure_shards,
     "site_users": site_users.measure,
     "second_job": second_job.measure_files,
     "listed_venv": second_job.measure_listed,
     "mounted_shards": mounted_shards.measure,
     "hit": hit.measure,
     "api": api.measure,
-    "sizes": sizes.measure,
     "serial_cost": serial_cost.measure,
     "disk_cost": disk_cost.measure,
     "prediction": prediction.measure,
@@ -87,32 +64,16 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "dilation_error": dilation_error.measure,
     "round_trips": round_trips.measure,
     "cp_cephfs": cp_cephfs.measure,
-    "compare_directory": compare_directory.measure,
-    "directory_swarm": directory_swarm.measure,
-    "width": width.measure,
-    "directories": directories.measure,
-    "directory_costs": directory_costs.measure,
-    "lists": lists.measure,
     "memory": memory.measure,
-    "many_files": many_files.measure,
-    "tracker_restart": tracker_restart.measure,
     "tracker_scale": tracker_scale.measure,
-    "dashboard": dashboard.measure,
     "soak": soak.measure,
 }
 FOR_ANY_INSTALLATION = (
-    "swarm",
-    "pair",
-    "compare_directory",
-    "directory_swarm",
-    "width",
-    "tracker_restart",
     "soak",
     "site_users",
     "second_job",
     "listed_venv",
     "mounted_shards",
-    "sizes",
     "serial_cost",
     "real_size",
     "disk_cost",
@@ -122,14 +83,13 @@ FOR_ANY_INSTALLATION = (
     "run_images",
     "run_million",
 )
+RATE_MIN_MBIT = 25
 CASES = (
-    *SHAPES,
     *serial_cost.CASES,
     *disk_cost.CASES,
     *prediction.CASES,
     *real_size.CASES,
     *dilation_error.CHECKS,
-    *compare_directory.CONDITIONS,
     *whole_job.JOBS,
     *round_trips.CASES,
 )
@@ -147,7 +107,6 @@ def main() -> int:
         arguments.size_mib,
         arguments.round_trip_ms,
         arguments.tools,
-        arguments.file_sizes,
         arguments.nodes,
         arguments.cases,
         arguments.installation,
@@ -252,21 +211,13 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         help=f"of compare (default: {' '.join(compare.USUAL_TOOLS)}); without cp, real_size"
         " skips the job with no cache",
     )
-    parser.add_argument(
-        "--file-sizes",
-        type=parse_size,
-        nargs="+",
-        default=(),
-        help="of sizes and compare_directory, such as 16KiB",
-    )
     parser.add_argument("--nodes", type=int, nargs="+", default=(), help="numbers of nodes")
     parser.add_argument(
         "--cases",
         nargs="+",
         choices=CASES,
         default=(),
-        help="datasets of width, directory_swarm, tracker_restart and serial_cost;"
-        " conditions of compare_directory; jobs of whole_job; ways and states of round_trips;"
+        help="datasets of serial_cost; jobs of whole_job; ways and states of round_trips;"
         " cases of disk_cost, prediction, real_size and dilation_error",
     )
 
@@ -277,21 +228,18 @@ def _check(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> No
             parser.error(f"{name}: expected one of {', '.join(BENCHMARKS)}")
     if arguments.runs is not None and arguments.runs < 1:
         parser.error("--runs: expected at least 1")
-    files_min = 1 if arguments.names == ["round_trips"] else many_files.FILES_MIN
-    if arguments.files is not None and arguments.files < files_min:
-        parser.error(f"--files: expected at least {files_min}")
-    if arguments.rate_mbit is not None and arguments.rate_mbit < swarm.RATE_MIN_MBIT:
-        parser.error(f"--rate-mbit: expected at least {swarm.RATE_MIN_MBIT}")
-    if any(each < swarm.RATE_MIN_MBIT for each in arguments.server_mbit):
-        parser.error(f"--server-mbit: expected at least {swarm.RATE_MIN_MBIT}")
+    if arguments.files is not None and arguments.files < 1:
+        parser.error("--files: expected at least 1")
+    if arguments.rate_mbit is not None and arguments.rate_mbit < RATE_MIN_MBIT:
+        parser.error(f"--rate-mbit: expected at least {RATE_MIN_MBIT}")
+    if any(each < RATE_MIN_MBIT for each in arguments.server_mbit):
+        parser.error(f"--server-mbit: expected at least {RATE_MIN_MBIT}")
     if arguments.size_mib is not None and arguments.size_mib < 1:
         parser.error("--size-mib: expected at least 1")
     if arguments.minutes is not None and not 0 < arguments.minutes < math.inf:
         parser.error("--minutes: expected a number above 0")
     if arguments.dilation is not None and not 1 <= arguments.dilation <= FACTOR_MAX:
         parser.error(f"--dilation: expected a number from 1 to {FACTOR_MAX}")
-    if not all(arguments.file_sizes):
-        parser.error("--file-sizes: expected at least 1 byte")
     if not all(0 <= each <= 1000 for each in arguments.round_trip_ms):
         parser.error("--round-trip-ms: expected numbers from 0 to 1000")
     if not all(1 <= each <= NODES_MAX for each in arguments.nodes):

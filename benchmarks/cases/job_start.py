@@ -37,10 +37,8 @@ RATE_MBIT = 1000
 SIZE_MIB = 256
 RUNS = 3
 BARE_NODES, BARE_RUNS, BARE_MAX_S = 2, 5, 1.0
-SHARDS = 32
 # As on NFS by default. Without it sshfs asks for each directory of a path in every operation.
 ATTR_TIMEOUT_S = 3.0
-CONDA = Path(sys.prefix, "conda-3.12")  # see the Makefile
 # The node's own. swarmcache would cache any other base Python too, unlike the other tools.
 PYTHON = "/usr/bin/python3"
 COPY = LOCAL / "copy"
@@ -65,7 +63,6 @@ _TAR_AND_SBCAST = Staging(
     f"mkdir {COPY} && tar -xf {COPY}.tar -C {COPY} && echo {COPY}",
 )
 _CP = Staging("", f'cp -r "$SOURCE" {COPY} && echo {COPY}')
-_RSYNC = Staging("", f'rsync -a "$SOURCE/" {COPY} && echo {COPY}')
 _GET = Staging(RUN, 'swarmcache get --strict "$SOURCE"')
 _ENV = Staging(RUN, 'swarmcache env --strict "$SOURCE"')
 _IMPORT = f'"$copy/bin/python" -Bc "import pip; assert pip.__file__.startswith(\'{LOCAL}/\')"'
@@ -77,11 +74,9 @@ TOOLS = {
         "cp -r": _CP,
     },
     "venv": {OURS: _ENV, "tar and sbcast": _TAR_AND_SBCAST, "cp -r": _CP},
-    "conda": {OURS: _ENV, "tar and sbcast": _TAR_AND_SBCAST, "rsync": _RSYNC},
-    "shards": {OURS: _GET, "tar and sbcast": _TAR_AND_SBCAST, "rsync": _RSYNC},
 }
 # What a task does with its copy while the clock runs.
-USE = {"file": "true", "venv": _IMPORT, "conda": _IMPORT, "shards": "true"}
+USE = {"file": "true", "venv": _IMPORT}
 # Afterwards. The layer of an environment has relocated files, so the copy around it is compared.
 _CHECK = f"""
     copy=$(cat {COPY}.path); copy=${{copy%/{os.fsdecode(LAYER_NAME)}}}
@@ -99,21 +94,9 @@ def measure(options: Options) -> list[Figure]:
     return [bare, *_compare(options, {"file": _make_file, "venv": _make_venv}, runs)]
 
 
-def measure_conda(options: Options) -> list[Figure]:
-    """For conda-forge's Python with pip: the time of each tool."""
-    if not (CONDA / ".ready").exists():
-        raise Skipped(f"{CONDA} is missing; install micromamba and use `make bench`")
-    return _compare(options, {"conda": _make_conda}, options.choose_runs(1))
-
-
-def measure_shards(options: Options) -> list[Figure]:
-    """For a directory of shards: the time of each tool."""
-    return _compare(options, {"shards": _make_shards}, options.choose_runs(1))
-
-
 @contextmanager
 def _cluster(options: Options, nodes: int) -> Iterator[tuple[Box, slurm.Slurm]]:
-    programs = (*Sbcast.programs, "rsync", PYTHON)
+    programs = (*Sbcast.programs, PYTHON)
     if lacks := [each for each in programs if not shutil.which(each, path=slurm.PATH)]:
         raise Skipped(f"not installed: {', '.join(lacks)}; use `make bench`")
     with delayed_box(nodes, options.rate_mbit or RATE_MBIT, ROUND_TRIP_MS, ATTR_TIMEOUT_S) as box:
@@ -165,28 +148,11 @@ def _make_file(source: Path, size_bytes: int) -> None:
     source.write_bytes(os.urandom(size_bytes))
 
 
-def _make_shards(source: Path, size_bytes: int) -> None:
-    source.mkdir()
-    for index in range(SHARDS):
-        _make_file(source / f"shard-{index:05}", size_bytes // SHARDS)
-
-
 def _make_venv(source: Path, _size_bytes: int) -> None:
     # Copies, because sshfs may reject absolute links. Debian's Python may lack ensurepip.
     subprocess.run([PYTHON, "-m", "venv", "--copies", "--without-pip", source], check=True)
     (packages,) = source.glob("lib/*/site-packages")
     shutil.copytree(Path(sysconfig.get_path("purelib"), "pip"), packages / "pip")
-
-
-def _make_conda(source: Path, _size_bytes: int) -> None:
-    """Links with "..", which sshfs may reject, become copies of their targets."""
-    shutil.copytree(CONDA, source, symlinks=True)
-    for link in [each for each in source.rglob("*") if each.is_symlink()]:
-        if ".." in link.readlink().parts or link.readlink().is_absolute():
-            target = link.resolve()
-            link.unlink()
-            if target.is_file():
-                shutil.copy2(target, link)
 
 
 def _write_sums(source: Path, sums: Path) -> tuple[int, int]:

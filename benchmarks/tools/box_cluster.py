@@ -6,6 +6,7 @@ import filecmp
 import json
 import os
 import select
+import shutil
 import subprocess
 import tempfile
 import time
@@ -14,7 +15,6 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from benchmarks.tools import delayed_link
 from benchmarks.tools.report import Skipped
 from testbed.box import Box, Cluster, Host, Process, missing, open_pidfd, wait_until
 from testbed.dilation import dilated
@@ -38,7 +38,7 @@ def delayed_box(
 
     Its time is dilated by ``factor``. Raises Skipped and DilationUnavailable.
     """
-    lacks = missing() + [f"{each} is missing" for each in delayed_link.missing()]
+    lacks = missing() + _missing_for_delay_line()
     if lacks:
         raise Skipped(f"no test cluster: {'; '.join(lacks)}")
     with (
@@ -60,6 +60,16 @@ def delayed_box(
             dilation=dilation,
         ) as box:
             yield box
+
+
+def _missing_for_delay_line() -> list[str]:
+    """The reasons why this machine cannot run ``delayline.c``; empty if it can."""
+    reasons = []
+    if shutil.which("cc") is None:
+        reasons.append("cc is not installed")
+    if not os.path.exists("/dev/net/tun"):
+        reasons.append("there is no /dev/net/tun")
+    return reasons
 
 
 def start_swarmcache(box: Box, command: Path | None = None, nodes: Sequence[Host] = ()) -> Cluster:

@@ -10,10 +10,6 @@ from pathlib import Path
 
 KIB = 1 << 10
 MIB = 1 << 20
-SMALL_FILE_BYTES = 110 * KIB  # the mean of ImageNet
-ONE_FILE = "one_file"
-# The size of a directory's files, by the name of the case.
-SHAPES = {ONE_FILE: None, "shards": 4 * MIB, "small_files": SMALL_FILE_BYTES}
 AGE_S = 24 * 3600
 FILES_PER_DIRECTORY = 100
 TOP_DIRECTORIES = 16

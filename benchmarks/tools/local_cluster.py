@@ -14,7 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
@@ -85,12 +85,6 @@ def run_job_as(uid: int, command: Sequence[str | Path], socket: Path | None) -> 
     if job.returncode != 0 or "using the original" in job.stderr:
         raise ChildProcessError(job.stderr[-2000:])
     return time.monotonic() - began_s
-
-
-def process_user_s(pid: int) -> float:
-    """The CPU time of one process outside the kernel, in steps of a clock tick."""
-    after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2]
-    return int(after_name.split()[11]) / os.sysconf("SC_CLK_TCK")  # proc(5): utime
 
 
 def children_cpu_s() -> float:
@@ -167,7 +161,6 @@ class Node:
 class LocalCluster:
     """Everything lives in ``directory``, caches included, which may fill the whole disk.
 
-    ``settings``: of ``[cache]``, such as ``{"max_usage": "1GiB"}``.
     ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
     ``file_server``: a local directory that counts as a file server's.
 
@@ -179,7 +172,6 @@ class LocalCluster:
         self,
         directory: Path,
         nodes: int = 1,
-        settings: Mapping[str, str] | None = None,
         encryption: str = "off",
         command: Path | None = None,
         file_server: Path | None = None,
@@ -190,7 +182,6 @@ class LocalCluster:
         self._file_server_paths = [str(file_server)] if file_server else []
         self.nodes: list[Node] = []
         self.cache_dirs: dict[int, Path] = {}
-        self._settings = {"min_free": "0%", "max_usage": "100%", **(settings or {})}
         self._directory = directory
         self._node_count = nodes
         self._programs = ExitStack()
@@ -214,8 +205,8 @@ class LocalCluster:
         secret.touch(mode=0o600)
         secret.write_text(secrets.token_hex(32))
         config = self._directory / "config.toml"
+        cache = 'min_free = "0%"\nmax_usage = "100%"\n'
         # A JSON string is also a TOML string.
-        cache = "".join(f"{key} = {json.dumps(value)}\n" for key, value in self._settings.items())
         cluster = f'secret_file = {json.dumps(str(secret))}\nencryption = "{self._encryption}"\n'
         paths = self._file_server_paths
         file_servers = f"[file_servers.local]\npaths = {json.dumps(paths)}\n" if paths else ""
@@ -250,10 +241,6 @@ class LocalCluster:
     def start_node(self, number: int) -> Node:
         """Start a new node or restart a stopped one. Does not wait until it is ready."""
         return self._start_node(self._programs, number)
-
-    def end_node(self, node: Node) -> None:
-        """Stop one node."""
-        _end(node.program)
 
     def _run(self, started: ExitStack, name: str, arguments: list[str]) -> Program:
         program = Program(name, arguments, os.environ, self.server_command)

@@ -36,7 +36,6 @@ class Options:
     size_mib: int | None = None
     round_trips_ms: Sequence[float] = ()
     tools: Sequence[str] = ()
-    file_sizes_bytes: Sequence[int] = ()
     nodes: Sequence[int] = ()
     cases: Sequence[str] = ()
     installation: Path | None = None

@@ -15,7 +15,7 @@ from simulations.engine.event_queue import Engine
 
 GB = 1e9
 # A request costs as much as this many messages. Both counts grow together, so the measurements
-# cannot separate them; the ratio is from a rough fit to the benchmark ``width``.
+# cannot separate them; the ratio is from a rough fit to swarms of several sizes.
 MESSAGES_PER_REQUEST = 5
 
 

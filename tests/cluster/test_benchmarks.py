@@ -32,20 +32,10 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("name", "count"),
     [
-        pytest.param("pair", 2, marks=pytest.mark.box),
         ("encryption", 2),
-        ("single", 2),
         ("hit", 6),
         ("api", 4),
         ("memory", 3),
-        ("many_files", 18),
-        ("directory_costs", 3),
-        ("sizes --file-sizes 4KiB", 5),
-        ("lists", 3),
-        pytest.param("directories", 12, marks=pytest.mark.box),
-        pytest.param("swarm", 5, marks=pytest.mark.box),
-        pytest.param("tracker_restart", 8, marks=pytest.mark.box),
-        pytest.param("slow_reads", 2, marks=pytest.mark.box),
         pytest.param("whole_job --cases fits_memory", 15, marks=pytest.mark.box),
         pytest.param("whole_job --cases exceeds_memory", 13, marks=pytest.mark.box),
         pytest.param("whole_job --cases slow_server --no-rsync", 5, marks=pytest.mark.box),
@@ -62,9 +52,6 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("run_images --round-trip-ms 0.5", 4, marks=pytest.mark.box),
         pytest.param("run_few run_million", 7, marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 15, marks=pytest.mark.box),
-        pytest.param("compare_directory --cases slow_node", 4, marks=pytest.mark.box),
-        pytest.param("directory_swarm --cases small_files", 6, marks=pytest.mark.box),
-        ("width --cases small_files", 4),
         pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
         pytest.param("mounted_shards", 4, marks=pytest.mark.box),
@@ -158,7 +145,7 @@ def test_a_user_measures_one_file_beside_another_users_reads(tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_an_unknown_name_lists_the_known_ones() -> None:
-    done = run_benchmarks("pairs")
+    done = run_benchmarks("hits")
 
     assert done.returncode == 2
-    assert "pairs: expected one of compare, swarm, pair" in done.stderr
+    assert "hits: expected one of compare, encryption" in done.stderr

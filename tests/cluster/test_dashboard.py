@@ -23,8 +23,8 @@ from swarmcache.protocol.control import (
     SiteCopy,
 )
 from testbed.box import wait_until
-from testbed.dashboard import busy_tracker, serving
 from tests.support.browser import Browser
+from tests.support.dashboard import busy_tracker, serving
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
