@@ -64,7 +64,7 @@ MODULES = (
     "swarmcache/core/node/batches.py",
     "swarmcache/core/node/events.py",
     "swarmcache/core/node/torrenting/in_flight.py",
-    "swarmcache/core/node/torrenting/streams.py",
+    "swarmcache/core/node/torrenting/pipelines.py",
     "swarmcache/core/node/leases.py",
     "swarmcache/core/node/torrenting/partners.py",
     "swarmcache/core/node/queries/tracker_queries.py",

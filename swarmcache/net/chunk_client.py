@@ -3,7 +3,7 @@
 The requests of a *pipeline* share one connection: each is sent immediately, and a thread
 receives the responses in order, then hashes and writes them. With enough cores a pipeline has
 several threads, so that one receives while the others hash and write. Only a thread needs a buffer;
-a pipelined response waits in the socket. ``core/node/torrenting/streams.py`` decides how long a
+a pipelined response waits in the socket. ``core/node/torrenting/pipelines.py`` decides how long a
 pipeline is.
 
 A span is received in *sections*: whole chunks that fit one buffer. Each section takes one call in a

@@ -70,7 +70,7 @@ def test_an_array_that_its_holder_cannot_serve_reads_the_file_server_under_slots
 
 
 @pytest.mark.parametrize("latency_s", [0.0002, 0.02], ids=["plain", "pipelined"])
-@pytest.mark.parametrize("holders", [1, 4], ids=["upload slots taken", "streams taken"])
+@pytest.mark.parametrize("holders", [1, 4], ids=["upload slots taken", "pipelines taken"])
 def test_a_file_from_a_peer_does_not_wait_for_a_model(holders, latency_s):
     busy = cluster_of(1 + holders, node_rate=10 * GBIT, latency_s=latency_s)
     node, *others = busy.nodes

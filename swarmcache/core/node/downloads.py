@@ -29,10 +29,10 @@ from swarmcache.core.node.fetching_parts.phases import Phase, Step
 from swarmcache.core.node.fetching_parts.progress import Progress
 from swarmcache.core.node.leases import Leases
 from swarmcache.core.node.pending_io import PendingIO
+from swarmcache.core.node.pipeline_rotation import PipelineRotation
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.span_cuts import SpanCuts
 from swarmcache.core.node.stalls import why_stalled
-from swarmcache.core.node.stream_rotation import PipelineRotation
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrenting.in_flight import FetchEnded, InFlight
 from swarmcache.core.node.torrenting.open_members import NODE_MAX_BYTES

@@ -1,7 +1,7 @@
 """A download's waits for its turn: at busy peers, and for one of the node's pipelines.
 
 Such a download is *queued*, which is no stall. ``busy_peers.py`` decides when it stops waiting for
-busy peers, and ``stream_rotation.py`` when it hands a pipeline over to another download.
+busy peers, and ``pipeline_rotation.py`` when it hands a pipeline over to another download.
 """
 
 from __future__ import annotations

@@ -41,10 +41,10 @@ from swarmcache.core.node.torrenting.open_members import open_members_of
 from swarmcache.core.node.torrenting.pace import Pace
 from swarmcache.core.node.torrenting.peer_picker import PeerPicker
 from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.pipelines import Pipeline
 from swarmcache.core.node.torrenting.rack_view import RackView
 from swarmcache.core.node.torrenting.span_picker import SpanPicker
 from swarmcache.core.node.torrenting.spans import PeerRates
-from swarmcache.core.node.torrenting.streams import Pipeline
 from swarmcache.core.node.torrenting.window import Span, Window
 from swarmcache.protocol.control import NodeAddress
 

@@ -17,8 +17,8 @@ from swarmcache.core.node.torrenting.chunk_states import ChunkStates
 from swarmcache.core.node.torrenting.pace import Pace
 from swarmcache.core.node.torrenting.peer_picker import PeerPicker
 from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.pipelines import Pipeline
 from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
-from swarmcache.core.node.torrenting.streams import Pipeline
 from swarmcache.core.node.torrenting.window import Span, Window
 
 # A request is overdue when it has taken this many times as long as a typical one.

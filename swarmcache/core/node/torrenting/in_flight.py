@@ -1,8 +1,8 @@
-"""The node's budget of pipelines (see ``streams.py``) and their receive buffers.
+"""The node's budget of pipelines (see ``pipelines.py``) and their receive buffers.
 
 All downloads share it. A pipeline needs one buffer, however many requests it has outstanding. A
 download that finds the budget exhausted is queued and resumed, FIFO, when a pipeline ends.
-``stream_rotation.py`` makes pipelines end.
+``pipeline_rotation.py`` makes pipelines end.
 
 Invariant: there are at most ``PIPELINES_MAX`` pipelines, and their buffers are within the budget.
 """

@@ -1,12 +1,13 @@
 """The measured speed of a download's partners, and how much to request from each at once.
 
-``spans.py`` and ``streams.py`` have the formulas for a span's length and a pipeline's depth.
+``spans.py`` and ``pipelines.py`` have the formulas for a span's length and a pipeline's depth.
 """
 
 from __future__ import annotations
 
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.torrenting.peer_view import PeerView
+from swarmcache.core.node.torrenting.pipelines import pipeline_depth
 from swarmcache.core.node.torrenting.spans import (
     LONG_SPAN_MAX_BYTES,
     SPAN_MAX_BYTES,
@@ -16,7 +17,6 @@ from swarmcache.core.node.torrenting.spans import (
     span_bytes,
     span_length,
 )
-from swarmcache.core.node.torrenting.streams import pipeline_depth
 
 # A peer is slow if it takes this many times longer than the average.
 SLOW_FACTOR = 2.0

@@ -42,7 +42,7 @@ class PeerView:
     # Pace
     depth: int = 1  # the most requests in one pipeline
     service_s: float = 0.0  # a pipeline's smoothed time per chunk, or 0
-    turnaround_s: float = 0.0  # smoothed too, and per chunk; see ``streams.py``
+    turnaround_s: float = 0.0  # smoothed too, and per chunk; see ``pipelines.py``
 
     # Announcements
     announced: int = 0  # the chunks that were announced to it

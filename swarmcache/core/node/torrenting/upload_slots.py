@@ -35,7 +35,7 @@ WAITING_MAX = 1
 # short file for seconds.
 LAG_CHUNKS = 2
 # A slot is idle when it has been free for this fraction of its last upload's duration. A receiver
-# that needs more than a tenth of that between two requests pipelines them; see ``streams.py``.
+# that needs more than a tenth of that between two requests pipelines them; see ``pipelines.py``.
 IDLE_FRACTION = 0.25
 IDLE_MIN_S = 0.002
 IDLE_MAX_S = 0.1

@@ -1,7 +1,7 @@
 """The outstanding requests of one download, and the number of pipelines that may carry them.
 
 A request is for a span of chunks (``spans.py``), is named by the first of them, and succeeds or
-fails as a whole, unless it is cut. It travels on a pipeline (``streams.py``).
+fails as a whole, unless it is cut. It travels on a pipeline (``pipelines.py``).
 
 A *retry* is a request to a peer whose last one failed, and will probably time out too. So that it
 does not delay the other peers, they get one more pipeline meanwhile.
@@ -16,7 +16,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from swarmcache.core.node.torrenting.peer_view import PeerView
-from swarmcache.core.node.torrenting.streams import Pipeline
+from swarmcache.core.node.torrenting.pipelines import Pipeline
 
 
 @dataclass(slots=True)

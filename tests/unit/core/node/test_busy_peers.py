@@ -4,7 +4,7 @@ import pytest
 
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
-from swarmcache.core.node.stream_rotation import SLICE_S
+from swarmcache.core.node.pipeline_rotation import SLICE_S
 from swarmcache.protocol.control import Have, Missing, Peers
 from tests.unit.core.node.test_state import (
     CHUNK_BYTES,
