@@ -29,7 +29,7 @@ from __future__ import annotations
 from simulations.engine.event_queue import Engine
 
 # Spare rate below this fraction of a link's rate is not redistributed. Many small updates cost time
-# and change little: 0.002 instead of 0.01 moved the efficiency of 16 nodes by 0.001.
+# and hardly change the result.
 SPARE_MIN = 0.01
 
 

@@ -140,7 +140,7 @@ def _serve(server: Coroutine[Any, Any, None]) -> None:
     import uvloop
 
     try:
-        # uvloop uses 10% less CPU time than asyncio's loop, measured in a swarm of eight.
+        # uvloop uses less CPU time than asyncio's loop.
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(server)
     except OSError as error:  # the address is in use or not local

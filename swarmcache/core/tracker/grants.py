@@ -46,9 +46,7 @@ PACK_LEASES_PER_NODE_MAX = 8
 PACK_LEASES_MAX_BYTES = 32 << 20
 PACK_LEASES_PER_WORKER_BYTES = 8 << 20
 # A reader gets the next range too if it was at most this much slower than the previous reader,
-# because the whole torrent waits for what it reads. With one node in twenty at a tenth of the rate,
-# 40 simulated nodes took 4.07 s for 256 MiB with round-robin readers and 2.33 s with this rule
-# (2.32 s without slow nodes).
+# because the whole torrent waits for what it reads. Round robin would let one slow node delay all.
 FAST_READER_FACTOR = 1.5
 # After this many consecutive failures a reader is skipped for a while, not for good: the file
 # server may have been at fault.

@@ -25,16 +25,14 @@ from random import Random
 
 from msgspec import Struct, field
 
-# A new member gets ``peers_max / FAR_DIVISOR`` partners in other racks. Four simulated racks of 16
-# nodes did equally well with 2, 4 and 8 of 40: efficiency 0.81, 0.81 and 0.80, and 1.03 copies into
-# each rack. A larger number tolerates more failures.
+# A new member gets ``peers_max / FAR_DIVISOR`` partners in other racks. A few suffice to bring one
+# copy into each rack, and a larger number tolerates more failures.
 FAR_DIVISOR = 10
-# The part of ``peers_max`` that a member without a rack label uses. With 24 instead of 40, a crowd
-# of 32 has 40 % fewer connections and finishes 1 % later. A rack needs the rest for its full mesh.
+# The part of ``peers_max`` that a member without a rack label uses. More partners cost connections
+# and hardly speed up a crowd. A rack needs the rest for its full mesh.
 ACTIVE_FRACTION = 0.6
 # A node with more downloads than this fills its link even if each of them has one source. It then
-# gets ``FEW_PARTNERS`` per torrent, since each partner costs messages in every torrent. For 16
-# simulated nodes and 32 files of 20 MiB, that saves more than half of the messages.
+# gets ``FEW_PARTNERS`` per torrent, since each partner costs messages in every torrent.
 DOWNLOADS_WITH_ALL_PARTNERS = 4
 FEW_PARTNERS = 3
 

@@ -390,8 +390,7 @@ class LocalServer:
         self.handler = handler
         self.own_pids: Container[int] = ()  # the clients that the daemon has started itself
         self.observer = observer
-        # One thread per user, kept when idle: starting one per small file took an eighth of the
-        # time.
+        # One thread per user, kept when idle: starting one for each small file would be slow.
         self.closer = BulkheadPool("close", 1, 1, idle_max=4)
         self._names = UserNames()
         self._pending = pending

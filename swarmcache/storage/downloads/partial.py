@@ -142,8 +142,7 @@ class Partial:
         self._listed = claims
         self._may_be_intact = len(claims) == layout.chunk_count
         self._digests: dict[int, Digest] = {}
-        # Two threads take this lock for every piece, so it must stay cheap. A condition with its
-        # own lock, plus each writer retaining ``file``, made a 256 MiB file in memory 10 % slower.
+        # Two threads take this lock for every piece, so it must stay cheap.
         self._lock = threading.RLock()
         self._writers = 0
         self._written = threading.Condition(self._lock)  # notified when the last writer ends

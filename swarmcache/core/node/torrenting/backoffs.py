@@ -14,9 +14,8 @@ from swarmcache.core.node.torrenting.upload_slots import LAG_CHUNKS
 from swarmcache.core.timers import backoff_s
 
 # Backoff from a busy peer. Its upload slots change hands as fast as chunks arrive, so the backoff
-# starts at this many typical chunk times and doubles while the peer stays busy. Simulated with 60
-# nodes against a fixed 50 ms: at 10 Gbit/s the last node gets 1 GiB 1.5 % sooner, and at 1 Gbit/s a
-# third fewer requests are refused.
+# starts at this many typical chunk times and doubles while the peer stays busy. A fixed time would
+# be too long for fast links, and cause needless refusals on slow ones.
 BUSY_FACTOR = 1.5
 BUSY_BACKOFF_S = 0.01  # until the first chunk has arrived
 BUSY_BACKOFF_MIN_S = 0.002

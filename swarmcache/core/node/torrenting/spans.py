@@ -26,8 +26,8 @@ SPANS_FACTOR = 4
 # The size of a receive buffer. Python then costs less than hashing.
 SPAN_MAX_BYTES = 8 << 20
 LONG_SPAN_MAX_BYTES = 128 << 20
-# A long span is at most what one pipeline from its peer delivers in this time. With 0.25 s, one
-# slow node of eight delayed simulated shards by a further quarter, since its rate varies widely.
+# A long span is at most what one pipeline from its peer delivers in this time. A slow peer's rate
+# varies widely, so a longer span from it would hold up the download.
 LONG_SPAN_MAX_S = 0.1
 # At least this fraction of a request's time counts as its peer's, because a response that was
 # waiting in the socket seems to arrive at any rate.

@@ -29,10 +29,9 @@ from dataclasses import dataclass
 from swarmcache.base.ids import VersionId
 
 WAITING_MAX = 1
-# A receiver lags if it is more than this many chunks behind another. In simulated flash crowds of
-# 100 nodes, the last node's efficiency is 0.923, 0.928, 0.927, 0.920 and 0.911 with 0, 2, 4, 8 and
-# 16. A receiver without chunks lags behind any that has one; otherwise it could get nothing of a
-# short file for seconds.
+# A receiver lags if it is more than this many chunks behind another. Simulated flash crowds finish
+# soonest with 2 to 4. A receiver without chunks lags behind any that has one; otherwise it could
+# get nothing of a short file for seconds.
 LAG_CHUNKS = 2
 # A slot is idle when it has been free for this fraction of its last upload's duration. A receiver
 # that needs more than a tenth of that between two requests pipelines them; see ``pipelines.py``.
