@@ -118,3 +118,13 @@ def test_a_partial_file_goes_before_the_copies_that_its_user_got_later(age_s, go
     victims, _ = request([partial, *young], "ben", 10)
 
     assert victims == [partial if goes else young[0]]
+
+
+def test_a_partial_file_goes_first_if_any_copy_of_its_user_is_later() -> None:
+    partial = replace(copy(0, 30, 2000.0, "ann"), young=False, unfinished=True)
+    earlier = copy(1, 10, 3000.0, "ann")
+    later = [copy(number, 10, 1000.0, "ann") for number in range(2, 8)]
+
+    victims, _ = request([partial, *later, earlier], "ben", 10)
+
+    assert victims == [partial]
