@@ -37,7 +37,7 @@ markdown_extensions:
   - pymdownx.superfences
   - toc: { permalink: true }
 
-# Four of these pages are not in docs/; see OUTSIDE in docs/mkdocs_hooks.py.
+# Five of these pages are not in docs/; see OUTSIDE in docs/mkdocs_hooks.py.
 nav:
   - Manual:
       - Home: README.md
@@ -94,6 +94,7 @@ nav:
           - Changelog: reference/changelog.md
   - Contributing:
       - How to contribute: internals/contributing.md
+      - Tests: internals/tests.md
       - Compatibility tests: internals/compatibility.md
       - Internals:
           - Architecture: internals/architecture.md

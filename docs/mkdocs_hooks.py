@@ -12,6 +12,7 @@ OUTSIDE = {
     DOCS.parent / "CHANGELOG.md": "reference/changelog.md",
     DOCS.parent / "CONTRIBUTING.md": "internals/contributing.md",
     DOCS.parent / "SECURITY.md": "concepts/threat-model.md",
+    DOCS.parent / "tests/README.md": "internals/tests.md",
     DOCS.parent / "tests/compat/README.md": "internals/compatibility.md",
 }
 SOURCES = {place: source for source, place in OUTSIDE.items()}

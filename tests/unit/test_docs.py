@@ -61,7 +61,7 @@ def anchors(page):
 
 def test_links_between_pages_resolve():
     root = DOCS.parent
-    pages = [*root.glob("*.md"), *DOCS.glob("**/*.md"), root / "tests/compat/README.md"]
+    pages = [*root.glob("*.md"), *DOCS.glob("**/*.md"), *root.glob("tests/**/README.md")]
     links = [
         (page, page.parent / (target or page.name), anchor)
         for page in pages
