@@ -59,9 +59,10 @@ def cp(
     cached on this node if there is room, without a second transfer. If the daemon or tracker is
     unavailable, the file is still copied, with a notice.
 
-    With -r, nothing appears at DST until all data is on the server. Each new directory then appears
-    at once with all its content. Files that go into existing directories follow, oldest first, so
-    that a file such as "latest" arrives after the checkpoint that it names.
+    With -r, the data is first written under hidden names. Each new directory then appears at once
+    with its content. Files that go into existing directories follow, oldest first, so that a file
+    such as "latest" arrives after the checkpoint that it names. If a job is still saving a
+    checkpoint, the finished ones appear without waiting for it.
 
     Exit code 0: all files were copied. 2: usage error. 4: a file was not copied; it is named on
     stderr and its destination is unchanged. Without -r, the other files are still copied. With -r,

@@ -44,8 +44,9 @@ def submit(
     COMMAND.
 
     To learn which files the job needs, it first makes a dry run of the job script. This skips the
-    job's real commands, and records the paths that the script passes to `swarmcache get` or to
-    CacheManager's `cf` (see docs/administration/schedulers.md).
+    job's real commands, and records the paths that the script passes to `swarmcache get`, `env`
+    or CacheManager's `cf`, and the inputs of `swarmcache run` and `start`, such as those of --mount
+    (see docs/administration/schedulers.md).
 
     Of the nodes that could start the job now, it prefers the one that has cached the most bytes of
     those files. If there is no such node, the job is submitted unchanged and the reason goes to
