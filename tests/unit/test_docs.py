@@ -54,6 +54,14 @@ def test_the_api_page_has_every_public_name_and_parameter():
     assert [each for each in expected if each not in page] == []
 
 
+def test_the_readme_links_to_every_page():
+    root = DOCS.parent
+    readme = (root / "README.md").read_text().partition("## Documentation")[2]
+    pages = [str(page.relative_to(root)) for page in DOCS.glob("**/*.md")]
+
+    assert [page for page in pages if f"]({page})" not in readme] == []
+
+
 def anchors(page):
     headings = re.findall(r"(?m)^#+ (.*)", page.read_text())
     return {re.sub(r"[^\w -]", "", each.lower()).replace(" ", "-") for each in headings}
