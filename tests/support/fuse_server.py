@@ -84,6 +84,7 @@ class FuseServer:
         latency_s: float = 0.0,
         root_squash: bool = False,
         private_to: int | None = None,
+        fs_type: str = "fuse.mock",
     ) -> None:
         self.point = point
         self.source = source
@@ -93,6 +94,7 @@ class FuseServer:
         self.latency_s = latency_s
         self.root_squash = root_squash
         self.private_to = private_to
+        self.fs_type = fs_type
         self.on_read: Callable[[Read], object] = lambda read: None
         self.files: dict[str, Inode] = {}
         self.reads: list[Read] = []
@@ -120,7 +122,8 @@ class FuseServer:
         options = f"fd={self._fd},rootmode=40000,user_id={owner},group_id={owner}"
         if self.private_to is None:
             options += ",allow_other"
-        if _libc.mount(self.source.encode(), bytes(self.point), b"fuse.mock", 0, options.encode()):
+        source, fs_type = self.source.encode(), self.fs_type.encode()
+        if _libc.mount(source, bytes(self.point), fs_type, 0, options.encode()):
             os.close(self._fd)
             raise OSError(ctypes.get_errno(), f"cannot mount {self.point}")
         for thread in self._threads:

@@ -106,6 +106,7 @@ def print_answers(
     """Call ``answers`` with the callback of a progress bar, print them and return the exit code."""
     bar = _Bar(progress)
     unusable = not_cached = False
+    read = []  # from a file server, by this node
     try:
         for answer in answers(bar.on_progress):
             bar.clear()
@@ -113,6 +114,8 @@ def print_answers(
             not_cached |= not answer.cached
             for warning in answer.complaints():
                 report(warning)
+            if answer.from_file_server_bytes:
+                read.append(answer)
             _print_answer(answer, end)
     except BrokenPipeError:
         abandon_stdout()
@@ -123,9 +126,23 @@ def print_answers(
         return EXIT_FAILED
     finally:
         bar.clear()
+
+    if read:
+        _warn_of_bucket_mount(read)
     if unusable:
         return EXIT_FAILED
     return EXIT_NOT_CACHED if strict and not_cached else 0
+
+
+def _warn_of_bucket_mount(answers: list[Answer]) -> None:
+    """Warn once, unless the daemon of ``run`` does that for all commands of the job."""
+    from swarmcache.base.locations import is_swarm_socket
+    from swarmcache.client.bucket_mount_check import BucketMountCheck
+
+    if is_swarm_socket(os.environ.get("SWARMCACHE_SOCKET", ""), os.geteuid()):
+        return
+    for warning in filter(None, map(BucketMountCheck().warning, answers)):
+        report(f"warning: {warning}")
 
 
 def _extracted(request: Request, limit_bytes: int | None) -> Iterator[Answer]:

@@ -24,7 +24,12 @@ from blake3 import blake3
 
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.config import Config
-from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, SERVER_INODES, Mount
+from swarmcache.daemon.sources.mounts import (
+    LOCAL_FILE_SYSTEMS,
+    SERVER_INODES,
+    Mount,
+    warn_of_traffic,
+)
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +70,8 @@ class Identities:
 
     def file_system(self, path: bytes, mount: Mount) -> FileSystem:
         """The file system of a real path on this mount. Does no I/O."""
+        warn_of_traffic(mount)
+
         local = mount.fs_type in LOCAL_FILE_SYSTEMS
         stable_inodes = local or mount.fs_type in SERVER_INODES
         # A user chooses the name and the owners of their own mount, so it has a separate home.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import select
@@ -10,14 +11,18 @@ import threading
 from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from swarmcache.base.bucket_mounts import BUCKET_MOUNTS, traffic_warning
 from swarmcache.base.file_servers import file_server_of
 from swarmcache.base.procfs import parse_mountinfo, unescaped
 from swarmcache.errors import LocalError, SourceUnreadable
 
 if TYPE_CHECKING:  # ``run`` imports this module, and reads no settings
     from swarmcache.config import Config
+
+log = logging.getLogger(__name__)
 
 # A user can choose a mount source of 4 kB that is not UTF-8. The tracker would disconnect a node
 # that sent it, because it is not a valid ``control.Name``.
@@ -124,6 +129,13 @@ def find_mount(mounts: dict[bytes, Mount], path: bytes) -> Mount:
             raise SourceUnreadable("it is on no file system that the daemon sees")
         point = point.rpartition(b"/")[0] or b"/"
     return mount
+
+
+@lru_cache(maxsize=1024)  # once per mount
+def warn_of_traffic(mount: Mount) -> None:
+    """Log a warning if reads from this mount cost its server more than their size."""
+    if mount.fs_type in BUCKET_MOUNTS:
+        log.warning("%s", traffic_warning(os.fsdecode(mount.point), mount.fs_type))
 
 
 def misplaced_cache(directory: str) -> LocalError | None:

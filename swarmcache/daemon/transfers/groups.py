@@ -260,7 +260,9 @@ class GroupTransfers:
                 lambda: state.leases.may_read(lease_id, now_s()),
                 lambda: state.leases.progressed(lease_id, now_s()),
             )
-            window = self._reader.window(fetching.file_server, group.version_id)
+            window = self._reader.window(
+                fetching.file_server, group.version_id, group.members[0].path
+            )
             GroupReading(access, window, self._buffers, store).run(list(fragments), direct=direct)
             return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
         except SourceFailed as error:

@@ -20,7 +20,7 @@ from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run import handover, rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
-from swarmcache.protocol.run import Fetch, Ready
+from swarmcache.protocol.run import CacheUsers, Fetch, Ready
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.job_input import JobInput
@@ -41,7 +41,9 @@ class _Fetcher:
 
     def __init__(self, order: Fetch, agent_began_s: float) -> None:
         self._events: queue.SimpleQueue[rounds.Event[JobInput]] = queue.SimpleQueue()
-        reporter = Reporter(has_daemon=order.has_daemon)
+        reporter = Reporter(
+            has_daemon=order.has_daemon, checks_mounts=order.cache_users is CacheUsers.ALL_JOBS
+        )
         exclusions = Exclusions(order.options)
         self._context = Context(
             order=order,

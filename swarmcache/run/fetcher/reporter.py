@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 from swarmcache.api import Client
 from swarmcache.client.answers import Answer
+from swarmcache.client.bucket_mount_check import BucketMountCheck
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol import run as messages
 from swarmcache.run.fetcher.job_input import JobInput
@@ -20,14 +21,18 @@ _MOUNTED_LEVELS_MAX = 100
 
 
 class Reporter:
-    """Reports each copy and each warning once, however many rounds come across it."""
+    """Reports each copy and each warning once, however many rounds come across it.
 
-    def __init__(self, *, has_daemon: bool) -> None:
+    ``checks_mounts``: the daemon's log, which warns of mounted buckets, does not reach the job.
+    """
+
+    def __init__(self, *, has_daemon: bool, checks_mounts: bool = False) -> None:
         self.copies: set[bytes] = set()  # the paths of all that the job has got
         self.warnings: set[str] = set()
         self.refused: set[JobInput] = set()
         self._has_daemon = has_daemon  # without one, the agent has reported the cause already
         self._announced: set[tuple[JobInput, bytes]] = set()
+        self._mounts = BucketMountCheck() if checks_mounts else None
 
     def warn(self, job_input: JobInput, text: str) -> None:
         """Report a new warning about an input, up to ``_WARNINGS_MAX`` in all."""
@@ -59,6 +64,9 @@ class Reporter:
 
     def announce_copy(self, job_input: JobInput, answer: Answer) -> None:
         """Report a copy under both of its paths: the stored one, and the one that the job gets."""
+        if self._mounts is not None and (warning := self._mounts.warning(answer)):
+            send_problem(f"warning: {warning}")
+
         since_ns = time.time_ns()
         sizes = {answer.copy_path: 0, os.fsencode(answer): answer.size_bytes}
         for path, size_bytes in sizes.items():

@@ -123,8 +123,20 @@ def test_a_small_memory_limit_allows_neither_long_pieces_nor_spare_memory(
     monkeypatch.setattr(reader, "memory_limit_bytes", lambda: limit_bytes)
 
     with closing(reader.SourceReader(load({}, {}, Path(os.devnull)))) as sources:
-        window = sources.window("server", b"version")
+        window = sources.window("server", b"version", b"/file")
         window.update(32 << 20, 0.001, 0.001)
         window.note_call(1 << 20, 0.001, now_s=1.0)
 
         assert (window.piece_bytes > 1 << 20) == sources.spare.take(1) == is_enough
+
+
+@pytest.mark.parametrize(
+    ("fs_type", "setting", "streams_max"),
+    [("fuse.rclone", None, 1), ("fuse.rclone", 4, 4), ("fuse.s3fs", None, 32)],
+)
+def test_rclone_gets_one_stream_by_default(monkeypatch, fs_type, setting, streams_max):
+    monkeypatch.setattr(reader, "find_mount", lambda *_: Mount(b"/", fs_type, "server"))
+    options = {"file_servers.server.streams_max": setting} if setting else {}
+
+    with closing(reader.SourceReader(load(options, {}, Path(os.devnull)))) as sources:
+        assert sources.window("server", b"version", b"/file").streams_max == streams_max
