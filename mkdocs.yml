@@ -89,6 +89,7 @@ nav:
           - What differs for a job: reference/differences.md
           - Hugging Face: reference/hugging-face.md
           - Python API: reference/python-api.md
+          - JSON output: reference/json.md
           - Metrics: reference/metrics.md
           - File systems: reference/file-systems.md
           - Changelog: reference/changelog.md

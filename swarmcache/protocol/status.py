@@ -1,7 +1,8 @@
 """The status document: the JSON of ``swarmcache status``, as typed dictionaries.
 
 The keys are frozen. It travels as plain data and is not validated, so a reader must use ``get`` for
-a key that an older daemon or tracker lacks.
+a key that an older daemon or tracker lacks. Docstrings and comments go into the manual, as in
+``json_output.py``.
 """
 
 from __future__ import annotations
@@ -19,318 +20,358 @@ DOWN = "down"
 
 
 class Disk(TypedDict):
-    capacity_bytes: int
-    free_bytes: int
-    used_bytes: int
-    file_count: int
+    """The space of one or several cache disks."""
+
+    capacity_bytes: int  # the size of the disks
+    free_bytes: int  # their free space
+    used_bytes: int  # the space that the cache uses or has reserved
+    file_count: int  # the number of cached files
 
 
 class Directory(TypedDict):
     """One cache directory of a node."""
 
-    path: str
-    disk: Disk
-    lost: str  # why it is not in use; empty if it is
-    unfinished_bytes: int  # the part of ``used_bytes`` that is for unfinished downloads
+    path: str  # the directory
+    disk: Disk  # its space
+    lost: str  # why it is out of use; otherwise empty
+    unfinished_bytes: int  # the part of ``disk.used_bytes`` that is for unfinished downloads
 
 
 class Peer(TypedDict):
-    node: str
-    connected: bool
+    """Another node with which this one exchanges chunks."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    connected: bool  # this node has a connection to it
     distrusted: bool  # it has recently sent a corrupt chunk
 
 
 class Download(TypedDict):
-    version_id: str
-    path: str  # empty if the client may not see it
-    size_bytes: int
-    done_bytes: int
-    from_peers_bytes: int
-    from_file_server_bytes: int
-    waiting_for: str
+    """A running download of a file, or of files that travel together."""
+
+    version_id: str  # identifies the file's version, in hex
+    path: str  # the original; empty if it is another user's and you are not root
+    size_bytes: int  # its whole size
+    done_bytes: int  # how much of it the node has
+    from_peers_bytes: int  # how much has come from peers
+    from_file_server_bytes: int  # how much has come from the file server
+    waiting_for: str  # what blocks it, as text for people; otherwise empty
 
 
 class DirectoryDownload(TypedDict):
-    """The total of a directory. Its sizes are 0 until it has been scanned."""
+    """The total of a directory that is being cached. Its sizes are 0 until it has been scanned."""
 
-    path: str  # empty if the client may not see it
-    files: int
-    size_bytes: int
-    done_bytes: int
-    from_peers_bytes: int
-    from_file_server_bytes: int
-    waiting_for: str
-    version_ids: list[str]  # those of the ``downloads`` that are its parts
+    path: str  # the original; empty if it is another user's and you are not root
+    files: int  # the number of its files
+    size_bytes: int  # their total size
+    done_bytes: int  # how much of that the node has
+    from_peers_bytes: int  # how much has come from peers
+    from_file_server_bytes: int  # how much has come from the file server
+    waiting_for: str  # what blocks it, as text for people; otherwise empty
+    version_ids: list[str]  # the ``version_id`` of each download that is a part of it
 
 
 class Gossip(TypedDict):
-    others: int  # the other nodes that are alive
-    refused: dict[str, int]  # rejected datagrams, by reason
-    plain_nodes: dict[str, float]  # refused for not encrypting: seconds since each was last heard
+    """A daemon's part in the gossip."""
+
+    others: int  # the number of other nodes that are alive
+    refused: dict[str, int]  # the rejected datagrams, by reason
+    # the nodes that are refused for not encrypting, with the seconds since each was last heard
+    plain_nodes: dict[str, float]
 
 
 class Histogram(TypedDict):
-    bounds_s: list[float]
-    counts: list[int]  # cumulative: up to each bound, and then the total
-    sum_s: float
+    """A cumulative histogram of times."""
+
+    bounds_s: list[float]  # the upper bounds of the buckets
+    counts: list[int]  # the number of times up to each bound, and last the number of all
+    sum_s: float  # the sum of all times
 
 
 class Evictions(TypedDict):
-    """Copies that were evicted for space. ``ages``: the times since their last use."""
+    """The copies that were evicted for space."""
 
-    count: int
-    evicted_bytes: int
-    refetched_bytes: int  # fetched again after an eviction
-    ages: Histogram
+    count: int  # their number
+    evicted_bytes: int  # their disk space
+    refetched_bytes: int  # an estimate of what was fetched again after its eviction
+    ages: Histogram  # the times from their last use to their eviction
 
 
 class TrackerSession(TypedDict):
     """A daemon's connection to the tracker."""
 
-    tracker: str
-    tracker_connected: bool
+    tracker: str  # the address of the configured tracker
+    tracker_connected: bool  # the daemon is connected to that tracker
     tracker_mend: str  # the remedy if the tracker is unavailable
-    stand_in: str | None  # the acting tracker, during a failover
+    stand_in: str | None  # the address of the acting tracker during a failover; otherwise null
     other_settings: list[str]  # the file servers whose slot limit differs on the tracker
-    rejected_nodes: list[str]  # for not encrypting, as the tracker last said
+    rejected_nodes: list[str]  # the nodes that the tracker has rejected for not encrypting
 
 
 class RunningSettings(TypedDict):
-    """The settings that a daemon started with, by dotted name."""
+    """The settings that a daemon has started with."""
 
-    file: str | None
-    values: dict[str, str]  # in TOML
-    overrides: dict[str, str]  # the option or environment variable that set a value
-    variables: dict[str, str]  # those that the file's paths use; empty if unset
+    file: str | None  # its settings file; null if there is none
+    values: dict[str, str]  # each value in TOML, by the setting's dotted name
+    overrides: dict[str, str]  # the option or variable that has set a value, by the same name
+    variables: dict[str, str]  # the variables in the file's paths; empty if unset
 
 
 class Shortage(TypedDict):
-    """Recent fallbacks for lack of room. ``users``, who holds the space, is only for admins."""
+    """A recent lack of room in a node's cache."""
 
-    fallbacks: dict[str, int]  # by ``errors.ReasonCode``
-    problem: str
-    users: str
-    remedy: str
+    fallbacks: dict[str, int]  # the requests that got the original path for that, by reason
+    problem: str  # which limit was reached
+    users: str  # who holds the space; empty unless you are root or the daemon's user
+    remedy: str  # what to do
 
 
 class HungMount(TypedDict):
-    """A file server at which this node's transfers hang, the oldest of them for ``hung_s``."""
+    """A file server at which this node's transfers hang."""
 
-    file_server: str
-    transfers: int
-    hung_s: float
+    file_server: str  # its name
+    transfers: int  # the number of transfers that hang
+    hung_s: float  # for how long the oldest of them has hung
+
+
+class Totals(TypedDict):
+    """A daemon's counters since its start."""
+
+    life: int  # a number that differs after each start of the daemon
+    requests: int  # the number of files that clients have requested
+    hits: int  # the number of those requests that were cache hits
+    from_peers_chunks: int  # the number of chunks from peers
+    from_peers_bytes: int  # their total size
 
 
 class Node(TrackerSession):
-    """The daemon that was asked."""
+    """The daemon that was asked. Its counters begin with its start."""
 
-    address: str
-    data_port: int
-    name: str
-    running_s: float
-    received_bytes: dict[str, int]  # by peer
-    read_bytes: int
-    hit_bytes: int
-    fallbacks: dict[str, int]  # by ``errors.ReasonCode``
-    evictions: Evictions
-    shortage: Shortage | None
-    get_durations: dict[str, Histogram]  # by outcome
-    uploaded_bytes: int
-    uploads: int
-    syncing: bool
-    totals: dict[str, int]  # ``control.NodeTotals``
-    peers: list[Peer]
-    downloads: list[Download]
-    directory_downloads: list[DirectoryDownload]
-    hung: list[HungMount]
-    key_tags: list[str]
-    encryption: Encryption
-    connections: dict[str, int]  # since its start: "encrypted", "plain" and "refused"
-    gossip: Gossip | None
-    disk: Disk
-    directories: list[Directory]
-    settings: RunningSettings | None  # None except for root and the daemon's user
+    address: str  # the node's address, as ``HOST:PORT``
+    data_port: int  # the port on which it sends chunks
+    name: str  # the node's host name
+    running_s: float  # the time since its start
+    received_bytes: dict[str, int]  # the bytes from each peer, by its address
+    read_bytes: int  # the bytes from file servers
+    hit_bytes: int  # the total size of the cache hits
+    fallbacks: dict[str, int]  # the requests that got the original path, by reason
+    evictions: Evictions  # what it has evicted
+    shortage: Shortage | None  # null unless requests have recently lacked room
+    # the times of requests, by ``hit``, ``miss`` and ``fallback``
+    get_durations: dict[str, Histogram]
+    uploaded_bytes: int  # the bytes to peers
+    uploads: int  # the number of running uploads
+    syncing: bool  # some new copy is not yet safely on the disk
+    totals: Totals  # further counters
+    peers: list[Peer]  # its current peers
+    downloads: list[Download]  # its running downloads
+    directory_downloads: list[DirectoryDownload]  # the directories that it is caching
+    hung: list[HungMount]  # the file servers whose mounts hang
+    key_tags: list[str]  # the fingerprints of its cluster secrets
+    encryption: Encryption  # its setting ``cluster.encryption``
+    # its authenticated connections so far: ``encrypted``, ``plain`` and ``refused``
+    connections: dict[str, int]
+    gossip: Gossip | None  # null if gossip is off
+    disk: Disk  # the sum of all its cache disks
+    directories: list[Directory]  # its cache directories
+    settings: RunningSettings | None  # null unless you are root or the daemon's user
 
 
 class Member(TypedDict):
-    """A node as known by gossip. A field is None until that node has reported or measured it."""
+    """A node as gossip knows it. A value is null until that node has reported it."""
 
-    node: str
-    data_port: int
-    name: str
-    state: str
-    age_s: float  # of its record
-    rack: str
-    version: str
-    capacity_bytes: int
-    disk: str | None
-    free_bytes: int | None
-    used_bytes: int | None
-    pinned_bytes: int | None
-    uploads: int | None
-    downloads: int | None
+    node: str  # the node's address, as ``HOST:PORT``
+    data_port: int  # the port on which it sends chunks
+    name: str  # the node's host name
+    state: str  # ``alive``, ``suspect``, ``dead`` or ``left``
+    age_s: float  # the age of its last report
+    rack: str  # its setting ``daemon.rack``
+    version: str  # its version of swarmcache
+    capacity_bytes: int  # the size of its cache disks
+    disk: str | None  # ``ok``, ``full``, or ``sick`` if it can cache nothing
+    free_bytes: int | None  # the free space on its cache disks
+    used_bytes: int | None  # the space that its cache uses or has reserved
+    pinned_bytes: int | None  # the size of its pinned copies
+    uploads: int | None  # the number of its running uploads
+    downloads: int | None  # the number of its running downloads
     standing_in: bool  # it is an acting tracker
 
 
 class ConnectedNode(Disk):
-    """A node as known by the tracker."""
+    """A node that is connected to the tracker."""
 
-    node: str
-    name: str
-    connected_s: float
-    disks_lost: int  # its cache directories that are out of use
-    disk_full: bool  # not even eviction would make room
-    version: str  # empty if the node does not report it
-    replicas: int
-    leases: int
-    key_tags: list[str]
-    encrypted: NotRequired[bool]  # its connection; added by the tracker's server
-    encryption: NotRequired[Encryption]  # its setting; likewise
+    node: str  # the node's address, as ``HOST:PORT``
+    name: str  # the node's host name
+    connected_s: float  # for how long it has been connected
+    disks_lost: int  # the number of its cache directories that are out of use
+    disk_full: bool  # not even eviction would make room in its cache
+    version: str  # its version of swarmcache; empty if it reports none
+    replicas: int  # the number of items that it offers to peers; many small files can be one
+    leases: int  # the number of slots that it holds
+    key_tags: list[str]  # the fingerprints of its cluster secrets
+    encrypted: NotRequired[bool]  # its connection to the tracker is encrypted
+    encryption: NotRequired[Encryption]  # its setting ``cluster.encryption``
 
 
 class LeaseScope(TypedDict):
-    kind: str  # "read", "write" or "scan"; only a read has the other keys
-    version_id: NotRequired[str]
-    first: NotRequired[int]
-    count: NotRequired[int]
+    """What a lease is for."""
+
+    kind: str  # ``read``, ``write`` or ``scan``
+    version_id: NotRequired[str]  # for a read, identifies the file's version
+    first: NotRequired[int]  # for a read, the index of its first chunk
+    count: NotRequired[int]  # for a read, the number of its chunks
 
 
 class Lease(LeaseScope):
-    lease_id: int
-    node: str
-    remaining_s: float
+    """A slot that a node holds for a limited time."""
+
+    lease_id: int  # identifies the lease
+    node: str  # the node's address, as ``HOST:PORT``
+    remaining_s: float  # the time until it expires, unless it is renewed
 
 
 class HungNode(TypedDict):
-    node: str
-    transfers: int
-    hung_s: float
+    """A node whose transfers hang at a file server."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    transfers: int  # the number of transfers that hang
+    hung_s: float  # for how long the oldest of them has hung
 
 
 class FileServer(TypedDict):
-    name: str
-    slots_max: int
-    slots_used: int
-    waiting: int
-    read_bytes: int
-    writes: int
-    hung: list[HungNode]
-    leases: list[Lease]
+    """The current use of one file server."""
+
+    name: str  # its name, such as ``nfs01:/export``
+    slots_max: int  # the number of its slots
+    slots_used: int  # the number of those in use
+    waiting: int  # the number of transfers and writes that wait for a slot
+    read_bytes: int  # the bytes that nodes have read from it since the tracker's start
+    writes: int  # the number of running writes
+    hung: list[HungNode]  # the nodes whose mount of it hangs
+    leases: list[Lease]  # the slots in use
 
 
 class Torrent(TypedDict):
-    """The nodes that exchange one file version. ``complete`` of the ``members`` have all of it."""
+    """The nodes that exchange one version of a file, or files that travel together."""
 
-    version_id: str
-    size_bytes: int
-    chunk_count: int
-    members: int
-    complete: int
-    unread_chunks: int
-    leased_chunks: int
-    waiting: int
+    version_id: str  # identifies the file's version, in hex
+    size_bytes: int  # its size
+    chunk_count: int  # the number of its chunks
+    members: int  # the number of nodes that take part
+    complete: int  # the number of those that have all chunks
+    unread_chunks: int  # the number of chunks that must still be read from the file server
+    leased_chunks: int  # the number of chunks that are leased for reading
+    waiting: bool  # unread chunks wait, usually for a slot
 
 
 class LostNode(TypedDict):
     """A node that was connected to the tracker within the last day, but is not now."""
 
-    node: str
-    name: str
+    node: str  # the node's address, as ``HOST:PORT``
+    name: str  # the node's host name
 
 
 class CorruptNode(TypedDict):
-    node: str
-    reports: int
+    """A node that its peers have reported for sending corrupt chunks."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    reports: int  # the number of reports
 
 
 class RejectedNode(TypedDict):
-    node: str
-    reason: str
-    remedy: str
+    """A node that the tracker has rejected."""
+
+    node: str  # the node's address, as ``HOST:PORT``
+    reason: str  # why it was rejected
+    remedy: str  # what to do
 
 
 class ServerReport(TypedDict):
-    """The leases of one file server, and the waits for its slots. ``ran_out``: expired leases."""
+    """The leases of one file server, and the waits for its slots."""
 
-    name: str
-    reads: int
-    read_bytes: int
-    writes: int
-    ran_out: int
-    failed: int
-    waits: int
-    wait_s: float
-    wait_max_s: float
-    wait_mean_s: float
-    waiting: int
-    waiting_longest_s: float
+    name: str  # its name, such as ``nfs01:/export``
+    reads: int  # the number of leases for reading
+    read_bytes: int  # the bytes that were read under them
+    writes: int  # the number of leases for writing
+    ran_out: int  # the number of leases that have expired, or whose read hung
+    failed: int  # the number of leases that have ended with an error
+    waits: int  # the number of completed waits for a slot
+    wait_s: float  # their total duration
+    wait_max_s: float  # the longest of them
+    wait_mean_s: float  # their mean duration
+    waiting: int  # the number of current waits
+    waiting_longest_s: float  # the longest of those so far
 
 
 class Statistics(TypedDict):
-    """The tracker's counters over ``period_s``."""
+    """The counters of the whole cluster, since the tracker's start."""
 
-    period_s: float
-    requests: int
-    hits: int
-    hit_bytes: int
-    fallbacks: dict[str, int]  # by ``errors.ReasonCode``
-    evictions: Evictions
-    from_peers_chunks: int
-    from_peers_bytes: int
-    nodes: int
-    files: int
-    replicas: int
-    replicas_per_file_mean: float
-    replicas_per_file_max: int
-    file_servers: list[ServerReport]
+    period_s: float  # the time since that start
+    requests: int  # the number of files that clients have requested
+    hits: int  # the number of those requests that were cache hits
+    hit_bytes: int  # the total size of the hits
+    fallbacks: dict[str, int]  # the requests that got the original path, by reason
+    evictions: Evictions  # what the nodes have evicted
+    from_peers_chunks: int  # the number of chunks that nodes have got from peers
+    from_peers_bytes: int  # their total size
+    nodes: int  # the number of connected nodes
+    files: int  # the number of distinct files of which some node has a complete copy
+    replicas: int  # the number of those copies on all nodes
+    replicas_per_file_mean: float  # the mean number of copies of a file
+    replicas_per_file_max: int  # the largest number of copies of a file
+    file_servers: list[ServerReport]  # the counters of each file server
 
 
 class SiteNode(TypedDict):
-    """A node that lacks a listed path, or cannot check its copy."""
+    """A node that lacks a path of the site list, or cannot check its copy."""
 
-    node: str
-    name: str
+    node: str  # the node's address, as ``HOST:PORT``
+    name: str  # the node's host name
+    # ``fetching``, ``down``, ``unlisted``, ``unreadable``, ``incomplete`` or a fallback's reason
     state: str
-    reason: str  # empty if the client may not see it
+    reason: str  # the cause; empty unless you are root or the daemon's user
     holds: bool  # it still has a complete copy
-    gap: bool  # see ``core/site_list/coverage.py``
-    failing_s: float | None  # for how long its checks have been failing
+    gap: bool  # it counts as a gap, which ``doctor`` and an alert report
+    failing_s: float | None  # for how long its checks have been failing; otherwise null
 
 
 class SitePath(TypedDict):
     """A path of the site list. The figures of its content are those of the latest check."""
 
-    path: str
-    size_bytes: int | None  # None while no node has it, like ``files`` and ``oldest_check_s``
-    files: int | None
-    originals: int  # its entries that are not cached, but links to the source
-    nodes: int  # connected, or lost within a day
-    holders: int  # those with a complete, pinned copy that is not known to be outdated
-    failing_holders: int  # those of them whose last check has failed
-    oldest_check_s: float | None  # the age of the oldest check among the holders
-    gaps: int
-    states: dict[str, int]  # counts all of the ``others``
-    others: list[SiteNode]  # in a large cluster only some, those with a gap first
+    path: str  # the listed path
+    size_bytes: int | None  # its size; null while no node has it
+    files: int | None  # the number of its files; null while no node has it
+    originals: int  # the number of its entries that are only links to the original
+    nodes: int  # the number of nodes that are connected, or were lost within a day
+    # the number of those with a complete, pinned copy that is not known to be outdated
+    holders: int
+    failing_holders: int  # the number of holders whose last check has failed
+    oldest_check_s: float | None  # the age of the holders' oldest check; null without holders
+    gaps: int  # the number of nodes that count as a gap
+    # the number of nodes that lack the path or cannot check it, by their ``state``
+    states: dict[str, int]
+    others: list[SiteNode]  # those nodes; in a large cluster only some, those with a gap first
 
 
 class Cluster(TypedDict):
-    """The tracker's part."""
+    """The tracker's view of the cluster."""
 
-    statistics: Statistics
-    nodes: list[ConnectedNode]
-    lost: list[LostNode]
-    file_servers: list[FileServer]
-    swarms: list[Torrent]
-    corrupt: list[CorruptNode]
-    turned_away: list[RejectedNode]
-    site: list[SitePath]
-    # Added by the tracker's server; as in ``Node``.
-    key_tags: NotRequired[list[str]]
-    encryption: NotRequired[Encryption]
+    statistics: Statistics  # what ``status --tracker`` prints
+    nodes: list[ConnectedNode]  # the connected nodes
+    lost: list[LostNode]  # the nodes that were lost within a day
+    file_servers: list[FileServer]  # the file servers that nodes have used
+    swarms: list[Torrent]  # the running transfers
+    corrupt: list[CorruptNode]  # the nodes that have sent corrupt chunks
+    turned_away: list[RejectedNode]  # the nodes that the tracker has rejected
+    site: list[SitePath]  # the paths of the site list
+    key_tags: NotRequired[list[str]]  # the fingerprints of the tracker's cluster secrets
+    encryption: NotRequired[Encryption]  # the tracker's setting ``cluster.encryption``
+    # the tracker's connections so far: ``encrypted``, ``plain`` and ``refused``
     connections: NotRequired[dict[str, int]]
 
 
 class Document(TypedDict):
+    """A daemon's answer to ``status``."""
+
     node: Node
     cluster: Cluster | None
     reason: str  # why ``cluster`` is None

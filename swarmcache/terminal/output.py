@@ -11,12 +11,12 @@ import json
 import os
 import sys
 from base64 import b64encode
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
 
 from swarmcache.base.console import EXIT_FAILED, abandon_stdout, report
 from swarmcache.errors import LocalError
+from swarmcache.protocol import json_output
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86400
 
@@ -48,11 +48,16 @@ def duration_text(duration_s: float) -> str:
     return f"{duration_s // DAY_S:.0f}d"
 
 
-def path_fields(path: bytes) -> dict[str, str]:
-    text = readable_path(path)
-    if text.encode() == path:
-        return {"path": text}
-    return {"path": text, "path_base64": b64encode(path).decode()}
+def path_fields(path: bytes) -> json_output.PathKeys:
+    fields: json_output.PathKeys = {"path": readable_path(path)}
+    add_exact_path(fields, path)
+    return fields
+
+
+def add_exact_path(fields: json_output.PathKeys, path: bytes) -> None:
+    """Add ``path_base64`` to a JSON object if its ``path`` differs from these bytes."""
+    if fields["path"].encode() != path:
+        fields["path_base64"] = b64encode(path).decode()
 
 
 def readable_path(path: bytes) -> str:
@@ -72,7 +77,7 @@ class JsonArray:
     def __enter__(self) -> JsonArray:
         return self
 
-    def add(self, element: dict[str, Any]) -> None:
+    def add(self, element: Mapping[str, object]) -> None:
         print(self._before, json.dumps(element, sort_keys=True), sep="", end="")
         self._before = ",\n"
 

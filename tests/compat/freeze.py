@@ -59,7 +59,7 @@ def main():
         documents["metrics"] = live.metrics(cluster, first)
         documents["routes"] = live.routes(cluster, first)
         documents["cf_scripts"] = live.cf_scripts(cluster, first)
-        documents["json_keys"] = live.json_keys(cluster, first, second)
+        documents["json_keys"] = live.json_keys(live.json_documents(cluster, first, second))
         stored.write_cache(cluster.directory / "cache", target / "cache.tar.gz")
         (target / "leases").write_text(stored.write_journal(cluster.directory / "journal"))
         (target / "roster").write_text(stored.write_roster(cluster.directory / "roster"))

@@ -66,7 +66,15 @@ def _write_slot(daemon, directory):
         yield
 
 
-def json_keys(cluster, first, second):
+def json_keys(documents):
+    """The keys of ``json_documents``, and all that a status can have."""
+    declared = _with_every_key(inspect.type_info(adapter.STATUS_DOCUMENT))
+    documents = {**documents, "status, as declared": declared}
+    return {command: present(key_paths(document)) for command, document in documents.items()}
+
+
+def json_documents(cluster, first, second):
+    """What each command prints with ``--json``, by its words."""
     # The second name is not UTF-8, which adds the key "path_base64".
     files = [cluster.source(name, 1000) for name in ("file", "file\udcff")]
     for path in files:
@@ -100,8 +108,7 @@ def json_keys(cluster, first, second):
     # The tracker's environment names a socket without a daemon, which doctor reports.
     cluster.tracker.env["SWARMCACHE_CLUSTER__TRACKER"] = cluster.tracker.address
     found["doctor"] = _json(cluster.tracker, "doctor")
-    found["status, as declared"] = _with_every_key(inspect.type_info(adapter.STATUS_DOCUMENT))
-    return {command: present(key_paths(document)) for command, document in found.items()}
+    return found
 
 
 def _with_every_key(info):

@@ -1,6 +1,7 @@
 """JSON keys, metrics, HTTP routes and installed cf scripts, against running servers."""
 
 import functools
+import json
 import sys
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from tests.compat import live, processes
 from tests.compat.frozen import differences, load
+from tests.support.json_reference import OUTPUTS, keys_of, undescribed
 
 pytestmark = pytest.mark.slow
 
@@ -19,9 +21,9 @@ def running():
 
 
 @functools.cache
-def current_json_keys():
+def current_json_documents():
     with processes.cluster() as cluster:
-        return live.json_keys(cluster, *live.start(cluster))
+        return live.json_documents(cluster, *live.start(cluster))
 
 
 @pytest.mark.smoke
@@ -33,9 +35,30 @@ def test_metrics_keep_their_names_types_and_labels(release, running):
 @pytest.mark.parametrize("as_root", [False, pytest.param(True, marks=pytest.mark.as_root)])
 def test_json_outputs_keep_their_keys(release, as_root):
     """The fixtures were made by root, and ``cached_by`` is sent to no other user."""
-    found = differences(load(release, "json_keys"), current_json_keys())
+    found = differences(load(release, "json_keys"), live.json_keys(current_json_documents()))
 
     assert [each for each in found if as_root or not each.endswith(".cached_by is missing")] == []
+
+
+@pytest.mark.smoke
+def test_the_manual_describes_every_key_that_a_command_prints():
+    documents = current_json_documents()
+
+    assert documents.keys() >= OUTPUTS.keys() - {"status --watch"}
+    for words, document in documents.items():
+        output = OUTPUTS.get(words) or OUTPUTS[words.split()[0]]
+        assert list(undescribed(document, output)) == [], words
+
+
+def test_the_manual_describes_the_further_keys_of_a_watch(running):
+    _, daemon, _ = running
+    command = ["sh", "-c", '"$@" | head -1', "sh", *processes.COMMAND]
+
+    done = daemon.run("status", "--json", "--interval", "0.2s", command=command)
+
+    update = json.loads(done.stdout)
+    further = {key: update[key] for key in update.keys() - keys_of(OUTPUTS["status"]).keys()}
+    assert list(undescribed(further, OUTPUTS["status --watch"])) == []
 
 
 @pytest.mark.smoke

@@ -1,4 +1,4 @@
-"""Writes docs/reference/commands.md from the help texts: ``python -m tests.support.reference``."""
+"""Writes commands.md and json.md in docs/reference: ``python -m tests.support.reference``."""
 
 import inspect
 from pathlib import Path
@@ -6,6 +6,7 @@ from pathlib import Path
 import typer
 
 from swarmcache.commands.app import build_app
+from tests.support.json_reference import json_page
 
 DOCS = Path(__file__).parents[2] / "docs"
 HEAD = """# Commands
@@ -13,9 +14,8 @@ HEAD = """# Commands
 <!-- Generated from the help texts: python -m tests.support.reference -->
 
 Results go to stdout and messages to stderr. For `ls`, `rm`, `pin`, `unpin` and `verify`, a PATH
-names an original or its copy, and a directory selects all cached files below it. With `--json`,
-`status` and `doctor` print one object, and the other commands one array with an element per line.
-Common options are described after the last command.
+names an original or its copy, and a directory selects all cached files below it. The output of
+`--json` is described in docs/reference/json.md. Common options follow the last command.
 """
 # Described once, at the end of the page.
 COMMON = (
@@ -65,3 +65,4 @@ def _row(option):
 
 if __name__ == "__main__":
     (DOCS / "reference/commands.md").write_text(commands_page())
+    (DOCS / "reference/json.md").write_text(json_page())

@@ -4,10 +4,14 @@ import inspect
 import re
 
 import msgspec
+import pytest
+import typer
 
 import swarmcache
+from swarmcache.commands.app import build_app
 from swarmcache.config import SECTIONS
 from tests.support.download_diagram import diagram
+from tests.support.json_reference import OUTPUTS, json_page, undescribed
 from tests.support.reference import DOCS, commands_page
 
 
@@ -15,6 +19,36 @@ def test_the_commands_page_is_up_to_date():
     assert (DOCS / "reference/commands.md").read_text() == commands_page(), (
         "run: python -m tests.support.reference"
     )
+
+
+def test_the_json_page_is_up_to_date():
+    assert (DOCS / "reference/json.md").read_text() == json_page(), (
+        "run: python -m tests.support.reference"
+    )
+
+
+def test_the_json_page_has_every_command_that_prints_json():
+    commands = typer.main.get_command(build_app()).commands
+    with_json = {
+        name
+        for name, command in commands.items()
+        if any("--json" in parameter.opts for parameter in command.params)
+    }
+
+    assert with_json == {words.split()[0] for words in OUTPUTS}
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"),
+    [
+        ({"node": "a", "size_bytes": 1}, []),
+        ({"node": "a", "size_bytes": 1, "rack": ""}, ["[].rack is not described"]),
+        ({"node": "a"}, ["[].size_bytes is missing"]),
+        ({"node": "a", "size_bytes": True}, ["[].size_bytes has another type: True"]),
+    ],
+)
+def test_output_that_differs_from_the_json_page_is_found(host, expected):
+    assert list(undescribed([host], OUTPUTS["hosts"])) == expected
 
 
 def test_the_diagram_of_a_download_is_up_to_date():

@@ -29,6 +29,7 @@ from swarmcache.commands.options import (
     real_paths,
 )
 from swarmcache.errors import DaemonUnavailable, LocalError
+from swarmcache.protocol import json_output
 from swarmcache.protocol.local import (
     NODES_MAX,
     PATHS_MAX,
@@ -253,21 +254,25 @@ def _print_files(files: dict[str, File], *, as_json: bool) -> None:
         array = stack.enter_context(JsonArray()) if as_json else None
         for number, (version_id, file) in enumerate(sorted_files):
             if array is not None:
-                array.add(
-                    {
-                        "version_id": version_id,
-                        **(path_fields(file.path) if file.path else {"path": None}),
-                        "size_bytes": file.size_bytes,
-                        "idle_s": file.idle_s,
-                        "nodes": sorted(file.nodes),
-                    }
-                )
+                array.add(_file_fields(version_id, file))
                 continue
             if number == 0:
                 print(_row("size", "replicas", "used", "file"))
             shown = shown_path(file.path) if file.path else version_id
             used = duration_text(file.idle_s)
             print(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
+
+
+def _file_fields(version_id: str, file: File) -> json_output.ReplicatedFile:
+    """Return the JSON object for a file."""
+    fields: json_output.ReplicatedFile = {
+        "version_id": version_id,
+        "path": None,
+        "size_bytes": file.size_bytes,
+        "idle_s": file.idle_s,
+        "nodes": sorted(file.nodes),
+    }
+    return {**fields, **path_fields(file.path)} if file.path else fields
 
 
 def _row(size: str, replicas: str, used: str, name: str) -> str:
@@ -306,8 +311,13 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
         array = stack.enter_context(JsonArray()) if as_json else None
         for name, node in sorted((nodes.names[each], node) for each, node in totals.items()):
             if array is not None:
-                counts = {"dropped": node.dropped, "dropped_bytes": node.dropped_bytes}
-                array.add({"node": name, **counts, "kept": node.kept})
+                fields = json_output.ForgottenFiles(
+                    node=name,
+                    dropped=node.dropped,
+                    dropped_bytes=node.dropped_bytes,
+                    kept=node.kept,
+                )
+                array.add(fields)
             elif node.dropped or node.kept:
                 size = rounded_size(node.dropped_bytes)
                 print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")

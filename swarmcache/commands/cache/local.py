@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
@@ -24,6 +24,7 @@ from swarmcache.commands.options import (
     real_paths,
 )
 from swarmcache.errors import LocalError
+from swarmcache.protocol import json_output
 from swarmcache.protocol.local import (
     AboutCache,
     AboutFile,
@@ -38,7 +39,7 @@ from swarmcache.protocol.local import (
 from swarmcache.terminal.output import (
     ExitStatus,
     JsonArray,
-    path_fields,
+    add_exact_path,
     printing,
     readable_path,
     shown_path,
@@ -301,10 +302,10 @@ class _Replies(ExitStatus):
 # --- JSON ----------------------------------------------------------------------------------------
 
 
-def file_fields(file: CachedFile) -> dict[str, Any]:
+def file_fields(file: CachedFile) -> json_output.CachedFile:
     """Return the JSON object for a cached file."""
-    return {
-        **path_fields(file.path),
+    fields: json_output.CachedFile = {
+        "path": readable_path(file.path),
         "version_id": file.version_id,
         "size_bytes": file.size_bytes,
         "age_s": file.age_s,
@@ -314,20 +315,26 @@ def file_fields(file: CachedFile) -> dict[str, Any]:
         "verified": file.verified,
         "in_use": file.in_use,
         "replicas_elsewhere": file.replicas_elsewhere,
-        **({} if file.files is None else {"files": file.files}),
-        **({"unpacked": True} if file.unpacked is True else {}),
-        **({"cached_by": file.cached_by} if isinstance(file.cached_by, list) else {}),
     }
+    add_exact_path(fields, file.path)
+    if file.files is not None:
+        fields["files"] = file.files
+    if file.unpacked is True:
+        fields["unpacked"] = True
+    if isinstance(file.cached_by, list):
+        fields["cached_by"] = file.cached_by
+    return fields
 
 
-def outcome_fields(outcome: Outcome) -> dict[str, Any]:
+def outcome_fields(outcome: Outcome) -> json_output.Outcome:
     """Return the JSON object for an outcome."""
-    fields: dict[str, Any] = {
-        **path_fields(outcome.path),
+    fields: json_output.Outcome = {
+        "path": readable_path(outcome.path),
         "done": outcome.done,
         "note": outcome.note,
         "size_bytes": outcome.size_bytes,
     }
+    add_exact_path(fields, outcome.path)
     if outcome.rotten_chunks is not None:
         fields["rotten_chunks"] = outcome.rotten_chunks
     return fields

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -32,6 +32,7 @@ from swarmcache.commands.options import (
     SocketOption,
 )
 from swarmcache.errors import DaemonRefused, DirectoryUnusable, SourceUnreadable
+from swarmcache.protocol import json_output
 from swarmcache.terminal.output import (
     ExitStatus,
     JsonArray,
@@ -159,7 +160,7 @@ def show_hosts(
         array = stack.enter_context(JsonArray()) if as_json else None
         for each in nodes[:limit]:
             if array is not None:
-                array.add({"node": each.node, "size_bytes": each.size_bytes})
+                array.add(json_output.Host(node=each.node, size_bytes=each.size_bytes))
             else:
                 print(each.node, each.size_bytes)
     return errors.code
@@ -218,7 +219,7 @@ class _Errors(ExitStatus):
             yield file
 
 
-def _fields(file: FileLocations) -> dict[str, Any]:
+def _fields(file: FileLocations) -> json_output.LocatedFile:
     """Return the JSON object for a file."""
     return {
         **path_fields(file.path),

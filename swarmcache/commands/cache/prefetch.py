@@ -33,6 +33,7 @@ from swarmcache.commands.options import (
 )
 from swarmcache.core.directories.snapshot import Kind
 from swarmcache.errors import SourceUnreadable
+from swarmcache.protocol import json_output
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
     PREFETCH_FILES_MAX,
@@ -351,17 +352,16 @@ class _Run:
             return
         with suppress(OSError):  # keep prefetching; ``printing`` reports the error
             for file in files:
-                self._array.add(
-                    {
-                        **path_fields(file.path),
-                        "size_bytes": file.size_bytes,
-                        "node": reply.node,
-                        "name": reply.name or reply.node,
-                        "placed": not reply.reason,
-                        "hit": reply.hit,
-                        "reason": reply.reason,
-                    }
-                )
+                fields: json_output.PrefetchedFile = {
+                    **path_fields(file.path),
+                    "size_bytes": file.size_bytes,
+                    "node": reply.node,
+                    "name": reply.name or reply.node,
+                    "placed": not reply.reason,
+                    "hit": reply.hit,
+                    "reason": reply.reason,
+                }
+                self._array.add(fields)
 
     # --- output -----------------------------------------------------------------------------------
 
