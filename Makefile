@@ -123,11 +123,16 @@ bytecode: .venv/.product
 
 cluster-setup: .venv/.cluster box-packages cluster-programs
 
-cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer
+cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer .venv/minio
 
 .venv/apptainer: | .venv/.pip
 	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
 	    --override-channels --channel conda-forge apptainer >/dev/null
+
+# rclone fills the server's bucket, and is the baseline of its benchmark.
+.venv/minio: | .venv/.pip
+	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
+	    --override-channels --channel conda-forge minio-server rclone >/dev/null
 
 .venv/conda-%/.ready: .venv/.product
 	@if ! command -v micromamba >/dev/null; then \

@@ -16,7 +16,7 @@ from typing import Any
 
 ACCESS_KEY_ID = "made-up-key"
 SECRET_ACCESS_KEY = "made-up-secret"
-_PREFIXES = ("AWS_", "BOTO_")
+_PREFIXES = ("AWS_", "BOTO_", "MINIO_", "RCLONE_")
 _NO_METADATA = "AWS_EC2_METADATA_DISABLED"
 
 
