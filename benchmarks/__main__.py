@@ -13,6 +13,7 @@ from typing import Any
 
 from benchmarks.cases import (
     api,
+    buckets,
     compare,
     cp_cephfs,
     dilation_error,
@@ -64,6 +65,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "dilation_error": dilation_error.measure,
     "round_trips": round_trips.measure,
     "cp_cephfs": cp_cephfs.measure,
+    "buckets": buckets.measure,
     "memory": memory.measure,
     "tracker_scale": tracker_scale.measure,
     "soak": soak.measure,
@@ -79,6 +81,7 @@ FOR_ANY_INSTALLATION = (
     "disk_cost",
     "round_trips",
     "cp_cephfs",
+    "buckets",
     "run_few",
     "run_images",
     "run_million",
@@ -92,6 +95,7 @@ CASES = (
     *dilation_error.CHECKS,
     *whole_job.JOBS,
     *round_trips.CASES,
+    *buckets.CASES,
 )
 
 
@@ -192,8 +196,8 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         "--dilation",
         type=int,
         metavar="FACTOR",
-        help="how much compare, real_size, serial_cost and whole_job slow time; 1 is real time;"
-        " default: 1 for serial_cost, and else enough to give each node a core",
+        help="how much buckets, compare, real_size, serial_cost and whole_job slow time;"
+        " default: 1 (real time) for buckets and serial_cost, else enough for a core per node",
     )
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument(
@@ -218,7 +222,7 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         choices=CASES,
         default=(),
         help="datasets of serial_cost; jobs of whole_job; ways and states of round_trips;"
-        " cases of disk_cost, prediction, real_size and dilation_error",
+        " cases of buckets, disk_cost, prediction, real_size and dilation_error",
     )
 
 

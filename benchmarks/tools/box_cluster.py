@@ -27,16 +27,19 @@ TRANSFER_MAX_S = 12 * 3600.0  # in real time; 32 dilated nodes with no cache tak
 @contextmanager
 def delayed_box(
     nodes: int,
-    rate_mbit: int,
+    rate_mbit: int | None,
     round_trip_ms: float,
     attr_timeout_s: float = 0.0,
     server_latency_ms: float = 0.0,
     *,
     factor: int = 1,
+    request_latency_ms: float = 0.0,
+    disk_mib: int = 2048,
 ) -> Iterator[Box]:
     """A box whose links have MTU 1500. Without delays it has no delay lines.
 
-    Its time is dilated by ``factor``. Raises Skipped and DilationUnavailable.
+    Its time is dilated by ``factor``. ``request_latency_ms``: see ``Box.delay_requests``.
+    Raises Skipped and DilationUnavailable.
     """
     lacks = missing() + _missing_for_delay_line()
     if lacks:
@@ -54,11 +57,14 @@ def delayed_box(
             nodes,
             rate_mbit,
             directory=Path(memory),
+            disk_mib=disk_mib,
             attr_timeout_s=attr_timeout_s,
             delay_line=delay_line,
             server_latency_ms=server_latency_ms,
             dilation=dilation,
         ) as box:
+            if request_latency_ms:
+                box.delay_requests(program, request_latency_ms)
             yield box
 
 

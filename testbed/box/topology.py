@@ -19,6 +19,8 @@ from testbed.box.private_mounts import REPOSITORY, UNMOUNT_OTHER_TESTS, private_
 from testbed.box.waiting import START_TIMEOUT_S
 from testbed.dilation import REAL_TIME, Dilation
 
+_DELAYED_MAC = "02:00:00:00:77:02"  # see ``Box.delay_requests``
+
 
 class Box:
     """A cluster of `hosts` nodes plus `head` and `fs`, as a context manager.
@@ -122,6 +124,31 @@ class Box:
         os.replace(beside, path)
         return path
 
+    def delay_requests(self, program: Path, latency_ms: float) -> None:
+        """Send the nodes' packets to `fs` through the delay line `program`, but not the replies.
+
+        That lengthens the round trip like `server_latency_ms`, and costs no CPU time for the bytes
+        that the server sends. The delayed packets take a second link, which is not shaped.
+        """
+        port = "fs-in"
+        far = self._start_delay_line(program, port, round(latency_ms * 1000))
+        lines = [
+            f"link set dev {far} netns {self.fs.keeper.pid} name eth1",
+            f"link set dev {port} master switch up addrgenmode none",
+        ]
+        self._switch.call(["ip", "-batch", "-"], "\n".join(lines) + "\n")
+        # The switch never sees a packet from this address, and would send those to it everywhere.
+        self._switch.call(["bridge", "fdb", "add", _DELAYED_MAC, "dev", port, "master", "static"])
+
+        script = f"""
+            ip link set dev eth1 address {_DELAYED_MAC} arp off up addrgenmode none
+            for device in all eth1; do echo 0 > /proc/sys/net/ipv4/conf/$device/rp_filter; done
+        """
+        self.fs.keeper.call(["sh", "-eu"], script)
+        entry = [self.fs.address, "lladdr", _DELAYED_MAC, "dev", "eth0", "nud", "permanent"]
+        for node in self.nodes:
+            node.keeper.call(["ip", "neigh", "replace", *entry])
+
     def _addresses(self) -> dict[str, str]:
         nodes = {name: f"10.77.1.{number}" for number, name in enumerate(self._node_names, 1)}
         return {"head": "10.77.0.1", "fs": "10.77.0.2", **nodes}
@@ -169,15 +196,20 @@ class Box:
         delay_us = round(round_trip_ms * 1000 / 4)  # a round trip crosses two cables twice
         if host is self.fs:
             delay_us += round(self._server_latency_ms * 1000 / 2)
-        far = f"{host.name}-far"
-        command = [str(program), host.name, far, str(delay_us * self.dilation.factor)]
+        far = self._start_delay_line(program, host.name, delay_us)
+        return [f"link set dev {far} netns {host.keeper.pid} name eth0"]
+
+    def _start_delay_line(self, program: Path, port: str, delay_us: int) -> str:
+        """Create the device `port` in the switch, and return the name of its other end."""
+        far = f"{port}-far"
+        command = [str(program), port, far, str(delay_us * self.dilation.factor)]
         process = self._switch.popen(command, stdout=subprocess.PIPE, on_core=self._on_switch_cores)
         self._cleanup.enter_context(process)
         self._cleanup.callback(process.kill)
         assert process.stdout is not None
         if process.stdout.readline() != b"ready\n":
             raise BoxUnavailable("the delay line did not start (see stderr)")
-        return [f"link set dev {far} netns {host.keeper.pid} name eth0"]
+        return far
 
     def _script(self, host: Host) -> str:
         """The shell script that sets up a host's namespaces."""
