@@ -17,7 +17,7 @@ from swarmcache.core.run.observers import Outcome
 from swarmcache.core.run.problems import READ_ONLY
 from swarmcache.protocol.run import Plan
 
-_INPUTS_NAMED_MAX = 4
+_INPUTS_NAMED_MAX = _NODES_NAMED_MAX = 4
 _PLAIN_IN_SHELL = frozenset("@%+=:,./-_")
 _CAUTIONS = {
     Verdict.OFFERED: "",
@@ -52,7 +52,7 @@ def closing_report(plan: Plan, outcome: Outcome, waited_s: float, *, succeeded: 
         lines.insert(0, f"the job waited {duration} {awaited}")
         if plan.options.mounts and not plan.daemons:  # no line has named the cache, and said this
             lines[0] += f"; {READ_ONLY}"
-    return lines + _lines_of_other_reads(plan, outcome, succeeded)
+    return lines + _lines_of_bypass(outcome) + _lines_of_other_reads(plan, outcome, succeeded)
 
 
 def united(uses: Sequence[InputUse], nodes: int) -> Usage:
@@ -98,6 +98,16 @@ def _lines_of_inputs(plan: Plan, outcome: Outcome) -> list[str]:
         names = _listed(unopened, _INPUTS_NAMED_MAX)
         lines.append(f"{names}: no cached file was seen to be opened")
     return lines
+
+
+def _lines_of_bypass(outcome: Outcome) -> list[str]:
+    """At most one line: the nodes on which the mounts were of no use."""
+    if not outcome.bypassing:
+        return []
+    return [
+        f"{_listed(outcome.bypassing, _NODES_NAMED_MAX)}: the originals of mounted files were"
+        " opened, and no copy: start the job's tasks there with 'swarmcache exec --'"
+    ]
 
 
 def _lines_of_other_reads(plan: Plan, outcome: Outcome, succeeded: bool) -> list[str]:

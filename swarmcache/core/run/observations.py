@@ -65,12 +65,16 @@ class ServerReads(msgspec.Struct):
 
 
 class Observation(msgspec.Struct):
-    """The result of one node. ``input_paths``: the real path of each input."""
+    """The result of one node. ``input_paths``: the real path of each input.
+
+    ``bypasses_mounts``: originals of mounted files were opened on the node, and no copy of one.
+    """
 
     uses: list[InputUse] = []
     reads: ServerReads = msgspec.field(default_factory=ServerReads)
     input_paths: list[bytes] = []
     can_mount: bool = True
+    bypasses_mounts: bool = False
 
 
 def bitmap_of(keys: Collection[int], opened_keys: Collection[int]) -> tuple[int, bytes]:

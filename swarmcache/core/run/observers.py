@@ -30,11 +30,13 @@ class Outcome(Struct):
     """What the coordinator has learnt of a job.
 
     ``has_gaps``: an observer has begun after the command, or the job has lost copies.
+    ``bypassing``: the names of the nodes whose tasks have run outside the job's namespace.
     """
 
     nodes: int
     observations: list[observations.Observation]
     has_gaps: bool = False
+    bypassing: list[str] = []
 
 
 class Observers:
@@ -45,13 +47,14 @@ class Observers:
         self._awaited: set[NodeId] = set()
         self._awaited_until_s = 0.0
         self._has_gaps = False
+        self._names: dict[NodeId, str] = {}  # of the nodes that have had their copies all along
         self._parts: dict[NodeId, list[bytes]] = defaultdict(list)
 
     def ask(
         self, due: CommandDue, ready: Mapping[NodeId, str], nodes: int, now_s: float
     ) -> messages.Observe:
         """The request for all nodes. ``ready``: the names of those to wait for."""
-        self._nodes = nodes
+        self._nodes, self._names = nodes, dict(ready)
         self._has_gaps |= len(ready) < nodes
         self._awaited, self._awaited_until_s = set(ready), now_s + START_MAX_S
         explorers = list(ready.values())[:_EXPLORERS_MAX]
@@ -67,13 +70,17 @@ class Observers:
                 self._awaited.discard(node)
             case messages.Disturbed():
                 self._has_gaps = True
+                self._names.pop(node, None)
             case messages.Observed():
                 self._parts[node].append(line.part)
 
     def outcome(self) -> Outcome:
-        results = (observations.decode(b"".join(parts)) for parts in self._parts.values())
+        decoded = {node: observations.decode(b"".join(it)) for node, it in self._parts.items()}
+        results = {node: result for node, result in decoded.items() if result is not None}
+        bypassing = [node for node, result in results.items() if result.bypasses_mounts]
         return Outcome(
             nodes=self._nodes,
-            observations=[result for result in results if result is not None],
+            observations=list(results.values()),
             has_gaps=bool(self._awaited) or self._has_gaps,
+            bypassing=sorted(self._names[node] for node in bypassing if node in self._names),
         )

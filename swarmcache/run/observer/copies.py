@@ -78,19 +78,23 @@ class Copies:
 
     # --- listing ----------------------------------------------------------------------------------
 
-    def add(self, copies: Iterable[Cached]) -> None:
-        """Watch these copies, and the mounts since the last call. Later calls bring late ones."""
+    def add(self, copies: Iterable[Cached]) -> list[Mount]:
+        """Watch these copies and the mounts since the last call, and return those mounts.
+
+        Later calls bring late ones.
+        """
         changed = {index for copy in copies for index in self._add_copy(copy)}
         switches = self._journal.read_new() if self._journal else []
-        for mount in switches:
-            if isinstance(mount, Mount):
-                changed.update(self._add_mount(mount))
+        mounts = [switch for switch in switches if isinstance(switch, Mount)]
+        for mount in mounts:
+            changed.update(self._add_mount(mount))
 
         for index in changed if self._is_watching else ():
             self._inventories[index].has_gaps = True
         if changed:
             self._update_events()
         self._is_watching = True
+        return mounts
 
     def _add_copy(self, copy: Cached) -> Iterator[int]:
         """List a linked copy and yield its input's index. Mounts come from the journal."""
@@ -153,6 +157,14 @@ class Copies:
         Listings do not count, since the daemon lists its copies to measure them.
         """
         return {watch for watch, mask in map(HEAD.unpack, self._heads) if mask == IN_OPEN}
+
+    def has_opened_mount(self) -> bool:
+        """Whether any file has been opened in the copy of a mounted input."""
+        opened = self._watches_with_opens()
+        return any(
+            given.kind is Kind.MOUNT and not opened.isdisjoint(inventory.watches)
+            for given, inventory in zip(self._inputs, self._inventories, strict=True)
+        )
 
     def uses(self) -> list[InputUse]:
         """The result for each input that has a copy."""

@@ -21,7 +21,7 @@ from swarmcache.core.run.observer_limits import watch_allowance
 from swarmcache.run import system_calls
 
 IN_CLOSE_WRITE, IN_OPEN, IN_MOVED_TO, IN_CREATE = 0x8, 0x20, 0x80, 0x100
-IN_ISDIR = 0x40000000
+IN_ISDIR, IN_MASK_ADD = 0x40000000, 0x20000000
 HEAD = struct.Struct("iI")  # the start of an event: its watch and its mask
 OVERFLOW = HEAD.pack(-1, 0x4000)
 

@@ -2,7 +2,8 @@
 
 ``agent/observer_process.py`` forks it. ``Copies`` counts the opens in the cache, and ``Originals``
 those on file servers. The ``Sampler`` finds open files in /proc, the ``Scout`` finds directories of
-file servers to watch, and the ``Surveyor`` measures what was opened there.
+file servers to watch, and the ``Surveyor`` measures what was opened there. ``Bypass`` notes opens
+of mounted files that have missed the mounts.
 
 It sends ``Observing`` once its watches are set, and reads late copies as ``Cached`` from stdin.
 After ``Stop`` it sends its result as ``Observed``.
@@ -29,6 +30,7 @@ from swarmcache.protocol.run import (
     encode,
 )
 from swarmcache.run.mounts import namespace
+from swarmcache.run.observer.bypass import Bypass
 from swarmcache.run.observer.copies import Copies
 from swarmcache.run.observer.inotify import Inotify, heads_of
 from swarmcache.run.observer.originals import Originals
@@ -68,12 +70,14 @@ class Observer:
         self._sampler = Sampler(assignment.swarm)
         self._inotify = Inotify()
         self._copies = Copies(order, self._inotify)
-        self._copies.add(assignment.copies)
+        mounts = self._copies.add(assignment.copies)
         self._inotify.take_events()  # those of its own listings
 
         self._scout = Scout(self._inotify, explores=explores)
         self._surveyor = Surveyor(self._scout, order.options.working_directory, explores=explores)
         self._originals = Originals(self._scout, self._surveyor, self._copies.mount_points)
+        self._bypass = Bypass(self._inotify, self._scout)
+        self._bypass.add(mounts)
         self._received = b""
 
     def run(self) -> None:
@@ -81,7 +85,7 @@ class Observer:
         if not is_swarmcache(request.command):
             environ = {"PATH": os.fsdecode(request.search_path)}
             self._scout.follow_program(Program(request.command, options.working_directory, environ))
-            self._scout.wait(_GUESSING_MAX_S, for_guesses=True)
+        self._scout.wait(_GUESSING_MAX_S, for_guesses=True)
         self._take_events()  # the scout's own, with which the job's would be merged
         send(Observing())
         trim_heap()
@@ -115,7 +119,10 @@ class Observer:
             *lines, self._received = (self._received + data).split(b"\n")
 
         reports = map(decode_report, lines)
-        self._copies.add(report for report in reports if isinstance(report, Cached))
+        late = (report for report in reports if isinstance(report, Cached))
+        if mounts := self._copies.add(late):
+            self._take_events()  # until now, the job and the daemon had to open these originals
+            self._bypass.add(mounts)
         return encode(Stop()).rstrip() not in lines
 
     def _take_events(self) -> None:
@@ -123,6 +130,7 @@ class Observer:
         heads = heads_of(events)
         self._copies.note_events(events, heads)
         self._originals.note_events(events, heads)
+        self._bypass.note_events(events, heads)
 
     def _sample(self) -> None:
         for found in self._sampler.sample(time.monotonic()):
@@ -138,6 +146,7 @@ class Observer:
             reads=self._originals.result(fetched, self._sampler.read_max_bytes),
             input_paths=self._copies.input_paths,
             can_mount=self._can_mount,
+            bypasses_mounts=self._bypass.is_seen and not self._copies.has_opened_mount(),
         )
 
 

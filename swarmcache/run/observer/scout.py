@@ -74,6 +74,7 @@ class Scout:
         self.arguments: set[bytes] = set()
         # The paths that the scout has opened itself, whose next event is not the job's.
         self.own_opens: set[bytes] = set()
+        self.scripts: set[bytes] = set()  # all files that the scout has read
 
         self._inotify = watcher
         self._explores = explores
@@ -108,6 +109,10 @@ class Scout:
         """The job has opened this path."""
         if self._spend("files", path):
             self._later(0, partial(self._examine_file, path))
+
+    def soon(self, task: Callable[[], object]) -> None:
+        """Run another's task that may wait for a file server, before any guess."""
+        self._later(0, task)
 
     def wait(self, wait_max_s: float, *, for_guesses: bool) -> None:
         """Wait for the present tasks."""
@@ -266,6 +271,7 @@ class Scout:
 
         if ("files", path) not in self._done:  # the job itself has not opened it
             self.own_opens.add(path)
+        self.scripts.add(path)
         with open(path, "rb", 0) as file:
             text = file.read(_SCRIPT_MAX_BYTES)
         self._guess_all(_PATH_IN_TEXT.findall(text), start, remoteness=1)

@@ -238,3 +238,18 @@ def test_the_unattributed_files_of_one_entry_do_not_stand_for_the_whole_project(
     own = [b"/nfs/p/c", b"/nfs/p/d"]
 
     assert verdicts(reads(*others, *own, attributed=own)).keys() == {*others, *own}
+
+
+def test_the_nodes_that_bypass_their_mounts_are_named_unless_they_have_lost_copies():
+    observers, names = Observers(), {(0, index): f"node{index}" for index in range(8)}
+    observers.ask(CommandDue([], b""), names, len(names), 0.0)
+    observers.hear((0, 1), messages.Disturbed(), 1.0)
+    for node in names:
+        result = observations.encode(Observation(bypasses_mounts=node != (0, 0)))
+        observers.hear(node, messages.Observed(result), 1.0)
+    plan = messages.Plan("", "", b"", messages.Options([], None, False, None), False, [], None, 1)
+
+    (line,) = closing_report(plan, observers.outcome(), 1.0, succeeded=True)
+
+    assert line.startswith("node2, node3, node4, node5 and 2 more: the originals of mounted files")
+    assert "'swarmcache exec --'" in line
