@@ -16,6 +16,10 @@ from swarmcache.errors import DirectoryUnusable
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 
+class UnmappedOwner(DirectoryUnusable):
+    """A directory's owner has no uid in this user namespace, and so may be root or anyone else."""
+
+
 def open_own_directory(directory: Path, setting: str) -> int:
     """Open the directory that ``setting`` names, creating it if needed; returns its descriptor.
 
@@ -86,6 +90,12 @@ def _check_ancestors(path: str, setting: str, trusted: Collection[int]) -> None:
     while ancestor.strip("/"):  # "//" is its own parent too
         ancestor = os.path.dirname(ancestor)
         status = os.lstat(ancestor)
+        if status.st_uid not in trusted and _is_unmapped(status.st_uid):
+            raise UnmappedOwner(
+                f"this container hides who owns {ancestor}",
+                remedy="start swarmcache outside the container, or use directories that you own,"
+                " such as the /tmp and /var/tmp of 'apptainer exec --contain --workdir DIR'",
+            )
         if status.st_uid not in trusted:
             raise DirectoryUnusable(
                 f"{ancestor} belongs to uid {status.st_uid}, who could replace {path}",
@@ -98,3 +108,11 @@ def _check_ancestors(path: str, setting: str, trusted: Collection[int]) -> None:
                 f"{ancestor} is world-writable, so any user could replace {path}",
                 remedy=f"run chmod o-w on it, or name another directory in {setting}",
             )
+
+
+def _is_unmapped(uid: int) -> bool:
+    """Whether a uid only stands for the users that this process's user namespace does not know."""
+    with suppress(OSError), open("/proc/self/uid_map") as lines:
+        ranges = [map(int, line.split()) for line in lines]
+        return not any(first <= uid < first + count for first, _, count in ranges)
+    return False

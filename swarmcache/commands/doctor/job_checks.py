@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, job_of
+from swarmcache.base.locations import NO_JOB, job_of
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.units import rounded_size
 from swarmcache.commands.doctor.findings import Found, Note, name_list
@@ -48,7 +48,7 @@ def _obstacle_to_run(config: Config) -> str | None:
         return lack
 
     if not places.socket_places():
-        return f"its socket needs one of {name_list(SWARMS_DIRS)} to be local and writable"
+        return str(places.lack_of_socket_place())
 
     candidates = _cache_places(config.run.cache_dir, job_of(os.environ))
     if all(each.problem or each.full for each in candidates):

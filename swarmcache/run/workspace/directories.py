@@ -28,7 +28,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
+from swarmcache.base.locations import SWARM_SOCKET_NAME, swarm_prefix
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.errors import ConfigError, DirectoryUnusable
 from swarmcache.fs.durability import Durability
@@ -115,7 +115,7 @@ def make_directories(
     """
     made = _temporary(parents, plan.name, "", stack)
     if made is None:
-        raise DirectoryUnusable(f"none of {', '.join(SWARMS_DIRS)} is local and writable")
+        raise places.lack_of_socket_place()
     _, own = made
 
     # Memory is charged to the job that has filled it, so each job must have its own.
@@ -188,7 +188,8 @@ def _chosen(plan: Plan, environ: Mapping[str, str]) -> list[places.Place]:
     place = places.examine(path, plan.job, environ, make=True)
     if place.problem:
         origin = "--cache-dir" if option else "run.cache_dir"
-        send_problem(f"ignoring {origin} {place.path}: {place.problem}")
+        remedy = f": {place.remedy}" if place.remedy else ""
+        send_problem(f"ignoring {origin} {place.path}: {place.problem}{remedy}")
         return []
     return [place]
 

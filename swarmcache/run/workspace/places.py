@@ -16,7 +16,7 @@ from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, job_of, scheduler_and
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
-from swarmcache.fs.own_directory import checked_path
+from swarmcache.fs.own_directory import UnmappedOwner, checked_path
 
 _DEFAULTS = ("/tmp", "/var/tmp")  # noqa: S108 (the owner of each directory in them is checked)
 # Where sites offer scratch space, and whether it always ends with the job. The order breaks a tie.
@@ -48,6 +48,9 @@ _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
 _MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
 # Snakemake runs a rule with ``shadow:`` below this directory, and removes it afterwards.
 _SHADOW_DIRECTORY = "/.snakemake/shadow/"
+# The working directory of an HTCondor job, which is removed with the job.
+SANDBOX_VARIABLE = "_CONDOR_SCRATCH_DIR"
+_SANDBOX = f"${SANDBOX_VARIABLE}"
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.
 _FREE_MIN_BYTES = 16 << 20
@@ -58,7 +61,7 @@ _FREE_INODES_MIN = 1000
 class Place:
     """A directory that could hold a socket or a cache.
 
-    ``problem``: why it cannot be used, or empty.
+    ``problem``: why it cannot be used, or empty. ``remedy``: what helps, if no other place would.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
     ``full``: it has hardly any space or inodes left.
     ``avoided``: it ranks low whatever its room, because it is noexec, TMPDIR replaces it, other
@@ -73,6 +76,7 @@ class Place:
     full: bool = False
     free_bytes: int = 0
     avoided: bool = False
+    remedy: str = ""
 
 
 def kept_name() -> str:
@@ -84,6 +88,16 @@ def socket_places() -> list[Place]:
     """Those of ``SWARMS_DIRS`` that are local and writable, with the full ones last."""
     places = (examine(path, NO_JOB, {}) for path in SWARMS_DIRS)
     return sorted((place for place in places if not place.problem), key=lambda place: place.full)
+
+
+def lack_of_socket_place() -> DirectoryUnusable:
+    """The error for a node on which none of ``SWARMS_DIRS`` can be used, with their reasons."""
+    places = [examine(path, NO_JOB, {}) for path in SWARMS_DIRS]
+    reasons = [f"{each.path}: {each.problem or 'other nodes share it'}" for each in places]
+    return DirectoryUnusable(
+        f"its socket has no usable directory ({'; '.join(reasons)})",
+        remedy=next((each.remedy for each in places if each.remedy), ""),
+    )
 
 
 def cache_candidates(job: str, environ: Mapping[str, str], *, shared: bool = False) -> list[Place]:
@@ -202,7 +216,7 @@ def is_temporary(real_path: str, environ: Mapping[str, str]) -> bool:
     with closing(MountTable()) as table:
         mounts = table.current()
 
-    tops = [top for entry in _STANDARD if (top := _expanded(entry, environ))]
+    tops = [top for entry in (*_STANDARD, _SANDBOX) if (top := _expanded(entry, environ))]
     for top in tops.copy():
         with suppress(OSError, SourceUnreadable):
             if not _foreign_type(top, mounts, strict=False):
@@ -287,6 +301,8 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
         in_memory = _is_in_memory(mount, mounts, disk)
     except OSError as error:
         return Place(Path(path), str(error.strerror))
+    except UnmappedOwner as error:
+        return Place(Path(path), error.problem, remedy=error.remedy)
     except (DirectoryUnusable, SourceUnreadable) as error:
         return Place(Path(path), error.problem)
     if not (os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK)):
@@ -305,7 +321,22 @@ def is_in_job_scratch(path: Path, environ: Mapping[str, str]) -> bool:
     """Whether a path is in a scratch directory that always ends with the job."""
     entries = [entry for entry, ends_with_job in _SCRATCH.items() if ends_with_job]
     directories = [_expanded(entry, environ) for entry in entries]
+    directories += _sandbox_directories(environ)
     return any(path.is_relative_to(directory) for directory in directories if directory)
+
+
+def _sandbox_directories(environ: Mapping[str, str]) -> list[str]:
+    """An HTCondor job's sandbox, and those of /tmp and /var/tmp that are mounted from within it."""
+    sandbox = _expanded(_SANDBOX, environ)
+    if not sandbox:
+        return []
+
+    directories = [sandbox]
+    for default in _DEFAULTS:
+        with suppress(OSError):
+            if os.path.samefile(default, sandbox + default):
+                directories.append(default)
+    return directories
 
 
 def _is_in_memory(mount: Mount, mounts: dict[bytes, Mount], disk: os.statvfs_result) -> bool:

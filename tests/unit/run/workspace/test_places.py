@@ -1,5 +1,7 @@
 """Which directories count as temporary. See also tests/cluster/test_site_layouts.py."""
 
+from pathlib import Path
+
 import pytest
 
 from swarmcache.run.workspace import places
@@ -40,3 +42,20 @@ def test_a_users_tmpdir_on_a_file_server_lasts(monkeypatch, variable, top, expec
     monkeypatch.setattr(places, "_foreign_type", lambda *_, **__: "nfs")
 
     assert is_temporary(f"{top}/saved", {"SLURM_JOB_ID": "47", variable: top}) == expected
+
+
+def test_an_htcondor_sandbox_ends_with_the_job():
+    environ = {"_CONDOR_SCRATCH_DIR": "/execute/dir_7"}
+
+    assert is_temporary("/execute/dir_7/saved", environ)
+    assert places.is_in_job_scratch(Path("/execute/dir_7/cache"), environ)
+    assert not places.is_in_job_scratch(Path("/execute/dir_77"), environ)
+
+
+def test_tmp_ends_with_an_htcondor_job_only_if_it_is_the_sandboxs(tmp_path):
+    environ = {"_CONDOR_SCRATCH_DIR": str(tmp_path)}
+    (tmp_path / "tmp").symlink_to("/tmp")  # in place of a mount
+    (tmp_path / "var/tmp").mkdir(parents=True)
+
+    assert places.is_in_job_scratch(Path("/tmp"), environ)
+    assert not places.is_in_job_scratch(Path("/var/tmp"), environ)
