@@ -123,11 +123,12 @@ bytecode: .venv/.product
 
 cluster-setup: .venv/.cluster box-packages cluster-programs
 
-cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer .venv/minio
+cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer .venv/minio \
+    .venv/mpich .venv/openmpi
 
-.venv/apptainer: | .venv/.pip
+.venv/apptainer .venv/mpich .venv/openmpi: | .venv/.pip
 	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
-	    --override-channels --channel conda-forge apptainer >/dev/null
+	    --override-channels --channel conda-forge $(@F) >/dev/null
 
 # rclone fills the server's bucket, and is the baseline of its benchmark.
 .venv/minio: | .venv/.pip

@@ -19,12 +19,13 @@ RUN_MODULE = re.compile(r"swarmcache\.(commands\.)?run\.")  # in the command lin
 SSH = """#!/bin/sh
 while [ "${1#-}" != "$1" ]; do shift; done
 [ -S "$0.$1" ] || { echo "ssh: Could not resolve hostname $1" >&2; exit 255; }
+host=$1; shift
 exec python -IS -c '
 import socket, sys
 with socket.socket(socket.AF_UNIX) as sock:
     sock.connect(sys.argv[1])
     socket.send_fds(sock, [sys.argv[2].encode()], [0, 1, 2])
-    sock.recv(1)' "$0.$1" "$2"
+    sock.recv(1)' "$0.$host" "$*"
 """
 SSHD = """
 import os, socket, subprocess, sys
@@ -35,7 +36,7 @@ while True:
     client, _ = server.accept()
     command, fds, _, _ = socket.recv_fds(client, 65536, 3)
     streams = dict(zip(["stdin", "stdout", "stderr"], fds))
-    env = {"PATH": os.environ["PATH"]}
+    env = {"PATH": os.environ["PATH"], "HOME": os.getcwd()}
     subprocess.Popen(command, shell=True, env=env, pass_fds=[client.fileno()], **streams)
     client.close()
     for fd in fds:

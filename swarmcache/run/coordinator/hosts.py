@@ -5,17 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 import socket
-import subprocess
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 
 from swarmcache.base.console import report
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.run import NCCL_VARIABLE
+from swarmcache.run.coordinator.flux import flux_launchers
 from swarmcache.run.coordinator.grid_engine import QRSH, NoSpareTask, reserve_spare_tasks
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
-from swarmcache.run.coordinator.slurm import slurm_launchers
+from swarmcache.run.coordinator.slurm import is_one_of_many_tasks, slurm_launchers
+from swarmcache.run.coordinator.tasks import task_of
 from swarmcache.run.processes import HELPER_VARIABLE, agent_command
 from swarmcache.run.workspace.places import SCRATCH_VARIABLES
 
@@ -25,7 +25,6 @@ _PYTHON_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH", "PYTHONUSERB
 # For the choice of disk and network. The plan has the others, where a node's own value wins.
 _SITE_VARIABLES = (NCCL_VARIABLE, *(name for name in SCRATCH_VARIABLES if "TMPDIR" not in name))
 _HOST_FILES = ("PBS_NODEFILE", "PE_HOSTFILE", "LSB_DJOB_HOSTFILE")
-_FLUX_WAIT_MAX_S = 10.0
 
 
 def find_launchers(
@@ -38,6 +37,17 @@ def find_launchers(
     environ = {**environ, HELPER_VARIABLE: "1"}
     if hosts is not None:
         return _for_hosts(hosts.split(","), "--hosts", environ)
+
+    task = None if is_one_of_many_tasks(environ) else task_of(environ)
+    if daemons and task and task.rank == 0:
+        report(
+            "each task starts a swarm of its own: to share one, use"
+            f" 'swarmcache run -- {task.launcher} ...' in a batch script"
+        )
+
+    # Flux comes first, since its instance may be part of another scheduler's job.
+    if not task and (launchers := flux_launchers(environ)):
+        return launchers
     if environ.get("SLURM_JOB_ID"):
         return slurm_launchers(environ, daemons=daemons, stays=stays)
     for variable in _HOST_FILES:
@@ -49,8 +59,6 @@ def find_launchers(
                 return _with_qrsh(launchers, environ) if variable == "PE_HOSTFILE" else launchers
             except (OSError, ConfigError) as error:
                 report(f"cannot use ${variable}, so only this node gets a daemon: {error}")
-    if daemons and _is_flux_script_with_several_nodes(environ):
-        report("under Flux only this node gets a daemon: name the job's nodes with --hosts")
     return [local_launcher(environ)]
 
 
@@ -98,22 +106,3 @@ def _remote_command(environ: Mapping[str, str]) -> str:
     """The line with which the shell of another host starts an agent."""
     passed = filter(environ.get, (HELPER_VARIABLE, *_PYTHON_VARIABLES, *_SITE_VARIABLES))
     return shlex.join(["env", *(f"{name}={environ[name]}" for name in passed), *agent_command()])
-
-
-def _is_flux_script_with_several_nodes(environ: Mapping[str, str]) -> bool:
-    """Ask Flux whether this is a batch script with more than one node.
-
-    Flux sets no variable with the number of nodes for a batch script.
-    """
-    if "FLUX_URI" not in environ or "FLUX_JOB_ID" in environ:
-        return False
-    with suppress(OSError, ValueError, subprocess.SubprocessError):
-        size = subprocess.check_output(
-            ["flux", "getattr", "size"],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=_FLUX_WAIT_MAX_S,
-        )
-        return int(size) > 1
-    return False

@@ -13,7 +13,9 @@ from swarmcache.run.processes import agent_command
 class Launcher:
     """A command that starts agents on ``nodes``, which are names for messages.
 
-    If ``labelled``, each line of an agent's output starts with its index in ``nodes`` and a colon.
+    If ``labelled``, each line of an agent's output starts with a number and a colon. The nodes have
+    consecutive numbers from ``first_label``. ``is_step``: the command is srun.
+
     ``fallback`` is tried if no agent starts. If ``exclusive``, the job's own steps start only with
     ``--overlap`` while it runs. If ``vital``, the scheduler ends the job if it is killed.
 
@@ -30,6 +32,8 @@ class Launcher:
     vital: bool = False
     drawback: str = ""
     hint: str = ""
+    first_label: int = 0
+    is_step: bool = False
 
 
 def local_launcher(environ: Mapping[str, str]) -> Launcher:

@@ -69,7 +69,7 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
     local, groups = local_launcher(environ), _suffixes(environ)
     counts = [_number(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
     only_here = counts == [1] and "SLURMD_NODENAME" in environ
-    if _is_one_of_many_tasks(environ):
+    if is_one_of_many_tasks(environ):
         if daemons and not (_number(environ, "SLURM_NODEID") or _number(environ, "SLURM_LOCALID")):
             report(
                 "each task starts a swarm of its own: to share one, use"
@@ -103,7 +103,8 @@ def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -
         first = sum(counts[:group])
         nodes = [f"node {first + index} of the job" for index in range(count)]
         command += agent_command()
-        launchers.append(Launcher(command, nodes, kept, labelled=True, exclusive=exclusive))
+        step = Launcher(command, nodes, kept, labelled=True, exclusive=exclusive, is_step=True)
+        launchers.append(step)
     if not only_here:
         return launchers
 
@@ -128,11 +129,11 @@ def memory_bytes(environ: Mapping[str, str]) -> int | None:
 
 def swarms_per_node(environ: Mapping[str, str]) -> int:
     """The most swarms that share a node's memory, because each task starts one."""
-    tasks = _counts(environ, "SLURM_STEP_TASKS_PER_NODE") if _is_one_of_many_tasks(environ) else []
+    tasks = _counts(environ, "SLURM_STEP_TASKS_PER_NODE") if is_one_of_many_tasks(environ) else []
     return max([1, *tasks])
 
 
-def _is_one_of_many_tasks(environ: Mapping[str, str]) -> bool:
+def is_one_of_many_tasks(environ: Mapping[str, str]) -> bool:
     """Whether srun has started this ``run`` as one of several tasks, other than with ``--pty``."""
     return _number(environ, "SLURM_STEP_NUM_TASKS") > 1 and "SLURM_PTY_PORT" not in environ
 

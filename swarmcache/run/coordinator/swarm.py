@@ -27,7 +27,7 @@ from swarmcache.run.processes import ignore_job_signals
 from swarmcache.terminal.meter import Meter
 from swarmcache.terminal.tally import Figures
 
-# ``srun --label`` begins each line with the number of its task.
+# ``srun --label`` and ``flux exec --label-io`` begin each line with the number of its task.
 _LABEL = re.compile(rb" *(\d+): (.*)")
 
 
@@ -46,7 +46,7 @@ class _Channel(Struct):
         if self.launcher.vital:
             return
 
-        # On SIGTERM srun cancels its step. The others ignore that signal.
+        # On SIGTERM srun cancels its step, and flux exec passes it on. The others ignore it.
         gentle = self.launcher.labelled and not force
         with suppress(OSError):  # the leader is not reaped yet, so its id is not reused
             os.killpg(self.process.pid, signal.SIGTERM if gentle else signal.SIGKILL)
@@ -220,9 +220,10 @@ class Swarm:
         *lines, channel.received = (channel.received + (data or b"\n")).split(b"\n")
         for line in filter(bytes.strip, lines):
             label = _LABEL.match(line if channel.launcher.labelled else b"0: " + line)
-            if label and int(label[1]) < len(channel.launcher.nodes):
+            index = int(label[1]) - channel.launcher.first_label if label else -1
+            if label and 0 <= index < len(channel.launcher.nodes):
                 heard = messages.decode_report(line) or label[2].decode(errors="replace").strip()
-                self._handle(events.Heard(channel.number, int(label[1]), heard))
+                self._handle(events.Heard(channel.number, index, heard))
             else:
                 channel.output = line.decode(errors="replace").strip()
         if not data:

@@ -1,7 +1,8 @@
 """The start of a job's command and tasks, which enter the job's mount namespace.
 
     bin/srun            first in the job's PATH; has ``srun.py`` rewrite its arguments
-    swarmcache-task     what Slurm then starts on each node; starts Python with ``__main__.py``
+    ssh/, flux/         the hooks of MPICH and Flux; see ``coordinator/ranks.py``
+    swarmcache-task     what a launcher starts on each node; starts Python with ``__main__.py``
     given.py            recovers the variables and signals that this script was started with
     enter.py            enters the namespace
     program.py          becomes the user's program

@@ -1,6 +1,6 @@
 """Enters the job's namespace on this node, and becomes a command.
 
-If entering is impossible the command still runs, on the originals. The three ways to get here
+If entering is impossible the command still runs, on the originals. The ways to get here
 differ in where they look for the program. Each returns only the exit code of a failure.
 """
 
@@ -29,7 +29,7 @@ _INSIDE_ONLY_VARIABLE = "_SWARMCACHE_INSIDE_ONLY"
 
 
 def main(arguments: list[str]) -> int:
-    """For ``swarmcache-task``: become srun, a task of srun or the job's command."""
+    """For ``swarmcache-task``: become srun, a task of a launcher or the job's command."""
     match arguments:
         case ["srun", real_srun, *srun_arguments]:
             from swarmcache.run.task.srun import run_srun
@@ -39,6 +39,8 @@ def main(arguments: list[str]) -> int:
             return _run_task(swarm, callers_program, command)
         case ["command", swarm, *command]:
             return _run_command(swarm, command)
+        case ["rank", swarm, *command]:
+            return _run_rank(swarm, command)
     raise AssertionError(arguments)
 
 
@@ -68,6 +70,29 @@ def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
     _enter(swarm, command[0], given.variables)
     candidates = task_candidates(command[0], given.variables.get("PATH"), callers_program)
     return become(command, candidates, given, named_by_path=True)
+
+
+def _run_rank(swarm: str, command: list[str]) -> int:
+    """Become a task of mpiexec or Flux. If its launcher runs in a container, it stays there."""
+    given = take_given()
+    if not _is_in_container(swarm):
+        _enter(swarm, command[0], given.variables)
+    return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
+
+
+def _is_in_container(swarm: str) -> bool:
+    """Whether this process has a root directory or a user namespace other than the node's."""
+    record = find_record(swarm)
+    if record is None:
+        return False
+
+    _, holder, _ = record
+    try:
+        return not os.path.samefile("/", f"/proc/{holder}/root")
+    except PermissionError:  # as in a nested ``run``
+        return True
+    except OSError:  # the holder is gone, which ``_enter`` reports
+        return False
 
 
 def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Puts the wrappers of the schedulers' and Apptainer's commands first in a job's ``PATH``.
+"""Puts the wrappers of the schedulers' commands, Apptainer and ssh first in a job's ``PATH``.
 
 A wrapper is there only if its program is, because scripts test for that with ``command -v``.
 """
@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from swarmcache.run.task.interpreter import interpreter_variables
 
 BINDS_VARIABLE = "_SWARMCACHE_BINDS"  # what ``run`` adds to containers: SOURCE:DESTINATION,...
+# The words that make a command enter the job's namespace; see ``coordinator/ranks.py``.
+ENTER_VARIABLE = "_SWARMCACHE_ENTER"
 # Each of these has a directory of its name. Slurm's programs share "bin".
 _CONTAINER_PROGRAMS = ("apptainer", "singularity")
 _SUBMITTING_PROGRAMS = ("qsub", "bsub")
@@ -22,7 +24,8 @@ def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
     search_path = environ["PATH"]
     variables = {}
     container_programs = _CONTAINER_PROGRAMS if BINDS_VARIABLE in environ else ()
-    for program in (*_SUBMITTING_PROGRAMS, *container_programs):
+    remote_shells = ("ssh",) if ENTER_VARIABLE in environ else ()
+    for program in (*_SUBMITTING_PROGRAMS, *container_programs, *remote_shells):
         if shutil.which(program, path=search_path):
             search_path = _with_first(program, search_path)
 

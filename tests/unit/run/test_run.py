@@ -206,13 +206,6 @@ def test_start_names_the_variable_that_an_old_slurm_needs(tmp_path):
     assert "export SLURM_OVERLAP=1" in swarmcache(job_on_slurm("20.11.9", tmp_path), "start").stderr
 
 
-@pytest.mark.parametrize(("size", "told"), [(1, False), (4, True)])
-def test_a_flux_job_with_several_nodes_is_told_to_name_them(size, told, tmp_path, capsys):
-    find_launchers(None, stand_in(tmp_path, "flux", f"echo {size}") | {"FLUX_URI": "local://x"})
-
-    assert ("--hosts" in capsys.readouterr().err) == told
-
-
 # --- the end of a job -----------------------------------------------------------------------------
 
 
