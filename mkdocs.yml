@@ -51,7 +51,7 @@ nav:
           - Large models: guides/large-models.md
           - uv, pixi and conda: guides/environments.md
           - Arrays and sweeps: guides/arrays.md
-          - submitit, Hydra, Dask and Ray: guides/launchers.md
+          - MPI, Flux, HTCondor and other launchers: guides/launchers.md
           - Grid Engine: guides/grid-engine.md
           - Genomics and Snakemake: guides/genomics.md
           - Containers: guides/containers.md
