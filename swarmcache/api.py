@@ -190,7 +190,7 @@ def get(
     If there is no copy within ``timeout_s``, or none is possible, this returns the absolute path of
     the source, even if it does not exist. With ``strict`` it raises SourceUnreadable or NotCached
     instead. For a symbolic link to a file, the path ends in the link's name. ``max_stale_s`` and
-    ``writable``, and ``hf://`` names: see ``Client.get``.
+    ``writable``, ``hf://`` names and ``s3://`` URLs: see ``Client.get``.
     """
     return _client.get(
         path, timeout_s, strict=strict, max_stale_s=max_stale_s, writable=writable

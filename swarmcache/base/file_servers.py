@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container
 
+BUCKET_SERVER_PREFIX = "s3://"  # followed by the host and port of an endpoint
 _USER_MOUNT = re.compile(r" of uid \d+$")
 # The part of a mount source that names the export. A subdirectory may follow it.
 _EXPORT = re.compile(

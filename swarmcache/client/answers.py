@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.errors import NotCached, SourceUnreadable
+from swarmcache.errors import NotCached, SourceUnreadable, SwarmcacheError
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -130,6 +130,26 @@ class MountedAnswer(Answer):
     """The path of a source over which ``run --mount`` has mounted its copy, until the job ends."""
 
     __slots__ = ()
+
+
+class NoCopy(Answer):
+    """The answer for a URL that is not cached. It has no original, so it is never ``usable``.
+
+    It has a ``reason_code`` if the source is readable, and the cache is at fault.
+    """
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, asked: bytes, error: SwarmcacheError) -> Answer:
+        code = "" if isinstance(error, SourceUnreadable) else error.reason_code
+        return cls(asked, asked, usable=False, reason=str(error), reason_code=code)
+
+    def check(self) -> Answer:
+        if self.reason_code:
+            problem = f"{self.asked!r} is not cached: {self.reason}"
+            raise NotCached(problem, reason_code=self.reason_code)
+        return super().check()
 
 
 class NewCopy(Answer):

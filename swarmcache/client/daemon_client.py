@@ -18,7 +18,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.answers import Answer, Progress
+from swarmcache.client.answers import Answer, NoCopy, Progress
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.request import Request, SiblingCheck, get_files, holding, in_time
@@ -88,6 +88,7 @@ class Client:
         scan. Its files that match a glob in ``writable`` become private copies that may be written.
 
         An ``hf://`` name that cannot be resolved has no original path, and raises SourceUnreadable.
+        An ``s3://`` URL never has one, and always raises as with ``strict``.
         """
         (answer,) = self.get_many(
             [path],
@@ -188,7 +189,7 @@ class Client:
 def all_answers(
     request: Request, max_stale_s: float | None, writable: Iterable[str | bytes]
 ) -> list[Answer]:
-    """Run the request of a ``get_many``. Raises SourceUnreadable for an unresolved Hub name."""
+    """Run the request of a ``get_many``. Raises for a name that has neither copy nor original."""
     request = request.replace(at_once=True)
     if max_stale_s is not None or writable:
         with IMPORTING:
@@ -198,7 +199,7 @@ def all_answers(
 
     answers = list(get_answers(request))
     for name, answer in zip(request.paths, answers, strict=True):
-        if is_hub_name(name) and not answer.usable:
+        if isinstance(answer, NoCopy) or (is_hub_name(name) and not answer.usable):
             answer.check()
     return answers
 

@@ -37,7 +37,7 @@ from swarmcache.client.files.source import (
     open_source,
 )
 from swarmcache.client.request import Request, originals
-from swarmcache.client.single_name import resolve_single
+from swarmcache.client.single_name import openable, resolve_single
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -141,7 +141,7 @@ class HoldRequest:
             if hold.held or self._attempts == ATTEMPTS_MAX:
                 return hold
         self._attempts += 1
-        return self._holder.take(self.name, self._timeout_s)
+        return self._holder.take(openable(self.name), self._timeout_s)
 
 
 class Holder:

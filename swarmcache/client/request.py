@@ -10,7 +10,7 @@ import time
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import DATA_VARIABLE
-from swarmcache.client.answers import Answer, NewCopy, Progress
+from swarmcache.client.answers import Answer, NewCopy, NoCopy, Progress
 from swarmcache.client.calls.names import absolute
 from swarmcache.client.calls.threads import (
     CLEANUP_S,
@@ -22,6 +22,7 @@ from swarmcache.client.calls.threads import (
     time_left_s,
 )
 from swarmcache.client.files.exchanges import Exchanges
+from swarmcache.client.files.source import Relayed
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -211,7 +212,13 @@ def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
 
 
 def originals(connections: Connections, paths: Sequence[bytes], error: TimedOut) -> list[Answer]:
-    """Fall back to these paths, unresolved, and have the daemon count that."""
+    """Fall back to these paths, unresolved, and have the daemon count that.
+
+    Raises NotCached for a URL, which has no original.
+    """
+    for path in paths:
+        if isinstance(path, Relayed):
+            NoCopy.of(path, error).check()
 
     def report(_: object) -> tuple[()]:
         connections.report_fallbacks([error.reason_code] * len(paths))

@@ -1,20 +1,24 @@
-"""Resolves the name of a request for one path, without importing the Hub's code for a plain one."""
+"""Resolves the name of a request for one path, and imports nothing for a plain one."""
 
 from __future__ import annotations
 
 import os
 
 from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name
+from swarmcache.client.calls.threads import TimedOut, call
+from swarmcache.client.files.source import is_bucket_url
 from swarmcache.client.request import Request
 
 
 def resolve_single(request: Request) -> Request:
-    """Resolve the ``hf://`` name of a request for one path, if it has one.
+    """Resolve the ``hf://`` name of a request for one path, or make its URL one that opens.
 
     Raises SourceUnreadable, whose message does not include the name.
     """
     (asked,) = request.paths
+    if has_bucket_scheme(asked):
+        return request.replace(paths=[openable(asked, request.left_s())])
     if not is_hub_name(asked):
         return request
     with IMPORTING:
@@ -22,3 +26,17 @@ def resolve_single(request: Request) -> Request:
 
     resolved = resolve_one(asked, request.left_s(), request.on_progress)
     return request.replace(paths=[os.fsencode(resolved.path)])
+
+
+def openable(name: bytes, timeout_s: float | None = None) -> bytes:
+    """A name for ``open_source``. For an ``s3://`` URL it is a new one, which knows no version."""
+    try:
+        is_url = has_bucket_scheme(name) and call(lambda _: is_bucket_url(name), [b"."], timeout_s)
+    except TimedOut:  # the working directory hangs
+        is_url = True
+    if not is_url:
+        return name
+    with IMPORTING:
+        from swarmcache.client.buckets.urls import BucketUrl
+
+    return BucketUrl(name)

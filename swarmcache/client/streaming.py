@@ -32,6 +32,7 @@ from swarmcache.client.files.messages import get_line
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.client.request import originals
+from swarmcache.client.single_name import openable
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
 
 AHEAD_MAX = 64  # each takes a connection and a file descriptor of the daemon
@@ -118,6 +119,7 @@ class FileStream:
 
         name, early = self._coming.popleft()
         end_s = deadline_s(self._timeout_s)
+        name = openable(name, self._timeout_s)
         answer = None
         try:
             if not is_hub_name(name):
@@ -184,7 +186,7 @@ class FileStream:
         check_cancelled()
         names = {index: name for index, (name, early) in enumerate(list(self._coming)) if not early}
 
-        with opened_sources(list(names.values())) as opened:
+        with opened_sources(list(map(openable, names.values()))) as opened:
             # In order, so that the files get their space in order.
             for (index, name), source in zip(names.items(), opened, strict=True):
                 if isinstance(source, SourceUnreadable):

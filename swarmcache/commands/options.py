@@ -11,8 +11,9 @@ import typer
 
 from swarmcache.base.console import BadOption
 from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.files.source import real_path_of
+from swarmcache.client.files.source import is_bucket_url, real_path_of
 from swarmcache.commands.fast_parser import parse_timeout
+from swarmcache.errors import SourceUnreadable
 
 ConfigOption = Annotated[Path | None, typer.Option("--config", help="The configuration file.")]
 SocketOption = Annotated[Path | None, typer.Option("--socket", help="The daemon's Unix socket.")]
@@ -92,9 +93,21 @@ def real_paths(names: list[str] | None) -> list[bytes]:
     """Resolve PATH arguments to the absolute real paths that the daemon uses."""
     from swarmcache.protocol.local import PATH_MAX_BYTES
 
-    paths = side_by_side(real_path_of, map(os.fsencode, names or []))
+    paths = side_by_side(_source_path_of, map(os.fsencode, names or []))
     if not all(names or []):
         raise typer.BadParameter("is empty", param_hint="PATH")
     if any(len(path) > PATH_MAX_BYTES for path in paths):
         raise typer.BadParameter(f"has more than {PATH_MAX_BYTES} bytes", param_hint="PATH")
     return paths
+
+
+def _source_path_of(name: bytes) -> bytes:
+    """The real path of a name, or the path under which the copy of a URL is known."""
+    if not is_bucket_url(name):
+        return real_path_of(name)
+    from swarmcache.client.buckets.urls import BucketUrl
+
+    try:
+        return BucketUrl(name).source_path
+    except SourceUnreadable as error:
+        raise SourceUnreadable(f"{os.fsdecode(name)!r}: {error}") from error

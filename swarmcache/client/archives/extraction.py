@@ -25,13 +25,14 @@ from swarmcache.client.connection.local_socket import (
     Connections,
     reason_of,
 )
-from swarmcache.client.files.source import Source, is_same
+from swarmcache.client.files.source import Relayed, Source, is_same
 from swarmcache.client.request import Request, SiblingCheck
 from swarmcache.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
 from swarmcache.errors import (
     ArchiveRefused,
     DaemonRefused,
     DaemonUnavailable,
+    NotCached,
     SourceChanged,
     SwarmcacheError,
 )
@@ -143,6 +144,11 @@ class Extraction:
 
     def _open(self, archive: Answer) -> int:
         """Open the archive's copy, which is then not evicted, or else the original."""
+        if isinstance(self._asked, Relayed):  # it has no original, and so must keep the copy
+            if not archive.cached:
+                raise NotCached(archive.reason)
+            return os.open(archive, os.O_RDONLY)
+
         if archive.cached:
             try:
                 self._copy_fd = os.open(archive, os.O_RDONLY)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 
 from blake3 import blake3
 
@@ -19,6 +20,8 @@ def extraction_name(source: Source, variant: bytes = b"") -> bytes:
 
     The client may choose the name, because no other user gets the extraction.
     """
-    version = repr((source.version, os.fstat(source.fd).st_ctime_ns, UNPACKER_REVISION)).encode()
+    status = os.fstat(source.fd)
+    changed_ns = status.st_ctime_ns if stat.S_ISREG(status.st_mode) else 0  # or it is a relay
+    version = repr((source.version, changed_ns, UNPACKER_REVISION)).encode()
     stem = os.path.basename(source.real_path).lstrip(b".")[:NAME_MAX_BYTES]
     return b"%s-%s" % (stem, blake3(version + variant).hexdigest(16).encode())

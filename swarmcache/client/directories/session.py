@@ -56,6 +56,7 @@ from swarmcache.protocol.directories import (
 if TYPE_CHECKING:
     from swarmcache.client.call_hold import CallHold
     from swarmcache.client.directories.agent import Agent
+    from swarmcache.client.directories.trees import Tree
 
 # The daemon's event loop wakes once per buffer. The kernel grants up to ``net.core.wmem_max``.
 SEND_BUFFER_BYTES = 4 << 20
@@ -83,7 +84,7 @@ class DirectoryProgress(Progress):
 
 
 class Session:
-    """One attempt to cache a directory, or the files of ``selection`` below it.
+    """One attempt to cache a directory or prefix, or the files of ``selection`` below it.
 
     ``hold``: keeps the copy until the whole call returns.
     """
@@ -91,7 +92,7 @@ class Session:
     def __init__(
         self,
         connections: Connections,
-        root: Root,
+        root: Root | Tree,
         selection: Sequence[bytes],
         hold: CallHold | None = None,
     ) -> None:
@@ -250,10 +251,11 @@ class Session:
         if self._agent is None:
             with IMPORTING:
                 from swarmcache.client.directories.agent import Agent
+                from swarmcache.client.directories.trees import FileTree
 
-            self._agent = Agent(
-                self._connections, self._root, self._selection, self._send, self._listen, threads
-            )
+            root = self._root
+            tree = FileTree(root, self._selection) if isinstance(root, Root) else root
+            self._agent = Agent(self._connections, tree, self._send, self._listen, threads)
             if self._received_fds:  # none if this process had no descriptor left
                 self._agent.use_inbox(self._received_fds.pop(), self._inbox_bytes)
         return self._agent

@@ -37,6 +37,7 @@ from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connection,
 from swarmcache.client.files.messages import Exchange, Found, LookUp, get_line, look_up_line
 from swarmcache.client.files.source import (
     NotOpened,
+    Relayed,
     Source,
     check_copy,
     give_up_copies,
@@ -95,7 +96,9 @@ class Backlog:
     def __init__(self, paths: Iterable[bytes]) -> None:
         self.paths = list(enumerate(paths))[::-1]  # a stack
         self.batch_files = FEW_FILES
-        self._batch_files_max = FEW_FILES if is_in_branch() else LOOK_UP_FILES  # descriptors
+        # A branch shares the descriptors with others, and a relay needs several.
+        has_relays = bool(self.paths) and isinstance(self.paths[0][1], Relayed)
+        self._batch_files_max = FEW_FILES if is_in_branch() or has_relays else LOOK_UP_FILES
         self._shuffled = False
 
     def take_batch(self, trees: Mapping[bytes, bytes]) -> list[tuple[int, bytes]]:
@@ -627,6 +630,9 @@ class Exchanges:
 
     def _finish(self, exchange: Exchange, answer: Answer, retry: bool) -> None:
         """Accept the daemon's final reply, or retry if the source has changed."""
+        if answer.reason_code == ReasonCode.SOURCE_CHANGED and isinstance(exchange.asked, Relayed):
+            exchange.asked.note_change()
+
         is_final_fallback = not answer.cached and not retry
         if answer.cached and (fault := check_copy(answer.copy_path, exchange.source)):
             self._fall_back(exchange, fault, ReasonCode.COPY_UNUSABLE)
@@ -696,7 +702,8 @@ class Exchanges:
             self._close_answered()
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
-        if answer.cached and is_new:
+        has_siblings = not isinstance(exchange.asked, Relayed)  # with originals to link to
+        if answer.cached and is_new and has_siblings:
             answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
 

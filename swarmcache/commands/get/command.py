@@ -75,7 +75,11 @@ def get(
     are then cached, and the printed path is that of a new list with the paths to use, in the same
     order.
 
-    Exit code 0: every printed path is usable. 1: a FILE is missing or unreadable; the other paths
-    are still printed. 2: usage error. 3: with --strict, a FILE was not cached.
+    s3://BUCKET/KEY names an object, or else the prefix KEY/ as a directory. It has no original path
+    to print in place of a copy.
+
+    Exit code 0: every printed path is usable. 1: a FILE is missing or unreadable, or a URL is not
+    cached; the other paths are still printed. 2: usage error. 3: with --strict, a FILE was not
+    cached.
     """
     execute(prepare_get, locals())

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.commands.fast_parser import RUN
 
@@ -101,7 +101,7 @@ def _possible_programs(options: list[_Option]) -> list[tuple[_Option, str]]:
 def _is_plain_path(option: str, word: str, previous: str, environment: str) -> bool:
     """Whether a word after an option's value is a further path, and not the job's program.
 
-    It must exist, be a pattern or an ``hf://`` name, or resemble the previous path.
+    It must exist, be a pattern, an ``hf://`` name or a URL, or resemble the previous path.
     """
     if option not in _PATH_OPTIONS or "{" in word:
         return False
@@ -109,7 +109,8 @@ def _is_plain_path(option: str, word: str, previous: str, environment: str) -> b
     suffix = os.path.splitext(word)[1]
     is_like_previous = bool(suffix) and previous.endswith(suffix)
     is_beside_previous = "/" in word and os.path.dirname(previous).endswith(os.path.dirname(word))
-    is_expanded_later = is_hub_name(os.fsencode(word)) or "*" in word
+    name = os.fsencode(word)
+    is_expanded_later = is_hub_name(name) or has_bucket_scheme(name) or "*" in word
     if not (is_like_previous or is_beside_previous or is_expanded_later or os.path.lexists(word)):
         return False
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from enum import IntEnum, auto
 from typing import NamedTuple
 
-from swarmcache.client.calls.names import is_hub_name
+from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name
 from swarmcache.commands.fast_parser import RUN
 
 OPTIONS_WITH_VALUE = tuple(name for name, (_, value) in RUN.items() if not isinstance(value, bool))
@@ -43,7 +43,8 @@ def inputs_of_run(directory: bytes, words: Iterable[bytes]) -> Iterator[Request]
 
     for option, value in options:
         typed = value.partition(b"=")[2] if option in _NAMED_INPUT_OPTIONS else value
-        if option not in _INPUT_OPTIONS or not typed or is_hub_name(typed):
+        is_no_path = is_hub_name(typed) or has_bucket_scheme(typed)
+        if option not in _INPUT_OPTIONS or not typed or is_no_path:
             continue
 
         path = os.path.join(directory, os.path.expanduser(typed))

@@ -83,6 +83,7 @@ class Goal:
     ``build_until_s``, but until ``until_s`` a complete copy is still found. ``copy``: if false, the
     snapshot is all that is wanted. ``selection``: of a list of files. ``offered``: the snapshot of
     a prefetch. ``ration``: the room for the copy, if a portion of the directory will do.
+    ``has_originals``: the copy may link to a file that keeps changing, unlike that of a prefix.
     """
 
     called_s: float
@@ -93,6 +94,7 @@ class Goal:
     selection: bool = False
     offered: Scanned | None = None
     ration: Ration | None = None
+    has_originals: bool = True
 
 
 class DirectoryRequest:
@@ -252,7 +254,7 @@ class DirectoryRequest:
         revision = Revision(
             originals,
             self.goal.selection,
-            self._previous,
+            self._previous if self.goal.has_originals else None,
             self._failures,
             bool(self._no_room),
             self._ration,

@@ -255,7 +255,7 @@ class Coordinator:
         if node.ready or node.exited or (node.failure and not options.hands_over):
             return 0.0
         stuck_s = max(node.advanced_s, self._first_ready_s) + self._silence_max_s
-        if not all(each.original for each in options.inputs):  # giving up would end the job
+        if any(each.needs_copy for each in options.inputs):  # giving up would end the job
             stuck_s = math.inf
         hung_s = node.advanced_s + max(FILE_SERVER_WAIT_S, self._silence_max_s)
         return min(node.heard_s + self._silence_max_s, stuck_s, hung_s)

@@ -66,13 +66,14 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
     if problems.pending:
         return problems.take()
 
-    # An archive has no original to fall back on, so each node must have unpacked and linked it.
+    # An archive or URL has no original to fall back on, so each node must have a link to its copy.
     has_links = bool(common_directories(nodes))
     for given in inputs:
-        if given.original is None:
+        if given.needs_copy:
+            lack = "it is not cached" if given.kind is Kind.DATA else "the archive is not unpacked"
             lacking = [name for name, node in nodes if not node.fetched]
             for name in lacking or ([] if has_links else without_links(nodes)):
-                problems.add(name, f"{given.option}: the archive is not unpacked there")
+                problems.add(name, f"{given.option}: {lack} there")
     return problems.take()
 
 
@@ -93,7 +94,8 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
 
 def writable_inputs(options: Options) -> list[Input]:
     """The inputs for which ``--writable`` promises that the job's writes stay in a copy."""
-    data = [each for each in options.inputs if each.name and each.kind is Kind.DATA]
+    named = [each for each in options.inputs if each.name and each.original]
+    data = [each for each in named if each.kind is Kind.DATA]
     return list(filter(options.awaits, data)) if options.writable else []
 
 

@@ -20,6 +20,7 @@ from swarmcache.daemon.local.source_waits import LATE_S, file_server, late, no_r
 from swarmcache.daemon.sources.examiner import SourceDirectory
 from swarmcache.protocol.control import SLOW_READ_S
 from swarmcache.protocol.directories import Done, Fallback, Open, Tick
+from swarmcache.protocol.relay import is_bucket_path
 from swarmcache.storage.directories.building.admission import NoRoom
 
 
@@ -76,6 +77,7 @@ class DirectoryGet:
             copy=request.copy,
             selection=bool(request.selection),
             ration=ration,
+            has_originals=not is_bucket_path(directory.source.root),
         )
 
         self._driver = RequestDriver(shared, subject, goal, channel)

@@ -38,7 +38,8 @@ from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import examine_limit, file_server, late, no_response
 from swarmcache.daemon.sources.adoption import adopted_version
-from swarmcache.daemon.sources.examiner import SourceFile, is_current, same_version
+from swarmcache.daemon.sources.examiner import SourceFile
+from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.disk import Cache, User
@@ -144,7 +145,7 @@ class GetHandler:
         path = self._look_up(source, user, streamed, call)[1] if get.hold is None else None
 
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
-        if not stored and not is_current(fd, source.version, connection.credentials):
+        if not stored and not source_for(fd, source.version, connection.credentials).is_current():
             # The attribute cache was stale.
             source = self._source(connection, fd)
             if streamed:
@@ -410,7 +411,7 @@ class WaitingGet:
     def _find_copy(self) -> str | None:
         """The user's copy, if the source is still the requested version. Runs in a thread."""
         seen_s, version = time.monotonic(), self._source.version
-        if not same_version(self._file.fd, version, self._file.client):
+        if not source_for(self._file.fd, version, self._file.client).is_same():
             return None
         return self._cache.lookup(
             version, self._connection.user, seen_s, streamed=self._get.stream is True
@@ -436,7 +437,7 @@ class WaitingGet:
         since_s = self._rereads[-1].began_s if self._rereads else self._source.seen_s
 
         def prepare() -> Reread:
-            if not same_version(fd, version, self._file.client):
+            if not source_for(fd, version, self._file.client).is_same():
                 raise SourceChanged("the source changed meanwhile")
             return Reread.prepare(self._cache, fd, version)
 

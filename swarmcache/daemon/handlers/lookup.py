@@ -31,7 +31,8 @@ from swarmcache.daemon.handlers.status import progress_of
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.local.source_waits import LATE_S
 from swarmcache.daemon.sources.adoption import adopted_version
-from swarmcache.daemon.sources.examiner import SourceFile, same_version
+from swarmcache.daemon.sources.examiner import SourceFile
+from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
 from swarmcache.protocol.local import Found, LookUp, Progress
@@ -195,7 +196,7 @@ class Lookup:
         client = self._connection.credentials
 
         def is_unchanged(index: int) -> bool:
-            return same_version(self._fds[index], self._missing[index], client)
+            return source_for(self._fds[index], self._missing[index], client).is_same()
 
         try:
             seen_s = time.monotonic()

@@ -29,10 +29,10 @@ from swarmcache.daemon.sources.reader import (
     Source,
     SourceAccess,
     direct_io,
-    prepare,
     reopened,
     stream_threads,
 )
+from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.errors import LeaseExpired, NoThread
 from swarmcache.runtime.executor import BulkheadPool
 
@@ -78,8 +78,8 @@ def read_range(
     """
     begin = layout.offset_bytes(first)
     end = begin + layout.run_bytes(first, count)
-    source = Source(fd, version, client)
-    prepare(source)
+    source = source_for(fd, version, client)
+    source.prepare()
 
     with ExitStack() as stack:
         threads = threads or stack.enter_context(closing(stream_threads()))

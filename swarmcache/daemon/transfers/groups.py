@@ -26,7 +26,8 @@ from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
-from swarmcache.daemon.sources.reader import Source, SourceAccess
+from swarmcache.daemon.sources.reader import SourceAccess
+from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.daemon.transfers.disk_progress import eviction_progress
 from swarmcache.daemon.transfers.files import FileTransfers
@@ -248,7 +249,7 @@ class GroupTransfers:
             client = lent.owner.client if direct else None
             for fragment in _fragments_to_read(layout, effect.first, effect.count):
                 version = group.members[fragment.member]
-                source = Source(lent.fds[version.version_id], version, client)
+                source = source_for(lent.fds[version.version_id], version, client)
                 last = fragment.chunks[-1]
                 ends_chunk = last if fragment.member == layout.members(last)[-1] else None
                 fragments[ReadFile(source, ends_chunk, fragment.in_member)] = fragment

@@ -20,7 +20,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.daemon.credentials import Credentials
-from swarmcache.daemon.sources.examiner import same_version
+from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.disk import Cache, Partial, User
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
 from swarmcache.fs.disk_calls import disk_errors
@@ -95,7 +95,7 @@ class ReplicaCopy:
         try:
             self._fill(partial, copy_fd)
             with self._waits.waiting():
-                same = same_version(file_fd, self._version, client)
+                same = source_for(file_fd, self._version, client).is_same()
             if not same:
                 raise SourceChanged("the file was changed meanwhile")
             with self._lock:

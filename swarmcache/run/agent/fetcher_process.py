@@ -16,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import BinaryIO
 
+from swarmcache.base.bucket_settings import bucket_variables
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol import run as messages
 from swarmcache.protocol.run import Fetch, Input, Ready
@@ -26,6 +27,8 @@ from swarmcache.run.workspace.added_files import Copy
 from swarmcache.runtime.start_up import lasting_imports
 
 DETACH_MAX_S = 2.0  # it takes milliseconds, unless a mount hangs
+
+Variables = list[tuple[bytes, bytes]]
 
 
 class FetcherProcess:
@@ -58,12 +61,15 @@ class FetcherProcess:
         is_running = self._pid is not None and self.started and not self._ended
         return [self._output_fd] if is_running else []
 
-    def launch(self, environ: Mapping[str, str]) -> None:
-        """Start the process ahead of its order, so that it imports while the daemon starts."""
+    def launch(self, environ: Mapping[str, str], bucket_environ: Variables | None = None) -> None:
+        """Start the process ahead of its order, so that it imports while the daemon starts.
+
+        ``bucket_environ`` replaces all variables of that kind that this host's login has set.
+        """
         try:
             stdin, orders_fd = os.pipe()
             self._orders = open(orders_fd, "wb")  # noqa: SIM115 (open until the agent exits)
-            fetch = partial(_become_fetcher, environ, self._began_s)
+            fetch = partial(_become_fetcher, environ, bucket_environ, self._began_s)
             self._pid, self._output_fd = fork_apart(fetch, stdin)
             os.close(stdin)
         except OSError as error:
@@ -168,10 +174,17 @@ class FetcherProcess:
         send(Ready())
 
 
-def _become_fetcher(environ: Mapping[str, str], agent_began_s: float) -> None:
+def _become_fetcher(
+    environ: Mapping[str, str], bucket_environ: Variables | None, agent_began_s: float
+) -> None:
     """In the child: run the fetcher. The last line of its output is the cause of a failure."""
     try:
         os.environ.update(environ)
+        if bucket_environ is not None:
+            for name in bucket_variables(os.environb):
+                del os.environb[name]
+            os.environb.update(bucket_environ)
+
         with lasting_imports():
             from swarmcache.run.fetcher.main import main
 

@@ -86,7 +86,7 @@ class Node:
             send_problem("its permanent daemon does not answer", fatal=True)
 
         if plan.options.inputs:
-            self.fetcher.launch(self._environ)
+            self.fetcher.launch(self._environ, plan.bucket_environ)
         if plan.options.mounts and self._links:
             # Tasks look for the namespace in the first directory that has the swarm's name.
             named = (directory for directory in self._links if plan.name.encode() in directory)
@@ -102,8 +102,8 @@ class Node:
         if plan.options.encrypt and has_permanent_daemon():
             send_problem(UNCOVERED)
 
-        # A job with an archive has no original to fall back to, so its daemon may still try.
-        can_fall_back = all(each.original for each in plan.options.inputs if each.name)
+        # A job with an archive or a URL has no original, so its daemon may still try.
+        can_fall_back = not any(each.needs_copy for each in plan.options.inputs)
         if can_fall_back and (lack := lack_of_address_space()):
             send_problem(lack, fatal=True)
             return

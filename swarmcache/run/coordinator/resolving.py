@@ -9,8 +9,13 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmcache.base.console import report
-from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.files.source import URL_REFUSED, is_unsupported_url
+from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name
+from swarmcache.client.files.source import (
+    LOCAL_PATH_WINS,
+    URL_REFUSED,
+    is_bucket_url,
+    is_unsupported_url,
+)
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import Input, Kind, Options
 from swarmcache.run.coordinator.invocation import variables_with_originals
@@ -21,14 +26,14 @@ _SEARCH_MAX_S = 20.0
 def resolved(inputs: Sequence[Input]) -> list[Input]:
     """Recognise packed environments, and pin each ``hf://`` name to a commit.
 
-    An unreadable ``hf://`` input or any other URL is reported and dropped, unless it has a NAME
-    that the job uses. Raises SourceUnreadable, LocalError.
+    An unreadable ``hf://`` input or an unsupported URL is reported and dropped, unless it has a
+    NAME that the job uses. Raises SourceUnreadable, LocalError.
     """
     result = [
         replace(given, kind=Kind.PACKED_ENVIRONMENT)
         if given.kind is Kind.ENVIRONMENT and os.path.isfile(given.path)
         else given
-        for given in _without_urls(inputs)
+        for given in _with_supported_urls(inputs)
     ]
     if not any(is_hub_name(given.path) for given in result):
         return result
@@ -47,9 +52,18 @@ def resolved(inputs: Sequence[Input]) -> list[Input]:
     return usable
 
 
-def _without_urls(inputs: Sequence[Input]) -> Iterator[Input]:
-    """Report and drop the inputs that are URLs. Raises SourceUnreadable for one with a NAME."""
+def _with_supported_urls(inputs: Sequence[Input]) -> Iterator[Input]:
+    """Give each ``s3://`` input its URL as the path, and report and drop other URLs.
+
+    Raises SourceUnreadable for one with a NAME.
+    """
     for given in inputs:
+        if has_bucket_scheme(given.typed) and given.kind in (Kind.DATA, Kind.ARCHIVE):
+            if is_bucket_url(given.typed):
+                yield replace(given, path=given.typed)
+                continue
+            report(f"{given.option}: {os.fsdecode(given.typed)!r}: {LOCAL_PATH_WINS}")
+
         if not is_unsupported_url(given.typed):
             yield given
             continue

@@ -93,7 +93,8 @@ class Round:
         self._context.linking.switch(job_input)
 
         copy = os.fsencode(job_input.copy)
-        if not job_input.given.is_environment and os.path.isdir(copy):
+        is_data = not (job_input.given.is_environment or job_input.given.is_url)
+        if is_data and os.path.isdir(copy):
             self._context.directories.add_data(job_input.given.path, copy, job_input.directory_mode)
 
         disk = user_directory_of(copy)
@@ -252,6 +253,8 @@ def _batches(inputs: Sequence[JobInput]) -> list[list[JobInput]]:
             batches["mounts"].append(job_input)
         elif job_input.given.kind is not Kind.DATA:
             batches[job_input].append(job_input)
+        elif job_input.given.is_url:  # a wait for the endpoint must not delay the files
+            batches["urls"].append(job_input)
         elif job_input.directory_mode:  # after files, their size would be reported too late
             batches["directories"].append(job_input)
         else:

@@ -73,24 +73,31 @@ def test_only_the_writable_inputs_that_fall_back_get_a_warning(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("option", "code"), [("--mount=", 0), ("--prefetch=", 0), ("--data=D=", 1), ("--env=", 1)]
+    ("option", "url", "code"),
+    [
+        ("--mount=", "s3://bucket/key", 0),
+        ("--env=", "s3://bucket/key", 1),
+        ("--prefetch=", "gs://bucket/key", 0),
+        ("--data=D=", "gs://bucket/key", 1),
+    ],
 )
-def test_a_url_is_refused_like_a_missing_path(tmp_path, option, code):
-    done = run(tmp_path, f"{option}s3://bucket/key", "--", "true")
+def test_an_unsupported_url_is_refused_like_a_missing_path(tmp_path, option, url, code):
+    done = run(tmp_path, option + url, "--", "true")
 
     assert done.returncode == code
-    assert len(lines_with(": 's3://bucket/key': URLs are not supported: mount", done)) == 1
+    assert len(lines_with(f": '{url}': URLs are not supported here: get and", done)) == 1
     assert "No such file" not in done.stderr
 
 
 def test_get_refuses_a_url_but_not_a_path_that_looks_like_one(tmp_path):
-    write(tmp_path, {"s3:/bucket/key": "content"})
-    task = "cat {D} $(swarmcache get s3://bucket/key); swarmcache get s3://typo https://host/file"
+    write(tmp_path, {"s3:/bucket/key": "content", "gs:/bucket/key": ""})
+    task = "cat {D} $(swarmcache get s3://bucket/key); swarmcache get gs://typo https://host/file"
 
     done = run(tmp_path, "--data=D=s3://bucket/key", "sh", "-c", task)
 
     assert (done.returncode, done.stdout.count("content")) == (1, 2)
-    assert lines_with("'s3://typo': No such file", done)
+    assert lines_with("'gs://typo': No such file", done)
+    assert len(lines_with("'s3://bucket/key': a local path has this name", done)) == 2
     assert lines_with("'https://host/file': URLs are not supported", done)
 
 

@@ -21,8 +21,9 @@ from swarmcache.base import procfs
 from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
 from swarmcache.daemon.sources import path_check
-from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile, is_current, same_version
+from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
+from swarmcache.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.users import ANN
@@ -208,14 +209,14 @@ def test_a_changed_file_is_another_version(examiner: SourceExaminer, file: Path)
     version = examine(examiner, file).version
     fd = os.open(file, os.O_RDONLY)
     try:
-        assert same_version(fd, version)
+        assert Source(fd, version, None).is_same()
         os.utime(file, ns=(1, 1_700_000_000_123_456_790))
-        assert not same_version(fd, version)
+        assert not Source(fd, version, None).is_same()
         os.utime(file, ns=(1, version.mtime_ns))
-        assert same_version(fd, version)
+        assert Source(fd, version, None).is_same()
         os.truncate(file, 6)
         os.utime(file, ns=(1, version.mtime_ns))
-        assert not same_version(fd, version)
+        assert not Source(fd, version, None).is_same()
     finally:
         os.close(fd)
 
@@ -446,13 +447,13 @@ def test_a_replaced_source_is_detected_under_root_squash(
     with (secret / "file").open("rb") as file:
         version = examiner.examine(file.fileno()).version
         with as_stranger():
-            assert same_version(file.fileno(), version)
+            assert Source(file.fileno(), version, None).is_same()
 
         (secret / "beside").write_bytes(b"new")
         (secret / "beside").rename(secret / "file")
 
         with as_stranger():
-            assert not same_version(file.fileno(), version)
+            assert not Source(file.fileno(), version, None).is_same()
 
 
 @pytest.mark.box
@@ -483,20 +484,20 @@ def test_a_file_that_was_moved_away_is_another_version_even_behind_a_link(examin
     version = examine(examiner, file).version
     with file.open("rb") as opened:
         moved = file.rename(file.with_name("moved"))
-        assert not same_version(opened.fileno(), version)
+        assert not Source(opened.fileno(), version, None).is_same()
 
         file.symlink_to(moved)
-        assert not same_version(opened.fileno(), version)
+        assert not Source(opened.fileno(), version, None).is_same()
 
 
 def test_a_version_is_current_until_its_ctime_changes(examiner, file) -> None:
     version = examine(examiner, file).version
     with file.open("rb") as opened:
-        assert is_current(opened.fileno(), version)
+        assert Source(opened.fileno(), version, None).is_current()
 
         while file.stat().st_ctime_ns == version.ctime_ns:
             file.chmod(0o600)
-        assert not is_current(opened.fileno(), version)
+        assert not Source(opened.fileno(), version, None).is_current()
 
 
 @pytest.mark.parametrize(
@@ -507,10 +508,10 @@ def test_a_stale_handle_is_a_change_and_no_failure(examiner, file, monkeypatch, 
         raise OSError(number, os.strerror(number))
 
     version = examine(examiner, file).version
-    monkeypatch.setattr("swarmcache.daemon.sources.examiner.server_stat", fail)
+    monkeypatch.setattr("swarmcache.daemon.sources.reader.server_stat", fail)
 
     with pytest.raises(error):
-        is_current(-1, version)
+        Source(-1, version, None).is_current()
 
 
 @pytest.mark.parametrize(
@@ -547,6 +548,6 @@ def test_a_file_that_cannot_be_looked_up_must_keep_its_name(examiner, file):
     version = examine(examiner, file).version
 
     with file.open() as opened, patch("os.stat", side_effect=PermissionError):
-        assert same_version(opened.fileno(), version)
+        assert Source(opened.fileno(), version, None).is_same()
         file.rename(file.with_name("moved"))
-        assert not same_version(opened.fileno(), version)
+        assert not Source(opened.fileno(), version, None).is_same()

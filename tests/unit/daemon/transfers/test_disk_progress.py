@@ -119,7 +119,7 @@ def test_the_progress_line_names_the_work(work, text):
 def test_a_directory_shows_the_disk_work_of_its_large_files():
     total, first, second = (seen_by_client(DiskWork.CHECKING, done) for done in (0, 1, 2))
 
-    with closing(Agent(None, None, [], None, None, 1)) as agent:
+    with closing(Agent(None, None, None, None, 1)) as agent:
         agent._large = {b"first": first, b"second": second}
         agent.add_progress(total)
 

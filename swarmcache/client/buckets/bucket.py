@@ -1,0 +1,218 @@
+"""The requests to one bucket, each repeated for as long as its failure may pass."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any, TypeVar
+
+from swarmcache.base.bucket_settings import bucket_variables
+from swarmcache.client.buckets.connection import Connection
+from swarmcache.client.buckets.failures import RequestFailed, failure_of
+from swarmcache.client.buckets.fast_reads import PART_BYTES, Reply
+from swarmcache.client.buckets.objects import Listed, prefix_of, tag_of, version_of
+from swarmcache.errors import SourceChanged, SourceUnreadable
+from swarmcache.protocol.relay import ObjectVersion
+
+# A request is repeated for this long. An endpoint that is down cannot be told from a mistyped one,
+# so this is shorter than the wait for a file server that hangs.
+OUTAGE_MAX_S = 180.0
+PAUSE_FIRST_S = 0.05
+PAUSE_MAX_S = 4.0
+WAKE_S = 0.25  # how often a pause calls ``on_wait``
+# After a refusal the settings are read again, unless they are younger than this. botocore renews
+# only the keys that it has obtained itself, not those in a file.
+SETTINGS_KEPT_S = 10.0
+_GONE = (404, 416)  # the object is removed, or has become shorter
+
+Result = TypeVar("Result")
+# Called with the last failure while a request waits to be repeated. It may raise to end the wait.
+OnWait = Callable[[str], None]
+
+_buckets: dict[str, Bucket] = {}  # of this process; a forked child needs its own connections
+_locks: dict[int, threading.Lock] = {}  # by pid, since a fork may copy one that is held
+os.register_at_fork(after_in_child=_buckets.clear)
+
+
+def bucket_named(name: str) -> Bucket:
+    """The bucket of this name by the current variables. Raises RequestFailed."""
+    variables = bucket_variables(os.environb)
+    with _locks.setdefault(os.getpid(), threading.Lock()):
+        if name not in _buckets or _buckets[name].variables != variables:
+            _buckets[name] = Bucket(name, variables)
+        return _buckets[name]
+
+
+class Bucket:
+    """A bucket at its ``endpoint``. Thread-safe. Its methods raise SourceUnreadable."""
+
+    def __init__(self, name: str, variables: dict[bytes, bytes]) -> None:
+        self.name = name
+        self.variables = variables
+        self._connection = Connection(name)
+        self._renewing = threading.Lock()
+        self.endpoint = self._connection.endpoint
+
+    def look_up(self, key: str, on_wait: OnWait) -> ObjectVersion | None:
+        """The version of an object, or None if the key is only a prefix, with or without its slash.
+
+        A missing object gives 403 to a user who may list only a prefix, so any refusal of the HEAD
+        is followed by a listing. Its reply also has the error code, which that of a HEAD lacks.
+        """
+        denial = None
+        if key and not key.endswith("/"):
+            try:
+                return self.head(key, on_wait)
+            except RequestFailed as failure:
+                if failure.status != 404 and not failure.is_refusal:
+                    raise
+                denial = failure if failure.is_refusal else None
+
+        prefix = prefix_of(key)
+        page = self._page(on_wait, Prefix=prefix, MaxKeys=1)
+        if prefix and not page.get("Contents") and not page.get("IsTruncated"):
+            raise denial or SourceUnreadable("no such object or prefix")
+        return None
+
+    def head(self, key: str, on_wait: OnWait) -> ObjectVersion:
+        """The current version of an object."""
+        found = self._request(lambda it: it.client.head_object(Bucket=self.name, Key=key), on_wait)
+        return _version(found, "ContentLength")
+
+    def pages(self, prefix: str, on_wait: OnWait) -> Iterator[list[Listed]]:
+        """Yield the objects below a prefix, one request at a time."""
+        position: dict[str, str] = {}
+        while True:
+            page = self._page(on_wait, Prefix=prefix, **position)
+            yield [Listed(each["Key"], _version(each, "Size")) for each in page.get("Contents", ())]
+            if not page.get("IsTruncated"):
+                return
+            if not page.get("NextContinuationToken"):
+                raise SourceUnreadable("the endpoint cannot list it whole: it lacks ListObjectsV2")
+            position = {"ContinuationToken": page["NextContinuationToken"]}
+
+    def read(
+        self, key: str, version: ObjectVersion, offset: int, size_bytes: int, on_wait: OnWait
+    ) -> Iterator[memoryview]:
+        """Yield a range of one version in parts. Raises SourceChanged too."""
+        end = offset + size_bytes
+        fast = self._request(lambda it: it.fast_reads(), on_wait).get(key, offset, size_bytes)
+        for part in _checked(fast, version, size_bytes) if fast else ():
+            offset += len(part)
+            yield part
+
+        retries = _Retries(self, on_wait)
+        while offset < end:
+            connection = self._connection
+            try:
+                reply = self._get(connection, key, offset, end)
+                for part in _checked(reply, version, end - offset):
+                    offset += len(part)
+                    retries = _Retries(self, on_wait)
+                    yield part
+            except RequestFailed as failure:
+                if failure.status in _GONE:
+                    raise SourceChanged("the object was replaced or removed") from None
+                retries.after(failure, connection)
+
+    def renew(self, refused: Connection) -> bool:
+        """Read the settings again after a refusal, and return whether there are newer ones."""
+        with self._renewing:
+            is_old = time.monotonic() >= refused.made_s + SETTINGS_KEPT_S
+            if self._connection is refused and is_old:
+                renewed = Connection(self.name)
+                self._connection = renewed if renewed.endpoint == self.endpoint else refused
+            return self._connection is not refused
+
+    def _page(self, on_wait: OnWait, **parameters: object) -> dict[str, Any]:
+        def request(connection: Connection) -> Any:
+            return connection.client.list_objects_v2(Bucket=self.name, **parameters)
+
+        page: dict[str, Any] = self._request(request, on_wait)
+        return page
+
+    def _request(self, attempt: Callable[[Connection], Result], on_wait: OnWait) -> Result:
+        """Make attempts until one succeeds."""
+        retries = _Retries(self, on_wait)
+        while True:
+            connection = self._connection
+            try:
+                return attempt(connection)
+            except Exception as error:
+                failure = failure_of(error)
+            retries.after(failure, connection)
+
+    def _get(self, connection: Connection, key: str, offset: int, end: int) -> Reply:
+        """Begin one GET with botocore. This and the reply's parts raise RequestFailed."""
+        try:
+            wanted = f"bytes={offset}-{end - 1}"
+            found = connection.client.get_object(Bucket=self.name, Key=key, Range=wanted)
+        except Exception as error:
+            raise failure_of(error) from None
+
+        def parts() -> Iterator[memoryview]:
+            is_whole_object = "ContentRange" not in found
+            if found.get("ContentLength") != end - offset or (is_whole_object and offset):
+                raise RequestFailed("the endpoint sent another range than the requested one")
+            try:
+                with closing(found["Body"]) as body:
+                    yield from (memoryview(part) for part in body.iter_chunks(PART_BYTES))
+            except Exception as error:
+                raise failure_of(error) from None
+
+        return Reply(found.get("ETag"), parts())
+
+
+class _Retries:
+    """The failures of one request in a row."""
+
+    def __init__(self, bucket: Bucket, on_wait: OnWait) -> None:
+        self._bucket = bucket
+        self._on_wait = on_wait
+        self._began_s = time.monotonic()
+        self._counter = itertools.count()
+        self._has_renewed = False
+
+    def after(self, failure: RequestFailed, connection: Connection) -> None:
+        """Return when the request should be repeated, or else raise its failure."""
+        if failure.is_refusal and not failure.is_transient and not self._has_renewed:
+            self._has_renewed = True
+            if self._bucket.renew(connection):
+                return
+        if failure.status in (401, 403) and not connection.signs:
+            raise RequestFailed(f"{failure} to a request without keys", failure.status)
+        if not failure.is_transient:
+            raise failure
+        if time.monotonic() >= self._began_s + OUTAGE_MAX_S:
+            endpoint = self._bucket.endpoint
+            raise RequestFailed(f"{endpoint} is down for {OUTAGE_MAX_S:g} s: {failure}")
+
+        longest_s = min(PAUSE_FIRST_S * 2 ** next(self._counter), PAUSE_MAX_S)
+        resume_s = time.monotonic() + random.uniform(longest_s / 2, longest_s)
+        while (left_s := resume_s - time.monotonic()) > 0:
+            time.sleep(min(left_s, WAKE_S))
+            self._on_wait(str(failure))
+
+
+def _version(fields: dict[str, Any], size_field: str) -> ObjectVersion:
+    if size_field not in fields:
+        raise SourceUnreadable("the endpoint does not tell the size of an object")
+    modified_s = fields["LastModified"].timestamp() if "LastModified" in fields else 0
+    return version_of(fields[size_field], modified_s, fields.get("ETag"))
+
+
+def _checked(reply: Reply, version: ObjectVersion, size_bytes: int) -> Iterator[memoryview]:
+    """The parts of a reply that is of this version, and no longer than this size."""
+    if tag_of(reply.etag) != version.tag:
+        raise SourceChanged("the object was replaced")
+
+    for part in reply.parts:
+        size_bytes -= len(part)
+        if size_bytes < 0:
+            raise RequestFailed("the endpoint sent another range than the requested one")
+        yield part

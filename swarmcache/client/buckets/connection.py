@@ -1,0 +1,112 @@
+"""A bucket's endpoint, region and keys, which botocore finds as the AWS tools do."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from datetime import datetime
+from typing import Any
+from urllib.parse import urlsplit
+
+import botocore.session
+from botocore import UNSIGNED
+from botocore.config import Config
+from botocore.httpsession import get_cert_path
+from botocore.utils import get_environ_proxies, parse_timestamp
+
+from swarmcache.client.buckets.failures import RequestFailed, failure_of
+from swarmcache.client.buckets.fast_reads import Access, FastReads, Keys
+
+CONNECT_MAX_S = 10
+SILENCE_MAX_S = 30
+POOLED_MAX = 64
+_TRUE = ("1", "on", "true", "y", "yes")
+
+
+class Connection:
+    """One reading of the user's settings, and the clients that use it. Thread-safe.
+
+    ``client`` is botocore's. It makes a single attempt at each request. ``endpoint``: its HOST or
+    HOST:PORT.
+    """
+
+    def __init__(self, bucket: str) -> None:
+        """Raises RequestFailed."""
+        self.made_s = time.monotonic()
+        self._bucket = bucket
+        self._region = os.environ.get("AWS_REGION") or None  # botocore ignores it, unlike the CLI
+        self._lock = threading.Lock()
+        self._fast: tuple[tuple[str | None, Keys | None], FastReads] | None = None
+
+        try:
+            self._session = botocore.session.Session()
+            parsers = self._session.get_component("response_parser_factory")
+            parsers.set_parser_defaults(timestamp_parser=_parse_time)
+            skips_signing = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in _TRUE
+            self._credentials = None if skips_signing else self._session.get_credentials()
+            self.client = self._new_client()
+        except ValueError:  # its text may have a password
+            raise RequestFailed("the endpoint in your AWS settings is no valid URL") from None
+        except Exception as error:
+            raise failure_of(error) from None
+
+        self.client.meta.events.register_first("needs-retry.s3", self._note_region)
+        self.endpoint: str = urlsplit(self.client.meta.endpoint_url).netloc.rpartition("@")[2]
+
+    @property
+    def signs(self) -> bool:
+        return self._credentials is not None
+
+    def fast_reads(self) -> FastReads:
+        """The reader for the current keys and region. Raises what botocore does."""
+        keys = None if self._credentials is None else self._credentials.get_frozen_credentials()
+        wanted = (self._region, keys and Keys(keys.access_key, keys.secret_key, keys.token))
+        with self._lock:
+            if self._fast is None or self._fast[0] != wanted:
+                self._fast = wanted, FastReads(self._access(wanted[1]))
+            return self._fast[1]
+
+    def _new_client(self) -> Any:
+        config = Config(
+            signature_version=UNSIGNED if self._credentials is None else "s3v4",
+            retries={"total_max_attempts": 1},
+            connect_timeout=CONNECT_MAX_S,
+            read_timeout=SILENCE_MAX_S,
+            max_pool_connections=POOLED_MAX,
+            response_checksum_validation="when_required",  # a range has no checksum
+        )
+        return self._session.create_client("s3", region_name=self._region, config=config)
+
+    def _note_region(self, response: tuple[Any, Any] | None = None, **_: object) -> None:
+        """Remember the region that a reply names. Unlike botocore, obstore follows no redirect."""
+        if response is not None:
+            self._region = response[0].headers.get("x-amz-bucket-region") or self._region
+
+    def _access(self, keys: Keys | None) -> Access:
+        """What botocore would use for a GET. Presigning reveals its URL, and sends nothing."""
+        is_elsewhere = self._region not in (None, self.client.meta.region_name)
+        client = self._new_client() if is_elsewhere else self.client
+        target = {"Bucket": self._bucket, "Key": "k"}
+        url = client.generate_presigned_url("get_object", target).partition("?")[0]
+
+        authorities = self._session.get_config_variable("ca_bundle")
+        return Access(
+            bucket=self._bucket,
+            bucket_url=url.removesuffix("/k"),
+            region=client.meta.region_name or "us-east-1",
+            keys=keys,
+            ca_file=authorities or os.environ.get("REQUESTS_CA_BUNDLE") or get_cert_path(True),
+            proxy=get_environ_proxies(url).get(urlsplit(url).scheme),
+            connect_max_s=CONNECT_MAX_S,
+            silence_max_s=SILENCE_MAX_S,
+        )
+
+
+def _parse_time(text: str) -> datetime:
+    """Parse a timestamp. botocore's own parser takes most of the time of a listing."""
+    try:
+        parsed = datetime.fromisoformat(text)
+    except ValueError:
+        parsed = None
+    return parsed if parsed and parsed.tzinfo else parse_timestamp(text)
