@@ -88,6 +88,7 @@ nav:
           - Archives: reference/archives.md
           - What differs for a job: reference/differences.md
           - Hugging Face: reference/hugging-face.md
+          - Buckets: reference/buckets.md
           - Python API: reference/python-api.md
           - JSON output: reference/json.md
           - Metrics: reference/metrics.md

@@ -12,6 +12,7 @@ key ID from a request's signature, and does not check the signature itself.
 import hashlib
 import re
 import socket
+import ssl
 import threading
 import time
 from contextlib import suppress
@@ -19,12 +20,13 @@ from dataclasses import dataclass, field
 from email.utils import formatdate
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
-from urllib.parse import parse_qsl, quote_plus, unquote
+from urllib.parse import parse_qsl, quote_plus, unquote, urlsplit
 from xml.sax.saxutils import escape
+
+import trustme
 
 from testbed import no_cloud
 
-REGION = "us-east-1"
 _POLL_S = 0.01
 
 
@@ -85,7 +87,9 @@ class MockBucket:
         self.access_keys = None
         self.public_prefix = None
         self.page_size = 1000
+        self.region = "us-east-1"
         self.requests = []
+        self.tls = None
         self._objects = {}
         self._port = 0
         self._server = None
@@ -101,7 +105,7 @@ class MockBucket:
 
     @property
     def endpoint(self):
-        return f"http://127.0.0.1:{self._port}"
+        return f"{'https' if self.tls else 'http'}://127.0.0.1:{self._port}"
 
     def url(self, key=""):
         return f"s3://{self.name}/{key}"
@@ -122,6 +126,13 @@ class MockBucket:
     def bytes_sent(self):
         """The bytes of objects that `requests` have got."""
         return sum(request.bytes_sent for request in self.requests)
+
+    def serve_tls(self, directory):
+        """From now on serve HTTPS, under an authority whose file is ``authority.pem`` there."""
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(directory / "authority.pem")
+        self.tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        authority.issue_cert("127.0.0.1").configure_cert(self.tls)
 
     def start(self):
         """Serve, on the same port as before a `stop`."""
@@ -240,6 +251,12 @@ class _Server(ThreadingTCPServer):
         self._connections = set()
         threading.Thread(target=self.serve_forever, args=[_POLL_S], daemon=True).start()
 
+    def get_request(self):
+        connection, address = super().get_request()
+        if self.bucket.tls:
+            connection = self.bucket.tls.wrap_socket(connection, server_side=True)
+        return connection, address
+
     def process_request(self, connection, address):
         self._connections.add(connection)
         super().process_request(connection, address)
@@ -270,7 +287,7 @@ class _Handler(BaseHTTPRequestHandler):
     def handle(self):
         try:
             super().handle()
-        except ConnectionError:
+        except (ConnectionError, ssl.SSLError):
             pass
         except Exception as error:
             self.server.errors.append(error)
@@ -278,7 +295,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         bucket = self.server.bucket
         path, _, query_text = self.path.partition("?")
-        name, _, key = unquote(path[1:]).partition("/")
+        name, _, key = unquote(urlsplit(path).path[1:]).partition("/")
         query = dict(parse_qsl(query_text))
         request = self._request(key, query)
         bucket.requests.append(request)
@@ -309,7 +326,10 @@ class _Handler(BaseHTTPRequestHandler):
     def _send(self, request, reply, fault):
         request.status = reply.status
         self.send_response(reply.status)
-        general = {"Content-Length": len(reply.body), "x-amz-bucket-region": REGION}
+        general = {
+            "Content-Length": len(reply.body),
+            "x-amz-bucket-region": self.server.bucket.region,
+        }
         for name, value in (general | reply.headers).items():
             self.send_header(name, value)
         self.end_headers()

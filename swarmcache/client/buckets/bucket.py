@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 from swarmcache.base.bucket_settings import bucket_variables
 from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.failures import RequestFailed, failure_of
-from swarmcache.client.buckets.fast_reads import PART_BYTES, Reply
+from swarmcache.client.buckets.fast_reads import PART_BYTES
 from swarmcache.client.buckets.objects import Listed, prefix_of, tag_of, version_of
-from swarmcache.errors import SourceChanged, SourceUnreadable
+from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.protocol.relay import ObjectVersion
 
 # A request is repeated for this long. An endpoint that is down cannot be told from a mistyped one,
@@ -29,23 +29,29 @@ WAKE_S = 0.25  # how often a pause calls ``on_wait``
 # only the keys that it has obtained itself, not those in a file.
 SETTINGS_KEPT_S = 10.0
 _GONE = (404, 416)  # the object is removed, or has become shorter
+_OTHER_RANGE = "the endpoint sent another range than the requested one"
 
 Result = TypeVar("Result")
 # Called with the last failure while a request waits to be repeated. It may raise to end the wait.
 OnWait = Callable[[str], None]
 
-_buckets: dict[str, Bucket] = {}  # of this process; a forked child needs its own connections
-_locks: dict[int, threading.Lock] = {}  # by pid, since a fork may copy one that is held
-os.register_at_fork(after_in_child=_buckets.clear)
+# By pid. A forked child must not touch its parent's connections, or a lock that was held.
+_buckets: dict[int, tuple[threading.Lock, dict[str, Bucket]]] = {}
 
 
 def bucket_named(name: str) -> Bucket:
     """The bucket of this name by the current variables. Raises RequestFailed."""
     variables = bucket_variables(os.environb)
-    with _locks.setdefault(os.getpid(), threading.Lock()):
-        if name not in _buckets or _buckets[name].variables != variables:
-            _buckets[name] = Bucket(name, variables)
-        return _buckets[name]
+    lock, buckets = _buckets.setdefault(os.getpid(), (threading.Lock(), {}))
+    with lock:
+        former = buckets.get(name)
+        if former is not None and former.variables == variables:
+            return former
+
+        buckets[name] = Bucket(name, variables)
+        if former is not None:
+            former.close_idle_connections()
+        return buckets[name]
 
 
 class Bucket:
@@ -102,16 +108,19 @@ class Bucket:
         """Yield a range of one version in parts. Raises SourceChanged too."""
         end = offset + size_bytes
         fast = self._request(lambda it: it.fast_reads(), on_wait).get(key, offset, size_bytes)
-        for part in _checked(fast, version, size_bytes) if fast else ():
-            offset += len(part)
-            yield part
+        if fast is not None:
+            _require_version(fast.etag, version)
+            for part in fast.parts:
+                offset += len(part)
+                if offset > end:
+                    raise RequestFailed(_OTHER_RANGE)
+                yield part
 
         retries = _Retries(self, on_wait)
         while offset < end:
             connection = self._connection
             try:
-                reply = self._get(connection, key, offset, end)
-                for part in _checked(reply, version, end - offset):
+                for part in self._get(connection, key, version, offset, end):
                     offset += len(part)
                     retries = _Retries(self, on_wait)
                     yield part
@@ -126,8 +135,12 @@ class Bucket:
             is_old = time.monotonic() >= refused.made_s + SETTINGS_KEPT_S
             if self._connection is refused and is_old:
                 renewed = Connection(self.name)
+                self.close_idle_connections()
                 self._connection = renewed if renewed.endpoint == self.endpoint else refused
             return self._connection is not refused
+
+    def close_idle_connections(self) -> None:
+        self._connection.client.close()
 
     def _page(self, on_wait: OnWait, **parameters: object) -> dict[str, Any]:
         def request(connection: Connection) -> Any:
@@ -147,25 +160,23 @@ class Bucket:
                 failure = failure_of(error)
             retries.after(failure, connection)
 
-    def _get(self, connection: Connection, key: str, offset: int, end: int) -> Reply:
-        """Begin one GET with botocore. This and the reply's parts raise RequestFailed."""
+    def _get(
+        self, connection: Connection, key: str, version: ObjectVersion, offset: int, end: int
+    ) -> Iterator[memoryview]:
+        """Yield the parts of one GET by botocore. Raises RequestFailed, SourceChanged."""
         try:
             wanted = f"bytes={offset}-{end - 1}"
             found = connection.client.get_object(Bucket=self.name, Key=key, Range=wanted)
+            with closing(found["Body"]) as body:
+                _require_version(found.get("ETag"), version)
+                begins_right = "ContentRange" in found or not offset
+                if not begins_right or found.get("ContentLength") != end - offset:
+                    raise RequestFailed(_OTHER_RANGE)
+                yield from (memoryview(part) for part in body.iter_chunks(PART_BYTES))
+        except SwarmcacheError:
+            raise
         except Exception as error:
             raise failure_of(error) from None
-
-        def parts() -> Iterator[memoryview]:
-            is_whole_object = "ContentRange" not in found
-            if found.get("ContentLength") != end - offset or (is_whole_object and offset):
-                raise RequestFailed("the endpoint sent another range than the requested one")
-            try:
-                with closing(found["Body"]) as body:
-                    yield from (memoryview(part) for part in body.iter_chunks(PART_BYTES))
-            except Exception as error:
-                raise failure_of(error) from None
-
-        return Reply(found.get("ETag"), parts())
 
 
 class _Retries:
@@ -206,13 +217,6 @@ def _version(fields: dict[str, Any], size_field: str) -> ObjectVersion:
     return version_of(fields[size_field], modified_s, fields.get("ETag"))
 
 
-def _checked(reply: Reply, version: ObjectVersion, size_bytes: int) -> Iterator[memoryview]:
-    """The parts of a reply that is of this version, and no longer than this size."""
-    if tag_of(reply.etag) != version.tag:
+def _require_version(etag: str | None, version: ObjectVersion) -> None:
+    if tag_of(etag) != version.tag:
         raise SourceChanged("the object was replaced")
-
-    for part in reply.parts:
-        size_bytes -= len(part)
-        if size_bytes < 0:
-            raise RequestFailed("the endpoint sent another range than the requested one")
-        yield part

@@ -20,7 +20,7 @@ from swarmcache.client.calls.names import has_bucket_scheme
 from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, side_by_side, stream
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.source import LOCAL_PATH_WINS, is_bucket_url
-from swarmcache.errors import ReasonCode, SourceUnreadable
+from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 
 if TYPE_CHECKING:
     from swarmcache.client.answers import OnProgress
@@ -111,8 +111,8 @@ def _look_up(request: Request, index: int, waits: _Waits) -> None:
         if request.bundle:
             raise SourceUnreadable("a URL cannot be a bundle")
         url.look_up(lambda reason: waits.report(index, url, reason))
-    except SourceUnreadable as error:
-        url.failure = SourceUnreadable(str(error))
+    except (SourceUnreadable, NotCached) as error:
+        url.failure = error.with_traceback(None)
 
 
 class _Waits:
@@ -124,11 +124,12 @@ class _Waits:
         self._lock = threading.Lock()  # a progress callback serves one thread at a time
 
     def report(self, index: int, url: BucketUrl, reason: str) -> None:
-        """Raises SourceUnreadable, Cancelled."""
+        """Raises NotCached, Cancelled."""
         check_cancelled()
         party = f"{BUCKET_SERVER_PREFIX}{url.bucket.endpoint} ({reason})"
         if self._request.left_s() == 0:
-            raise SourceUnreadable(f"not cached in time: waiting for {party}")
+            reason = f"not cached in time: waiting for {party}"
+            raise NotCached(reason, reason_code=ReasonCode.TIMEOUT)
 
         if self._on_progress is not None:
             counts = ("size_bytes", "from_peers_bytes", "from_file_server_bytes", "recovered_bytes")

@@ -12,7 +12,7 @@ from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.client.directories.workers import TaskGroup
 from swarmcache.core.directories.snapshot import Entry, encode_snapshot
-from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
+from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable, SwarmcacheError
 from swarmcache.protocol.directories import EntryUnreadable, Scan
 from swarmcache.protocol.relay import Claim
 
@@ -90,7 +90,7 @@ class Prefix:
             raise self._unreadable(entry, error) from error
         del pack.unread[offset]
 
-    def _unreadable(self, entry: Entry, cause: SourceUnreadable) -> EntryUnreadable:
+    def _unreadable(self, entry: Entry, cause: SwarmcacheError) -> EntryUnreadable:
         """Note that a key cannot be read. The daemon then asks for a new scan, which fails."""
         reason = f"the key {self._prefix + entry.name.decode()!r}: {cause}"
         self._url.failure = SourceUnreadable(reason)

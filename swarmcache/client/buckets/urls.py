@@ -15,7 +15,7 @@ from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.calls.names import BUCKET_SCHEME
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.files.source import Relayed, Source
-from swarmcache.errors import SourceUnreadable
+from swarmcache.errors import NotCached, SourceUnreadable
 from swarmcache.protocol.relay import Claim, ObjectVersion, bucket_path
 
 if TYPE_CHECKING:
@@ -29,14 +29,14 @@ _NEEDS_EXTRA = "s3:// URLs need botocore and obstore: install swarmcache with it
 class BucketUrl(Relayed):
     """``s3://BUCKET/KEY``, with what one call has learnt about it. The key is taken literally.
 
-    ``version``: that of the object, once it is looked up. ``failure``: why a read has failed for
-    good, which the daemon's answer does not tell as exactly.
+    ``version``: that of the object, once it is looked up. ``failure``: why the lookup or a read
+    has failed for good. The daemon's answer does not tell that as exactly.
 
     Its properties and methods raise SourceUnreadable.
     """
 
     version: ObjectVersion | None = None
-    failure: SourceUnreadable | None = None
+    failure: SourceUnreadable | NotCached | None = None
 
     @cached_property
     def key(self) -> str:

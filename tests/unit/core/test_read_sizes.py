@@ -6,6 +6,7 @@ import pytest
 
 from swarmcache.core.read_sizes import (
     PIECE_MIN_BYTES,
+    BucketWindow,
     RangePlan,
     ReadWindow,
     ServerReads,
@@ -110,3 +111,27 @@ def test_pieces_cover_the_range_within_the_limits_of_the_server_and_the_memory(s
 
     assert offset == end
     assert sum(spare.take(1) for _ in range(spare_count + 1)) == spare_count
+
+
+@pytest.mark.parametrize(
+    ("streams_max", "has_memory", "ranges", "pieces_mib"),
+    [
+        (32, True, 1, [8] * 16),
+        (32, True, 2, [8] * 8),
+        (32, True, 8, [8] * 4),
+        (32, False, 1, [8] * 4),
+        (3, False, 1, [2]),
+    ],
+)
+def test_an_object_gets_long_pieces_at_any_delay_within_the_nodes_memory(
+    streams_max, has_memory, ranges, pieces_mib
+):
+    server = ServerReads() if has_memory else None
+    windows = [BucketWindow(streams_max, server) for _ in range(ranges)]
+    plans = [RangePlan(0, 1 << 30, window, SpareMemory(0)) for window in windows]
+    plan, first = plans[0], plans[0].begin()
+    plan.read(first, 30.0, 0.0)
+    plan.finish(first)
+
+    assert [piece.size_bytes >> 20 for piece in iter(plan.begin, None)] == pieces_mib
+    plan.check()

@@ -1,0 +1,281 @@
+"""``get`` of objects and prefixes, with real daemons."""
+
+import asyncio
+import io
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from swarmcache import Client, aio
+from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from testbed.box import wait_until
+from tests.support.local_daemons import COMMAND
+from tests.support.mock_bucket import Pause, Refuse
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+FILES = {"large": os.urandom(3 * MIB), "d/small": b"small", "d/e/empty": b"", "a b+%20é": b"odd"}
+
+
+def store(bucket, prefix, files=FILES):
+    for name, data in files.items():
+        bucket.put(prefix + name, data, modified_s=1000)
+
+
+def content(path):
+    path = Path(path)
+    if path.is_file():
+        return path.read_bytes()
+    names = [each for each in path.rglob("*") if not each.is_dir()]
+    return {str(each.relative_to(path)): each.read_bytes() for each in names}
+
+
+def start_get(node, *words, **options):
+    command = [*COMMAND, "get", f"--socket={node.socket}", *words]
+    return subprocess.Popen(command, stdout=-1, stderr=-1, text=True, **options)
+
+
+def finish(process):
+    out, said = process.communicate(timeout=60)
+    return process.returncode, out.splitlines(), said
+
+
+@pytest.mark.smoke
+def test_two_nodes_get_an_object_and_a_prefix_which_the_bucket_sends_once(bucket, nodes):
+    store(bucket, "set/")
+    store(bucket, "", {"model": (model := os.urandom(20 * MIB)), "set2/other": b"x", "set/d/": b""})
+
+    def get(node):
+        with Client(node.socket) as client:
+            return client.get_many([bucket.url("set"), __file__, bucket.url("model")])
+
+    for is_hit in (False, True):
+        with ThreadPoolExecutor() as pool:
+            for answers in pool.map(get, nodes):
+                assert list(map(content, answers)) == [FILES, content(__file__), model]
+                assert [answer.hit for answer in answers[::2]] == [is_hit] * 2
+        assert bucket.bytes_sent() == len(model) + sum(map(len, FILES.values()))
+
+
+@pytest.mark.parametrize("key", ["", "large", "d/small"])
+def test_a_replacement_of_the_same_size_and_time_is_noticed(bucket, client, key):
+    for files in (FILES, {name: data[::-1] for name, data in FILES.items()}):
+        store(bucket, "set/", files)
+        assert content(client.get(bucket.url("set/" + key))) == files.get(key, files)
+
+
+def test_max_stale_spares_the_listing_but_no_check_of_an_object(bucket, client):
+    urls = [bucket.url("set/"), bucket.url("model")]
+    store(bucket, "", {"set/a": b"old", "model": b"old"})
+    client.get_many(urls)
+    store(bucket, "", {"set/a": b"new", "model": b"new"})
+
+    assert list(map(content, client.get_many(urls, max_stale_s=60))) == [{"a": b"old"}, b"new"]
+
+
+@pytest.mark.parametrize("key", ["", "large"])
+def test_an_object_that_is_replaced_during_its_copy_arrives_in_one_version(bucket, client, key):
+    old, new = os.urandom(12 * MIB), os.urandom(12 * MIB)
+    bucket.put("set/large", old, modified_s=1000)
+
+    def replace_after_the_first_get(request):
+        if request.method == "GET" and not request.range.startswith("bytes=0-"):
+            bucket.put("set/large", new, modified_s=1000)
+
+    bucket.hook = replace_after_the_first_get
+    assert content(client.get(bucket.url("set/" + key))) == (new if key else {"large": new})
+
+
+def test_a_prefix_that_never_settles_fails_instead_of_linking_to_an_original(bucket, client):
+    store(bucket, "set/", {"log": b"x", "fine": b"x"})
+
+    def grow(request):
+        if request.method == "GET" and request.key == "set/log":
+            bucket.put("set/log", b"x" * len(bucket.requests))
+
+    bucket.hook = grow
+    with pytest.raises(NotCached, match="did not settle"):
+        client.get(bucket.url("set"))
+
+
+@pytest.mark.parametrize("name", ["large", "d/small"])
+def test_one_forbidden_key_fails_its_prefix_by_name(bucket, client, name):
+    store(bucket, "set/")
+
+    def forbid(request):
+        if request.method == "GET" and request.key == f"set/{name}":
+            return Refuse(403, "InvalidObjectState")
+        return None
+
+    bucket.hook = forbid
+    with pytest.raises(SourceUnreadable, match=f"'set/{name}': .* 403 InvalidObjectState"):
+        client.get(bucket.url("set"))
+
+
+def test_a_key_that_is_no_file_name_fails_its_prefix(bucket, client):
+    store(bucket, "set/", {"fine": b"x", "../../up": b"x"})
+
+    with pytest.raises(SourceUnreadable, match=r"'set/\.\./\.\./up'"):
+        client.get(bucket.url("set/"))
+
+
+@pytest.mark.parametrize("key", ["big", "big/"])
+def test_without_room_python_raises(bucket, client, key):
+    bucket.put(key + "a" * key.endswith("/"), bytes(80 * MIB))
+
+    with pytest.raises(NotCached, match="max_usage") as raised:
+        client.get(bucket.url(key))
+    assert (raised.value.reason_code, bucket.bytes_sent()) == (ReasonCode.NO_SPACE, 0)
+
+
+def test_without_a_daemon_every_call_raises(bucket, tmp_path):
+    store(bucket, "set/")
+    client = Client(tmp_path / "no-daemon")
+    calls = [client.get, client.hold, client.extract, lambda url: next(client.iter_files([url]))]
+
+    for call in calls:
+        with pytest.raises(NotCached, match="no-daemon"):
+            call(bucket.url("set/large"))
+    with pytest.raises(NotCached, match="no-daemon"):
+        client.get(bucket.url("set"))
+
+
+def test_a_timeout_raises_and_names_the_endpoint(bucket, client):
+    bucket.hook = lambda _: Refuse(503, "SlowDown")
+    waits = []
+
+    with pytest.raises(NotCached, match=r"in time: waiting for s3://127.0.0.1:\d+ .*503"):
+        client.get(bucket.url("a"), 0.5, lambda progress: waits.append(progress.waiting_for))
+    assert "answered 503" in waits[0]
+    with pytest.raises(NotCached, match="in time"):
+        next(client.iter_files([bucket.url("a")], timeout_s=0))
+
+
+def test_the_command_prints_the_other_paths_and_names_each_failure(bucket, nodes):
+    bucket.put("a", b"a")
+    urls = [bucket.url("missing"), bucket.url("a"), bucket.url("a//b"), "s3://host:9000/data/a"]
+
+    code, paths, said = finish(start_get(nodes[0], *urls))
+
+    assert (code, list(map(content, paths))) == (1, [b"a"])
+    assert [line.rpartition("': ")[2] for line in said.splitlines()] == [
+        "no such object or prefix",
+        "its key cannot be the name of a file or directory",
+        "expected s3://BUCKET/KEY; an endpoint belongs in AWS_ENDPOINT_URL",
+    ]
+
+
+def test_a_local_path_wins_but_a_stray_directory_does_not(bucket, client, tmp_path, monkeypatch):
+    store(bucket, "", {"a": b"remote", "b": b"remote"})
+    (tmp_path / "s3:/data").mkdir(parents=True)
+    (tmp_path / "s3:/data/a").write_bytes(b"local")
+    monkeypatch.chdir(tmp_path)
+
+    first, second = client.get_many([bucket.url("a"), bucket.url("b")])
+
+    assert (content(first), content(second)) == (b"local", b"remote")
+    assert (first.reason.startswith("a local path has this name"), second.reason) == (True, "")
+
+
+def test_rm_removes_the_copy_of_a_url(bucket, nodes, client):
+    store(bucket, "", {"model": b"model", "set/a": b"a"})
+
+    for url in (bucket.url("model"), bucket.url("set/")):
+        copy = client.get(url)
+        command = [*COMMAND, "rm", f"--socket={nodes[0].socket}", url]
+        subprocess.run(command, check=True)
+        assert not os.path.lexists(copy)
+
+
+def test_an_archive_is_unpacked_once_for_each_version(bucket, client):
+    for text in (b"first", b"other"):
+        packed, member = io.BytesIO(), tarfile.TarInfo("f")
+        member.size = len(text)
+        with tarfile.open(fileobj=packed, mode="w") as tar:
+            tar.addfile(member, io.BytesIO(text))
+        bucket.put("a.tar", packed.getvalue(), modified_s=1000)
+
+        answers = [client.extract(bucket.url("a.tar")) for _ in range(2)]
+        assert [(content(each), each.hit) for each in answers] == [
+            ({"f": text}, False),
+            ({"f": text}, True),
+        ]
+
+
+def test_iter_files_checks_each_object_when_it_is_reached(bucket, client):
+    store(bucket, "", {"0": b"zero", "1": b"one", "set/a": b"a"})
+    files = client.iter_files(map(bucket.url, ["0", "1", "set", "missing"]))
+
+    assert content(next(files)) == b"zero"
+    bucket.put("1", b"new")
+    assert [content(next(files)), content(next(files))] == [b"new", {"a": b"a"}]
+    with pytest.raises(SourceUnreadable, match="no such object"):
+        next(files)
+
+
+def test_the_asyncio_client_gets_and_holds(bucket, nodes):
+    store(bucket, "set/")
+
+    async def use():
+        large = bucket.url("set/large")
+        async with aio.Client(nodes[0].socket) as client, client.hold(large, strict=True) as path:
+            return content(path), content(await client.get(bucket.url("set/d")))
+
+    assert asyncio.run(use()) == (FILES["large"], {"small": b"small", "e/empty": b""})
+
+
+FORKING = """
+import os, sys, swarmcache
+client = swarmcache.Client(sys.argv[1])
+print(open(client.get("s3://data/0")).read(), flush=True)
+if child := os.fork():
+    sys.exit(os.waitpid(child, 0)[1])
+print(open(client.get("s3://data/1")).read(), open(client.get("s3://data/set") + "/a").read())
+"""
+
+
+def test_a_child_that_is_forked_after_a_read_reads_too_and_exits(bucket, nodes):
+    store(bucket, "", {"0": b"zero", "1": b"one", "set/a": b"a"})
+    command = [sys.executable, "-W", "ignore", "-c", FORKING, nodes[0].socket]
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+
+    assert (done.returncode, done.stdout, done.stderr) == (0, "zero\none a\n", "")
+
+
+@pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
+def test_another_client_takes_over_from_one_that_ends(bucket, nodes, client, end):
+    bucket.put("model", model := os.urandom(8 * MIB))
+    has_ended = threading.Event()
+    bucket.hook = lambda request: Pause(has_ended) if request.method == "GET" else None
+
+    with start_get(nodes[0], bucket.url("model")) as first:
+        wait_until(lambda: bucket.requests[1:], 30, "a read")
+
+        def end_the_first(_):
+            first.send_signal(end)
+            has_ended.set()
+
+        try:
+            assert content(client.get(bucket.url("model"), None, end_the_first)) == model
+        finally:
+            first.send_signal(signal.SIGCONT)
+        assert finish(first)[0] == (0 if end == signal.SIGSTOP else -end)
+
+
+def test_without_the_extra_a_url_fails_with_advice_and_a_file_imports_nothing(nodes):
+    hide = "import sys; sys.modules['botocore'] = sys.modules['obstore'] = None\n"
+    command = [sys.executable, "-c", hide + COMMAND[-1], "get", f"--socket={nodes[0].socket}"]
+
+    done = subprocess.run([*command, "s3://data/a", __file__], capture_output=True, check=False)
+
+    assert (done.returncode, len(done.stdout.splitlines())) == (1, 1)
+    assert b"install swarmcache with its extra 's3'" in done.stderr

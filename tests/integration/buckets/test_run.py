@@ -1,0 +1,58 @@
+"""``run`` with inputs that are URLs, which have no originals."""
+
+import os
+
+import pytest
+
+from tests.integration.run.test_run_inputs import pack, run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("options", [[], ["--no-wait"]])
+def test_the_job_gets_whole_copies_from_its_first_instant(bucket, tmp_path, options):
+    pack(tmp_path)
+    bucket.put("images.tar", (tmp_path / "images.tar").read_bytes())
+    for key in ("set/a", "set/d/b", "models/one", "models/neighbour"):
+        bucket.put(key, key.encode() + b"\n")
+    inputs = ["--data=D=s3://data/set", "--data=M=s3://data/models/one"]
+    inputs += ["--extract=X=s3://data/images.tar"]
+    task = 'cat {D}/a "$D/d/b" {M}; ls "$(dirname {M})"; cat {X}/image'
+
+    done = run(tmp_path, *options, *inputs, "--", "sh", "-ec", task, **bucket.environ())
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.split() == ["set/a", "set/d/b", "models/one", "one", "pixels"]
+
+
+@pytest.mark.parametrize(
+    ("option", "starts"), [("--data=D=", False), ("--extract=D=", False), ("--prefetch=", True)]
+)
+def test_a_url_without_a_copy_stops_the_job_unless_it_is_a_prefetch(
+    bucket, tmp_path, option, starts
+):
+    done = run(tmp_path, option + bucket.url("none"), "--", "echo", "started", **bucket.environ())
+
+    assert (done.returncode == 0, "started\n" in done.stdout) == (starts, starts)
+    assert "'s3://data/none': no such object or prefix" in done.stderr
+
+
+def test_a_prefix_that_does_not_fit_starts_nothing(bucket, tmp_path):
+    bucket.put("set/a", bytes(40 << 20))
+    variables = bucket.environ() | {"SWARMCACHE_CACHE__MAX_USAGE": "32MiB"}
+
+    done = run(tmp_path, "--no-wait", "--data=D=s3://data/set", "--", "echo", "x", **variables)
+
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "max_usage" in done.stderr
+
+
+def test_what_the_job_writes_into_the_copy_of_a_prefix_is_saved(bucket, tmp_path):
+    bucket.put("set/a", b"old")
+    task = "echo new >{D}/a; echo result >{D}/out"
+
+    done = run(tmp_path, "--data=D=s3://data/set", "--", "sh", "-ec", task, **bucket.environ())
+
+    assert done.returncode == 0, done.stderr
+    saved = {each.name: each.read_text() for each in tmp_path.glob("swarmcache-saved-*/*/D/*")}
+    assert saved == {"a": "new\n", "out": "result\n"}, os.listdir(tmp_path)

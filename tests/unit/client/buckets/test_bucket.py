@@ -1,0 +1,296 @@
+"""The requests to a bucket: what is repeated, what fails, and with which settings."""
+
+import itertools
+import os
+import time
+
+import pytest
+
+from swarmcache.client.buckets import bucket as module
+from swarmcache.client.buckets import fast_reads
+from swarmcache.client.buckets.bucket import bucket_named
+from swarmcache.client.buckets.objects import version_of
+from swarmcache.errors import SourceChanged, SourceUnreadable
+from tests.support.mock_bucket import Cut, Drop, MockBucket, Refuse
+
+SIZE = 700_000
+DATA = os.urandom(SIZE)
+TOKEN = "made-up-token"
+
+
+def ignore(_reason):
+    pass
+
+
+@pytest.fixture
+def server(monkeypatch):
+    monkeypatch.setattr(module, "PAUSE_FIRST_S", 0.001)
+    with MockBucket({"set/a": DATA, "set/b": b"b", "set2": b""}) as server:
+        for name, value in server.environ().items():
+            monkeypatch.setenv(name, value)
+        yield server
+
+
+@pytest.fixture(params=["obstore", "botocore"])
+def library(request, monkeypatch):
+    """With botocore, the process looks like a child that was forked after a first read."""
+    if request.param == "botocore":
+        monkeypatch.setattr(fast_reads, "_stores", {0: []})
+    return request.param
+
+
+def read(key="set/a", offset=0, size=SIZE, version=None):
+    bucket = bucket_named("data")
+    version = version or bucket.look_up(key, ignore)
+    return b"".join(bucket.read(key, version, offset, size, ignore))
+
+
+def in_turn(*faults, method="GET"):
+    """A hook that gives the first requests of a method these faults."""
+    remaining = itertools.chain(faults, itertools.repeat(None))
+    return lambda request: next(remaining) if request.method == method else None
+
+
+def gets(server):
+    return [request for request in server.requests if request.method == "GET"]
+
+
+def test_a_key_is_an_object_or_else_a_prefix(server):
+    look_up = bucket_named("data").look_up
+
+    assert look_up("set/b", ignore).size_bytes == 1
+    assert look_up("set2", ignore).size_bytes == 0
+    assert [look_up(key, ignore) for key in ("set", "set/", "")] == [None] * 3
+    for key in ("se", "set2/", "set/c"):
+        with pytest.raises(SourceUnreadable, match="no such object or prefix"):
+            look_up(key, ignore)
+
+
+def test_a_refused_head_is_followed_by_a_listing(server):
+    server.hook = lambda request: Refuse(403, "Denied") if request.method == "HEAD" else None
+
+    assert bucket_named("data").look_up("set", ignore) is None
+    with pytest.raises(SourceUnreadable, match="answered 403"):
+        bucket_named("data").look_up("set/b", ignore)
+
+
+def test_a_listing_has_all_pages_and_the_versions_of_a_head(server):
+    server.page_size = 1
+    bucket = bucket_named("data")
+
+    pages = list(bucket.pages("set/", ignore))
+
+    assert pages == [[(key, bucket.look_up(key, ignore))] for key in ("set/a", "set/b")]
+
+
+def test_a_range_takes_one_get(server, library):
+    assert read(offset=5, size=600_000) == DATA[5:600_005]
+    assert [request.range for request in gets(server)] == ["bytes=5-600004"]
+
+
+def test_obstore_makes_the_first_attempt(server, monkeypatch):
+    monkeypatch.setattr(module.Bucket, "_get", None)
+
+    assert read() == DATA
+
+
+@pytest.mark.parametrize("key", ["a b+c%20d?e#f", "é/~$&=;,:@*'[]{}|^<>\"\\`", "tab\tand\nline"])
+def test_a_key_is_taken_literally(server, key):
+    server.put(key, b"content")
+
+    assert read(key, size=7) == b"content"
+    assert {request.key for request in server.requests} == {key}
+
+
+def test_throttling_and_broken_connections_cost_no_byte_twice(server, library):
+    faults = [Refuse(503, "SlowDown"), Drop(), Refuse(500, "InternalError"), Cut(300_000)]
+    server.hook = in_turn(*faults, Refuse(400, "RequestTimeout"), Cut(0))
+
+    assert read() == DATA
+    assert server.bytes_sent() < len(DATA) + fast_reads.PART_BYTES
+
+
+def test_a_reply_that_is_cut_is_continued(server, library):
+    server.hook = in_turn(Cut(600_000))
+
+    assert read() == DATA
+    assert gets(server)[1].range != f"bytes=0-{len(DATA) - 1}"
+
+
+def test_an_endpoint_that_comes_back_costs_only_time(server):
+    bucket, reasons = bucket_named("data"), []
+    server.stop()
+
+    def on_wait(reason):
+        reasons.append(reason)
+        if len(reasons) == 3:
+            server.start()
+
+    assert bucket.look_up("set/b", on_wait).size_bytes == 1
+    assert reasons[0] == "the connection to the endpoint failed: Connection refused"
+
+
+def test_an_outage_ends_a_request_after_its_limit(server, monkeypatch):
+    monkeypatch.setattr(module, "OUTAGE_MAX_S", 0.05)
+    server.hook = lambda _: Refuse(503, "SlowDown")
+
+    with pytest.raises(SourceUnreadable, match=r"127.0.0.1:\d+ .* answered 503 SlowDown"):
+        bucket_named("data").look_up("set/", ignore)
+
+
+@pytest.mark.parametrize("change", ["replace", "shorten", "remove"])
+def test_a_read_gives_nothing_of_another_version(server, library, change):
+    version = bucket_named("data").look_up("set/a", ignore)
+    if change == "remove":
+        server.delete("set/a")
+    else:
+        server.put("set/a", DATA[::-1] if change == "replace" else b"x")
+
+    with pytest.raises(SourceChanged):
+        next(bucket_named("data").read("set/a", version, 10, 10, ignore))
+
+
+def test_a_continued_reply_is_checked_too(server, library):
+    def cut_and_replace(request):
+        if len(gets(server)) == 2:
+            server.put("set/a", DATA[::-1])
+        return Cut(600_000) if len(gets(server)) == 1 else None
+
+    server.hook = cut_and_replace
+    with pytest.raises(SourceChanged):
+        read()
+
+
+def test_more_bytes_than_requested_are_refused(server, monkeypatch):
+    reply = fast_reads.Reply("a", iter([memoryview(b"12"), memoryview(b"34")]))
+    monkeypatch.setattr(fast_reads.FastReads, "get", lambda *_: reply)
+
+    with pytest.raises(SourceUnreadable, match="another range"):
+        read(size=3, version=version_of(4, 0, "a"))
+
+
+def test_a_server_that_ignores_the_range_is_refused(server, library):
+    server.hook = lambda request: setattr(request, "range", None)
+
+    with pytest.raises(SourceUnreadable, match="another range"):
+        read(offset=1, size=10)
+
+
+@pytest.mark.parametrize("token", [TOKEN, TOKEN + "\n"])
+def test_a_refusal_shows_no_token(server, monkeypatch, token):
+    monkeypatch.setenv("AWS_SESSION_TOKEN", token)
+    server.hook = lambda request: Refuse(400, "ExpiredToken") if request.range else None
+
+    with pytest.raises(SourceUnreadable) as raised:
+        read()
+
+    assert TOKEN not in str(raised.value)
+    assert raised.value.__cause__ is None
+    assert raised.value.__context__ is None or raised.value.__suppress_context__
+    assert ("400 ExpiredToken" in str(raised.value)) == (token == TOKEN)
+
+
+@pytest.mark.parametrize("how", ["no keys", "AWS_SKIP_SIGNATURE"])
+def test_nothing_is_signed_without_keys(server, monkeypatch, how):
+    server.public_prefix = "set/a"
+    if how == "no keys":
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    else:
+        monkeypatch.setenv(how, "True")
+
+    assert read() == DATA
+    assert [request.access_key for request in server.requests] == [None, None]
+    with pytest.raises(SourceUnreadable, match="403 AccessDenied to a request without keys"):
+        read("set/b")
+
+
+def use_key_file(monkeypatch, path, key):
+    path.write_text(f"[default]\naws_access_key_id = {key}\naws_secret_access_key = made-up\n")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY", raising=False)
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(path))
+
+
+def test_a_key_file_is_read_again_after_a_refusal(server, monkeypatch, tmp_path):
+    monkeypatch.setattr(module, "SETTINGS_KEPT_S", 0)
+    use_key_file(monkeypatch, tmp_path / "keys", "old")
+    version = bucket_named("data").look_up("set/a", ignore)
+    server.access_keys = {"new"}
+
+    with pytest.raises(SourceUnreadable, match="403 InvalidAccessKeyId"):
+        read(version=version)
+    use_key_file(monkeypatch, tmp_path / "keys", "new")
+    assert read(version=version) == DATA
+
+
+def test_keys_that_botocore_renews_reach_obstore(server, monkeypatch, tmp_path):
+    expiry = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 60))
+    keys = '{"Version": 1, "AccessKeyId": "%s", "SecretAccessKey": "s", "Expiration": "%s"}'
+    (tmp_path / "config").write_text(f"[default]\ncredential_process = /bin/cat {tmp_path}/keys\n")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+
+    for key in ("first", "second"):
+        (tmp_path / "keys").write_text(keys % (key, expiry))
+        assert read() == DATA
+    assert [request.access_key for request in gets(server)] == ["first", "second"]
+
+
+def test_changed_variables_apply_to_the_next_call(server, monkeypatch):
+    read()
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "another")
+    read()
+
+    assert gets(server)[-1].access_key == "another"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        ("AWS_PROFILE", "typo", r"profile \(typo\) could not be found"),
+        ("AWS_ENDPOINT_URL", "no-scheme", "no valid URL"),
+    ],
+)
+def test_a_wrong_setting_is_named(server, monkeypatch, name, value, reason):
+    monkeypatch.setenv(name, value)
+
+    with pytest.raises(SourceUnreadable, match=reason):
+        bucket_named("data")
+
+
+def test_obstore_signs_for_the_region_that_a_reply_has_named(server, monkeypatch):
+    monkeypatch.setenv("AWS_REGION", "eu-west-1")
+    connection = bucket_named("data")._connection
+    assert connection._access(None).region == "eu-west-1"
+
+    server.region = "ap-south-1"
+    bucket_named("data").look_up("set/", ignore)
+
+    assert connection._access(None).region == "ap-south-1"
+
+
+def test_both_libraries_use_the_proxy(server, monkeypatch, library):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.2:9")  # only the proxy answers
+    monkeypatch.setenv("http_proxy", server.endpoint)
+    monkeypatch.setenv("no_proxy", "")
+    monkeypatch.setenv("NO_PROXY", "")
+    if library == "obstore":
+        monkeypatch.setattr(module.Bucket, "_get", None)
+
+    assert read() == DATA
+
+
+@pytest.mark.slow
+def test_a_private_authority_is_trusted_only_with_its_bundle(server, monkeypatch, tmp_path):
+    server.serve_tls(tmp_path)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint)
+    monkeypatch.delenv("REQUESTS_CA_BUNDLE", raising=False)
+    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
+    with pytest.raises(SourceUnreadable, match=r"not trusted .* AWS_CA_BUNDLE"):
+        read()
+
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "authority.pem"))
+    monkeypatch.setattr(module.Bucket, "_get", None)
+    assert read() == DATA
