@@ -6,6 +6,7 @@ In a group of packs, ``torrent.pack_ends`` has the chunks in which a pack ends.
 
 from __future__ import annotations
 
+from swarmcache.base.file_servers import BUCKET_SERVER_PREFIX
 from swarmcache.chunks import full_mask
 from swarmcache.core.directories.pack_groups import READ_MAX_BYTES
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
@@ -17,7 +18,7 @@ RANGE_S = 0.5
 # A lease costs several milliseconds of messages and threads, and its chunks travel in short spans
 # if it has few. Readers may finish this much apart.
 RANGE_MIN_S = 0.1
-RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a span
+RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a span, or to keep a bucket busy
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
 
 
@@ -61,11 +62,16 @@ def _count_of_files(
     The node's other downloads count as further work of this size. They keep the slots and the
     links busy, so the files of a directory need not each be spread over all readers.
 
+    A node that reads a bucket alone gets longer ranges. Its long pieces begin and end together, so
+    it reads nothing while it stores the last ones of a range.
+
     For example, 8 nodes with 8 slots read one file of 1,024 chunks, each at 100 chunks per second.
     A range has 50 chunks at first, 20 when 320 are unread, and 10 near the end.
     """
     layout = torrent.layout
-    wanted_bytes = min(bytes_per_s * RANGE_S or RANGE_FIRST_BYTES, layout.size_bytes)
+    is_bucket = torrent.file_server.startswith(BUCKET_SERVER_PREFIX)
+    range_s = RANGE_MAX_S if is_bucket and len(torrent.members) == 1 else RANGE_S
+    wanted_bytes = min(bytes_per_s * range_s or RANGE_FIRST_BYTES, layout.size_bytes)
     wanted = max(int(wanted_bytes / layout.chunk_size_bytes), 1)
 
     readers = slots

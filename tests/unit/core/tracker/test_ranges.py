@@ -1,0 +1,25 @@
+"""The length of a lease's range."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache.chunks import ChunkLayout, full_mask
+from swarmcache.core.tracker.ranges import choose_range
+
+MIB = 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("file_server", "members", "expected_mib"),
+    [("s3://store", "a", 200), ("s3://store", "ab", 50), ("nfs01:/export", "a", 50)],
+)
+def test_only_a_lone_reader_of_a_bucket_gets_long_ranges(file_server, members, expected_mib):
+    layout = ChunkLayout(4096 * MIB, MIB)
+    torrent = SimpleNamespace(
+        file_server=file_server, members=members, layout=layout, pack_ends=0, span_bytes=0
+    )
+
+    chosen = choose_range(torrent, None, full_mask(4096), 100 * MIB, slots=8, downloads=1)
+
+    assert chosen == (0, expected_mib)
