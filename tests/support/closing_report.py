@@ -4,7 +4,9 @@ import os
 import re
 
 _OTHER_READS = re.compile(r"swarmcache: (also )?read from the file server: .*\n")
-_USE_OF_INPUTS = re.compile(r"swarmcache: (the job waited |.*: (opened \w|no cached file was)).*\n")
+_USE_OF_INPUTS = re.compile(
+    r"swarmcache: (the job waited |.*: (opened \w|no cached file was|the originals of mounted)).*\n"
+)
 _PROGRESS = re.compile(r"swarmcache: copying to \d+ node.*\n")  # on a slow machine
 
 
