@@ -22,6 +22,7 @@ from swarmcache.run.inputs import misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.workspace import links
 from swarmcache.run.workspace.directories import stable_directory
+from testbed import no_cloud
 
 DATA, PREFETCH = Input(Kind.DATA, b"/nfs/d", "D"), Input(Kind.DATA, b"/nfs/p")
 ARCHIVE = Input(Kind.ARCHIVE, b"/nfs/a.tar", "A")
@@ -216,6 +217,7 @@ def test_conda_activation_runs_the_scripts_and_names_no_path_of_this_node(prefix
     environ = activate(prefix, PATH="/usr/bin", PYTHONHOME="/x", KEPT=str(real)).environ
 
     assert environ == {
+        **no_cloud.variables(),  # each process of the tests gets them
         "PATH": f"{prefix}/bin:/usr/bin",
         "CONDA_PREFIX": str(prefix),
         "CONDA_DEFAULT_ENV": str(prefix),

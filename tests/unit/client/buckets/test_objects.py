@@ -46,7 +46,7 @@ def test_folder_markers_are_skipped_and_empty_objects_are_not():
 
 
 @pytest.mark.parametrize(
-    "key", ["p/../up", "p/a//b", "p//a", "p/./a", "p/" + "ü" * 128, "p/full/", "p/a\0", "other/a"]
+    "key", ["p/../up", "p/a//b", "p//a", "p/./a", "p/a/" + "ü" * 128, "p/full/", "p/a\0", "other/a"]
 )
 def test_a_key_that_cannot_be_a_file_name_is_named(key):
     with pytest.raises(SourceUnreadable, match=re.escape(repr(key))):

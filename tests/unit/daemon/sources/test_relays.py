@@ -61,6 +61,15 @@ def test_the_tag_alone_makes_another_version(relay):
     other = relay(version=ObjectVersion(VERSION.size_bytes, VERSION.mtime_ns, 78))
 
     assert claimed_object(other, ANN) != claimed_object(relay(), ANN)
+    assert claimed_object(other, ANN).executable is False
+
+
+def test_a_claim_may_have_the_longest_path_of_an_entry(relay):
+    path = PATH.ljust(4095, b"a")
+
+    assert claimed_object(relay(path=path), ANN).path == path
+    with pytest.raises(SourceUnreadable):
+        claimed_object(relay(path=path + b"a"), ANN)
 
 
 def test_the_endpoint_is_the_file_server_and_the_user_is_the_caller(relay):
@@ -82,7 +91,7 @@ def test_the_endpoint_is_the_file_server_and_the_user_is_the_caller(relay):
 @pytest.mark.parametrize(
     "path",
     [
-        b"/nfs/store/data/file",
+        b"/nfs/home/anna/store/data/file",
         b"/swarmcache-s3x/store/data/a",
         b"/swarmcache-s3/store",
         b"/swarmcache-s3/store/data/../../../nfs/a",
@@ -90,7 +99,6 @@ def test_the_endpoint_is_the_file_server_and_the_user_is_the_caller(relay):
         b"/swarmcache-s3/store/data/a\0",
         b"/swarmcache-s3/a store/data/a",
         b"/swarmcache-s3/\xff/data/a",
-        b"/swarmcache-s3/store/data/" + b"a/" * 2040 + b"a",
     ],
 )
 def test_a_claim_cannot_name_any_other_path(relay, path):
