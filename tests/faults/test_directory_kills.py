@@ -46,7 +46,7 @@ import os, sys
 parent, socket, tree, point = sys.argv[1:]
 sys.path.insert(0, parent)
 import swarmcache
-from swarmcache.client.directories import agent
+from swarmcache.client.directories import agent, trees
 
 def stop_at(*points):
     if point in points:
@@ -62,8 +62,8 @@ def wrap(owner, name, before, after):
         return result
     setattr(owner, name, wrapped)
 
-wrap(agent, "scan_directory", (), "scan")
-wrap(agent, "read_pack", (), "pack")
+wrap(trees, "scan_directory", (), "scan")
+wrap(trees, "read_pack", (), "pack")
 wrap(agent.Agent, "_get_files", ("unpack", "large"), "commit")
 answer = swarmcache.Client(socket).get(tree)
 stop_at("answer")

@@ -176,9 +176,11 @@ def run(
         swarmcache run --mount /nfs/corpus -- srun python train.py
 
     Repeat an option to name several inputs. --mount and --data also take hf://ORG/NAME, or a
-    *.bundle file that lists paths. --data, --extract and --prefetch also take s3://BUCKET/KEY. A
-    mount of the working directory skips what you have changed in the last 30 days. Files written
-    into a copy from --data or --extract are saved in a new directory at the end.
+    *.bundle file that lists paths. A mount of the working directory skips what you have changed in
+    the last 30 days. Files written into a copy from --data or --extract are saved in a new
+    directory at the end.
+
+    s3://BUCKET/KEY works with --data, --extract and --prefetch.
 
     The exit code is COMMAND's. It is 1 if an input is unusable, --encrypt cannot be met, or written
     files cannot be saved. It is 2 for a usage error, 126 if COMMAND cannot be executed, and 127 if

@@ -17,7 +17,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.directories import agent, scan, session
+from swarmcache.client.directories import scan, session, trees
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.grants import GRANT_S
@@ -62,9 +62,9 @@ def tree(cluster, request):
 @pytest.fixture
 def scans(monkeypatch):
     """The roots that this process has scanned."""
-    roots, scan_directory = [], agent.scan_directory
+    roots, scan_directory = [], trees.scan_directory
     monkeypatch.setattr(
-        agent,
+        trees,
         "scan_directory",
         lambda root, *rest: roots.append(root.path) or scan_directory(root, *rest),
     )
@@ -83,14 +83,14 @@ def contents(directory):
 
 
 def after_each_scan(monkeypatch, action):
-    scan_directory = agent.scan_directory
+    scan_directory = trees.scan_directory
 
     def scan(*arguments):
         snapshot = scan_directory(*arguments)
         action()
         return snapshot
 
-    monkeypatch.setattr(agent, "scan_directory", scan)
+    monkeypatch.setattr(trees, "scan_directory", scan)
 
 
 @pytest.mark.slow
@@ -237,8 +237,8 @@ def test_a_directory_swapped_after_the_scan_gives_one_version(cluster, tree, mon
 def test_a_killed_client_holds_up_no_other_request(cluster, tree, step):
     put(tree / "a", b"a")
     program = (
-        "import os, sys, swarmcache; from swarmcache.client.directories import agent;"
-        f"agent.{step} = lambda *_: os.kill(os.getpid(), 9);"
+        "import os, sys, swarmcache; from swarmcache.client.directories import trees;"
+        f"trees.{step} = lambda *_: os.kill(os.getpid(), 9);"
         "swarmcache.Client(sys.argv[1]).get(sys.argv[2])"
     )
     killed = subprocess.run(
@@ -320,7 +320,7 @@ def test_an_exact_scan_checks_access_that_depends_on_a_group(tmp_path):
 def test_a_daemon_killed_during_a_copy_leaves_nothing_that_counts_as_complete(
     tmp_path, monkeypatch
 ):
-    tree, read_pack, packs = tmp_path / "tree", agent.read_pack, itertools.count()
+    tree, read_pack, packs = tmp_path / "tree", trees.read_pack, itertools.count()
     for number in range(30):
         put(tree / f"f{number}", PACKED_FILE_MAX_BYTES)
     with LocalDaemons(tmp_path) as daemons:
@@ -335,7 +335,7 @@ def test_a_daemon_killed_during_a_copy_leaves_nothing_that_counts_as_complete(
             return read_pack(*arguments)
 
         with Client(node.socket) as client:
-            monkeypatch.setattr(agent, "read_pack", read_or_kill)
+            monkeypatch.setattr(trees, "read_pack", read_or_kill)
             assert not client.get(tree).cached
             daemons.start_daemon()
             answer = client.get(tree, strict=True, max_stale_s=600)

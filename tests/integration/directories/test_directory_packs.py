@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import agent, packs
+from swarmcache.client.directories import packs, trees
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from swarmcache.errors import SourceChanged
 from swarmcache.runtime.file_workers import operations
@@ -218,7 +218,7 @@ def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
     cluster, tree, monkeypatch, old_client, scans
 ):
     put(tree.joinpath(*["d" * 100] * 6, "denied"))
-    careful, scan_directory, read_file = [], agent.scan_directory, operations._read_source
+    careful, scan_directory, read_file = [], trees.scan_directory, operations._read_source
 
     def scan(root, task, *rest):
         careful.append(task.careful)
@@ -229,7 +229,7 @@ def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
         return read_file(*arguments)
 
-    monkeypatch.setattr(agent, "scan_directory", scan)
+    monkeypatch.setattr(trees, "scan_directory", scan)
     monkeypatch.setattr(operations, "_read_source", deny)
     if old_client:
         monkeypatch.setattr(packs, "_OUTDATED", {errno.EACCES: SourceChanged})

@@ -21,7 +21,7 @@ import pytest
 
 import swarmcache
 from swarmcache.client import prefetched
-from swarmcache.client.directories import agent
+from swarmcache.client.directories import trees
 from swarmcache.client.environments.prefixes import Relocation
 from swarmcache.client.environments.prompts import with_prompt
 from swarmcache.errors import NotCached
@@ -323,12 +323,12 @@ def test_the_scan_of_a_prefetch_counts_until_a_package_is_installed(
 ):
     if site == SITE_64:
         separate_lib64(source)
-    roots, scan, began_s = [], agent.scan_directory, time.time()
+    roots, scan, began_s = [], trees.scan_directory, time.time()
     os.utime(source / site, (1, 1))
     command = [*COMMAND, "run", "--prefetch", source, "--", "printenv", prefetched.VARIABLE]
     environ = {"SWARMCACHE_SOCKET": node.socket, "PATH": os.defpath}
     of_the_job = subprocess.check_output(command, env=environ, text=True)
-    monkeypatch.setattr(agent, "scan_directory", lambda *a: roots.append(a[0].path) or scan(*a))
+    monkeypatch.setattr(trees, "scan_directory", lambda *a: roots.append(a[0].path) or scan(*a))
 
     def scans(value=of_the_job, **options):
         roots.clear()

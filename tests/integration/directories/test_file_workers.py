@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import agent, scan
+from swarmcache.client.directories import agent, scan, trees
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.protocol.directories import Scan
@@ -84,13 +84,13 @@ def test_a_client_that_cannot_map_the_inbox_sends_its_packs(nodes, monkeypatch):
 
 
 def test_what_a_client_writes_into_the_inbox_later_reaches_no_copy(nodes, monkeypatch):
-    places, read_pack = [], agent.read_pack
+    places, read_pack = [], trees.read_pack
 
     def read_and_keep(*arguments):
         places.append(read_pack(*arguments))
         return places[-1]
 
-    monkeypatch.setattr(agent, "read_pack", read_and_keep)
+    monkeypatch.setattr(trees, "read_pack", read_and_keep)
     tree = make_tree(nodes.sources / "overwritten", 100, seed=3)
     first = nodes.a.get(tree, strict=True)
     assert all(map(shared_place, places))
