@@ -1,6 +1,7 @@
 """Every import of an internal module. After a move or a rename, only this file changes."""
 
 import os
+import socket
 import sys
 from contextlib import closing
 from unittest import mock
@@ -9,6 +10,7 @@ import msgspec
 
 from swarmcache.chunks import chunk_digests
 from swarmcache.client.archives.names import extraction_name
+from swarmcache.client.buckets import objects
 from swarmcache.client.files.source import open_source
 from swarmcache.client.hub import jobs as hub_jobs
 from swarmcache.client.hub.repository import File, Repository
@@ -58,11 +60,12 @@ from swarmcache.core.gossip.records import (
 from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.daemon.cluster.rejection_file import RejectionFile
+from swarmcache.daemon.sources import claims
 from swarmcache.fs.user_tree import User
 from swarmcache.net.chunk_connections import Connection
 from swarmcache.net.encrypted_data import send_encrypted
 from swarmcache.protocol import directories as trees
-from swarmcache.protocol import noise, status
+from swarmcache.protocol import noise, relay, status
 from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
 from swarmcache.protocol.control import (
     AboutReplicas,
@@ -289,6 +292,41 @@ def open_snapshot(data):
 
 def tree_source(root, uid, home, identity, selection, unneeded=()):
     return DirectorySource(root, uid, home, identity, selection, aliased=True, unneeded=unneeded)
+
+
+def claim_of(endpoint, bucket, key, facts):
+    """The packet of a claim. ``facts``: an object's size, mtime and ETag, or None for a prefix."""
+    version = facts and objects.version_of(*facts)
+    return msgspec.msgpack.encode(relay.Claim(relay.bucket_path(endpoint, bucket, key), version))
+
+
+def object_behind(packet, uid):
+    return _examine_relay(claims.claimed_object, packet, uid)
+
+
+def prefix_behind(packet, uid):
+    return _examine_relay(claims.claimed_prefix, packet, uid)
+
+
+def _examine_relay(examine, packet, uid):
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        ours.send(packet)
+        return examine(theirs.fileno(), uid)
+
+
+def bucket_server(path):
+    return claims.bucket_server(path)
+
+
+def entries_of_prefix(prefix, facts_by_key):
+    listing = [objects.Listed(key, objects.version_of(*each)) for key, each in facts_by_key.items()]
+    return objects.entries_of(prefix, listing)
+
+
+def relay_frames(offset, size_bytes):
+    statuses = {"fine": relay.FINE, "changed": relay.CHANGED, "failed": relay.FAILED}
+    return {"question": relay.QUESTION.pack(offset, size_bytes), "statuses": statuses}
 
 
 def seal_datagram(payload, time_us):

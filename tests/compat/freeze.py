@@ -20,6 +20,7 @@ def main():
 
     sys.path.insert(-1, str(arguments.source.resolve()))
     from tests.compat import (
+        buckets,
         directories,
         disk_image,
         encryption,
@@ -44,6 +45,7 @@ def main():
         "gossip": wire.gossip(),
         "encodings": wire.encodings(),
         "encryption": encryption.samples(),
+        "buckets": buckets.samples(),
         "directory_frames": directories.frames(),
         "snapshots": directories.write_snapshot(target),
         "disk_image": disk_image.write(target / "disk.img.xz"),
