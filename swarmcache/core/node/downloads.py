@@ -34,7 +34,7 @@ from swarmcache.core.node.session import Session
 from swarmcache.core.node.span_cuts import SpanCuts
 from swarmcache.core.node.stalls import why_stalled
 from swarmcache.core.node.torrenting.download import Download
-from swarmcache.core.node.torrenting.in_flight import FetchEnded, InFlight
+from swarmcache.core.node.torrenting.in_flight import FetchEnded, InFlight, PipelineId
 from swarmcache.core.node.torrenting.open_members import NODE_MAX_BYTES
 from swarmcache.core.node.torrenting.spans import buffer_max_bytes
 from swarmcache.core.node.torrents import Torrents
@@ -257,7 +257,12 @@ class Downloads:
 
     def cut_late_spans(self, now_s: float, effects: list[NodeEffect]) -> None:
         """End the long spans that have taken too long; see ``span_cuts.py``."""
-        self._cut(self.cuts.take_late(now_s), effects)
+        self._cut(self.cuts.take_late(now_s, self._has_hedge), effects)
+
+    def _has_hedge(self, pipeline: PipelineId) -> bool:
+        version_id, number = pipeline
+        fetching = self.wanted.get(version_id)
+        return bool(fetching and fetching.download and fetching.download.has_hedge_on(number))
 
     def cut_long_spans(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """End the long spans of a download that needs them no more."""

@@ -13,6 +13,7 @@ Invariant: a pipeline is cut at most once, and only while it has a long span.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from swarmcache.base.ids import VersionId
@@ -63,10 +64,20 @@ class SpanCuts:
                 del self._watched[pipeline]
         return False
 
-    def take_late(self, now_s: float) -> list[CutPipeline]:
-        """Cut the pipelines whose long span has taken too long."""
+    def take_late(self, now_s: float, has_hedge: Callable[[PipelineId], bool]) -> list[CutPipeline]:
+        """Cut the pipelines whose long span has taken too long.
+
+        A hedge gets more time, since a cut would leave its chunks to the slower, first request.
+        """
         late = [pipeline for pipeline, watched in self._watched.items() if watched.due_s <= now_s]
-        return [self._take(pipeline) for pipeline in late]
+
+        cuts = []
+        for pipeline in late:
+            if has_hedge(pipeline):
+                self._watched[pipeline].due_s = now_s + SPAN_MAX_S
+            else:
+                cuts.append(self._take(pipeline))
+        return cuts
 
     def take_all_of(self, version_id: VersionId) -> list[CutPipeline]:
         """Cut the pipelines that have a long span of this file version."""

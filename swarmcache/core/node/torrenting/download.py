@@ -208,6 +208,10 @@ class Download:
         if pipeline in self._window.pipelines:
             self._window.pipelines[pipeline].draining = True
 
+    def has_hedge_on(self, pipeline: int) -> bool:
+        """Whether this pipeline repeats a request that is still outstanding."""
+        return self._window.has_hedge_on(pipeline)
+
     def take_over_slot(self, node: str) -> None:
         """Another download has freed an upload slot of this node. Ask it next, if it was busy."""
         peer = self.peers.get(node)

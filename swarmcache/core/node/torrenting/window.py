@@ -124,6 +124,15 @@ class Window:
         self.retried &= ~span.chunks
         return span.chunks
 
+    def has_hedge_on(self, number: int) -> bool:
+        """Whether a pipeline repeats a request that is still outstanding."""
+        pipeline = self.pipelines.get(number)
+        if pipeline is None:
+            return False
+
+        asked_first = (next(iter(self.spans[first].asked)) for first in pipeline.requests)
+        return any(node != pipeline.node for node in asked_first)
+
     def mark_late(self, first: int, node: str) -> None:
         """A request, if it is still outstanding, has waited long for its peer."""
         span = self.spans.get(first)

@@ -108,7 +108,7 @@ def test_each_pipeline_is_cut_at_its_own_time(node):
     cuts.request_began(first, 1.0)
     cuts.request_began(second, 0.0)
 
-    assert cuts.take_late(SPAN_MAX_S) == cuts_for([second])
+    assert cuts.take_late(SPAN_MAX_S, lambda _: False) == cuts_for([second])
 
 
 def test_a_short_span_is_never_cut(node):
@@ -262,6 +262,17 @@ def test_a_span_whose_start_has_arrived_is_not_repeated_again(node):
 
     rest = of(ev.FetchChunk, node.end_cut(duplicate, 1))
     assert min(each.chunk for each in rest) == fetch.chunk + 1
+
+
+def test_a_duplicate_is_cut_only_after_the_first_request_has_ended(node):
+    fetch = last_span_with_a_second_holder(node)
+    node.wait(LONG_SPAN_PLANNED_S)
+    (duplicate,) = of(ev.FetchChunk, node.report_late(fetch))
+
+    assert of(ev.CutPipeline, node.wait(2 * SPAN_MAX_S)) == cuts_for([fetch])
+
+    node.end_cut(fetch, 1)
+    assert of(ev.CutPipeline, node.wait(SPAN_MAX_S + INSTANT_S)) == cuts_for([duplicate])
 
 
 def test_a_short_span_is_repeated_sooner(node):
