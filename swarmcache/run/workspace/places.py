@@ -63,6 +63,7 @@ class Place:
 
     ``problem``: why it cannot be used, or empty. ``remedy``: what helps, if no other place would.
     ``per_job``: the scheduler removes it with the job. ``has_kept``: a kept cache is in it.
+    ``in_sandbox``: it is part of an HTCondor job's sandbox, whose size counts against the job.
     ``full``: it has hardly any space or inodes left.
     ``avoided``: it ranks low whatever its room, because it is noexec, TMPDIR replaces it, other
     jobs work in it, or a better known directory is on the same disk.
@@ -77,6 +78,7 @@ class Place:
     free_bytes: int = 0
     avoided: bool = False
     remedy: str = ""
+    in_sandbox: bool = False
 
 
 def kept_name() -> str:
@@ -175,8 +177,9 @@ def best_first(candidates: Iterable[Place], *, keep: bool) -> list[Place]:
     def drawbacks(place: Place) -> tuple[int, ...]:
         """The sort key, with the worst drawback first."""
         can_evict = keep and place.has_kept
-        # A job's directory within /tmp or /var/tmp is no better than those.
-        is_job_scratch = place.per_job and not _is_in_defaults(place.path.parent)
+        # A job's directory within /tmp or /var/tmp is no better than those, nor is a sandbox.
+        is_like_tmp = place.in_sandbox or _is_in_defaults(place.path.parent)
+        is_job_scratch = place.per_job and not is_like_tmp
         return (
             place.full and not can_evict,
             place.in_memory,
@@ -314,7 +317,9 @@ def examine(path: str, job: str, environ: Mapping[str, str], *, make: bool = Fal
 
     has_kept = os.path.isdir(f"{path}/{kept_name()}")
     free_bytes = disk.f_bavail * disk.f_frsize
-    return Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
+    place = Place(Path(path), "", in_memory, per_job, has_kept, _is_full(disk), free_bytes)
+    in_sandbox = any(map(place.path.is_relative_to, _sandbox_directories(environ)))
+    return replace(place, in_sandbox=in_sandbox)
 
 
 def is_in_job_scratch(path: Path, environ: Mapping[str, str]) -> bool:

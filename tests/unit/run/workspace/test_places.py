@@ -1,9 +1,11 @@
 """Which directories count as temporary. See also tests/cluster/test_site_layouts.py."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from swarmcache.base.locations import NO_JOB
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.places import is_temporary
 
@@ -50,6 +52,14 @@ def test_an_htcondor_sandbox_ends_with_the_job():
     assert is_temporary("/execute/dir_7/saved", environ)
     assert places.is_in_job_scratch(Path("/execute/dir_7/cache"), environ)
     assert not places.is_in_job_scratch(Path("/execute/dir_77"), environ)
+
+
+def test_an_htcondor_sandbox_is_not_preferred_to_a_larger_disk(tmp_path):
+    sandbox = places.examine(str(tmp_path), NO_JOB, {"_CONDOR_SCRATCH_DIR": str(tmp_path)})
+    sandbox = replace(sandbox, path=Path("/tmp"), in_memory=False)
+    larger = places.Place(Path("/raid"), free_bytes=sandbox.free_bytes + 1)
+
+    assert places.best_first([sandbox, larger], keep=False) == [larger, sandbox]
 
 
 def test_tmp_ends_with_an_htcondor_job_only_if_it_is_the_sandboxs(tmp_path):
