@@ -1,10 +1,11 @@
-"""Finds out whether a job still has processes on this node."""
+"""Finds the processes that a job still has on this node."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -37,12 +38,25 @@ class JobProcesses:
         self._witness = self._scan() or self._scan()
         return self._witness is not None
 
+    def terminate(self) -> None:
+        """Send SIGTERM to each of them."""
+        for process in list(self._all()):
+            with suppress(OSError):  # it has ended meanwhile
+                os.kill(process.pid, signal.SIGTERM)
+
     def _scan(self) -> Process | None:
+        return next(self._all(), None)
+
+    def _all(self) -> Iterator[Process]:
         for process in processes_of(os.geteuid()):
             helper = process.pid == os.getpid() or HELPER_VARIABLE in process.environ
             if not helper and self._belongs(process):
-                return process
-        return None
+                yield process
+
+
+def processes_of_command(name: str) -> JobProcesses:
+    """For the coordinator of ``run``: the processes that the COMMAND of this swarm has started."""
+    return JobProcesses(lambda process: process.environ.get(SWARM_VARIABLE) == name)
 
 
 def users_of_swarm(name: str, job: str) -> JobProcesses:

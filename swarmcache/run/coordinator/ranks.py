@@ -4,7 +4,8 @@ Each launcher has a hook that puts a command in front of its tasks: for MPICH th
 for Open MPI its exec agent, and for Flux a plugin. That command is a line of bash, and not a file
 of swarmcache, because a launcher may also start tasks on hosts that lack swarmcache.
 
-Invariant: on a host without the job's namespace, the task starts as it would without ``run``.
+Invariant: on a host without the job's namespace, and in a container, the task starts as it would
+without ``run``. The line decides that itself, since a container may have another Python.
 """
 
 from __future__ import annotations
@@ -46,10 +47,14 @@ def entering_script(swarm: str) -> str:
 
     The line passes through login shells. For csh it has no newline and no "!".
     """
-    records = [f"-L {parent}/{swarm}{LINKS_SUFFIX}/{RECORD}" for parent in SWARMS_DIRS]
+    records = " ".join(f"{parent}/{swarm}{LINKS_SUFFIX}/{RECORD}" for parent in SWARMS_DIRS)
+    read_record = f"swarmcache_record=$(command -p readlink {records} 2>/dev/null)"
+
+    # The holder's root is another in a container, and is hidden in a nested ``run``.
+    has_holders_root = "/ -ef /proc/${swarmcache_record%% *}/root"
     programs = [f"-x {shlex.quote(program)}" for program in (STARTER, sys.executable)]
-    can_enter = f"[[ ( {' || '.join(records)} ) && {' && '.join(programs)} ]]"
+    can_enter = f"[[ {' && '.join([has_holders_root, *programs])} ]]"
 
     pass_on = shlex.quote(os.path.join(os.path.dirname(STARTER), "pass_on.bash"))
     enter = f'. {pass_on}; swarmcache_exec {shlex.join(main_command("rank", swarm))} "$@"'
-    return f'if {can_enter}; then {enter}; fi; exec -- "$@"'
+    return f'{read_record}; if {can_enter}; then {enter}; fi; exec -- "$@"'

@@ -11,7 +11,7 @@ import os
 from swarmcache.base.console import report
 from swarmcache.base.job_mounts import find_record, namespace_of
 from swarmcache.base.linux import O_PATH
-from swarmcache.base.locations import MOUNTS_VARIABLE
+from swarmcache.base.locations import MOUNTS_VARIABLE, is_of_another_job
 from swarmcache.core.run.programs import shell_candidates, task_candidates
 from swarmcache.run import system_calls
 from swarmcache.run.task.given import take_given
@@ -73,26 +73,11 @@ def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
 
 
 def _run_rank(swarm: str, command: list[str]) -> int:
-    """Become a task of mpiexec or Flux. If its launcher runs in a container, it stays there."""
+    """Become a task of mpiexec or Flux. A later job may have inherited the hook that leads here."""
     given = take_given()
-    if not _is_in_container(swarm):
+    if not is_of_another_job(swarm, given.variables, os.geteuid()):
         _enter(swarm, command[0], given.variables)
     return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
-
-
-def _is_in_container(swarm: str) -> bool:
-    """Whether this process has a root directory or a user namespace other than the node's."""
-    record = find_record(swarm)
-    if record is None:
-        return False
-
-    _, holder, _ = record
-    try:
-        return not os.path.samefile("/", f"/proc/{holder}/root")
-    except PermissionError:  # as in a nested ``run``
-        return True
-    except OSError:  # the holder is gone, which ``_enter`` reports
-        return False
 
 
 def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:

@@ -146,6 +146,17 @@ def test_ranks_run_on_a_host_without_an_agent(site, file):
     assert found == [*["node1=copy"] * 2, *["node2=original"] * 2]
 
 
+def test_the_ranks_of_a_later_job_with_the_same_variables_read_the_originals(site, file):
+    mpiexec = f"{from_conda('openmpi', 'mpiexec')} --host node1 probe"
+    command = f"swarmcache run --mount {file} -- sh -ec 'export -p >variables; touch up; cat down'"
+    later = f". ./variables; PBS_JOBID=8.head {mpiexec}; {mpiexec}"
+    wait = "until [ -e up ]; do sleep .1; done"
+
+    found, _ = pbs_job(site, f"mkfifo down; {command} & {wait}; ({later}); : >down; wait")
+
+    assert found == ["node1=copy", "node1=original"]
+
+
 # --- Flux -----------------------------------------------------------------------------------------
 
 
@@ -193,6 +204,19 @@ def test_a_removed_htcondor_job_saves_its_files(site, file):
     assert [path.read_text() for path in directory.rglob("*.idx")] == ["index\n"], process.stderr
 
 
+def test_the_program_of_a_removed_htcondor_job_ends_before_its_input(site, file):
+    (directory := site.shared / "evicted").mkdir()
+    os.chown(directory, UID, UID)
+    on_signal = "sleep 1; wc -c <$F >size; exit"
+    add_program(site, "evicted.sh", f"trap '{on_signal}' TERM; kill $1; sleep 600 & wait")
+    command = f"sh -c '{site.shared}/evicted.sh $PPID; true'"
+
+    process = condor_job(site, f"cd {directory}; exec swarmcache run --data F={file} -- {command}")
+
+    process.wait(TIMEOUT_S)
+    assert (directory / "size").read_text() == f"{2 << 20}\n", process.stderr
+
+
 # --- Apptainer ------------------------------------------------------------------------------------
 
 
@@ -210,7 +234,7 @@ def in_container(site, options=""):
 
     binds = ["/usr", Path(__file__).parents[3], site.box.export, site.shared]
     apptainer = from_conda("apptainer", "apptainer")
-    return f"{apptainer} -s exec --no-home {options} --bind {','.join(map(str, binds))} {image}"
+    return f"{apptainer} -s exec --no-home --bind {','.join(map(str, binds))} {options} {image}"
 
 
 def test_in_a_container_run_and_doctor_name_the_cause_and_a_remedy_that_works(site, file):
@@ -227,10 +251,11 @@ def test_in_a_container_run_and_doctor_name_the_cause_and_a_remedy_that_works(si
     assert "1 node got 2.0 MiB from the file server" in after_remedy
 
 
-def test_a_rank_stays_in_the_container_of_its_launcher(site, file):
+def test_a_rank_stays_in_the_container_of_its_launcher_and_needs_no_python(site, file):
     rank = f'eval "$_SWARMCACHE_ENTER" test ! -e {SCRATCH}/lost+found'
     add_program(site, "contained", f"{rank} && echo node1=contained")
-    command = f"{in_container(site)} {site.shared}/contained"
+    other_python = f"--bind /bin/false:{os.path.realpath(sys.executable)}"
+    command = f"{in_container(site, other_python)} {site.shared}/contained"
 
     found, said = pbs_job(site, f"swarmcache run --mount {file} -- {command}")
 
