@@ -27,7 +27,10 @@ from swarmcache.protocol.layers import LAYER_NAME, without_layer
 
 LINKED = "left as it is, because its source is a link to it"
 UNEDITED = "left as it is, because its source is a link to an unedited cached copy of it"
-RELOCATED = "left as it is, because its source is the relocated copy of this environment"
+RELOCATED = (
+    "left as it is, and without the job's changes, because its source is the relocated copy of"
+    " this environment"
+)
 SECOND_NAME = "left as it is, because the cache has its source as a link to another, edited file"
 DANGLING = "left as it is, because its source is a link to a copy that run has removed"
 # The directories of ``run`` on a node, for its cache and for the links to its inputs.
