@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from swarmcache.client.call_hold import CallHold
     from swarmcache.client.connection.local_socket import Connections
     from swarmcache.client.directory_options import DirectoryOptions
+    from swarmcache.client.files.siblings import Siblings
     from swarmcache.client.surroundings import Follower
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
@@ -112,10 +113,17 @@ class SiblingCheck:
 
     A directory is checked once for each kind of new copy. ``selected``: answers whose
     copies have just been compared with their sources, such as those of a selection.
+    ``kind``: the class that checks the siblings, if the sources are no files.
     """
 
-    def __init__(self, request: Request, selected: Collection[Answer] = ()) -> None:
+    def __init__(
+        self,
+        request: Request,
+        selected: Collection[Answer] = (),
+        kind: type[Siblings] | None = None,
+    ) -> None:
         self._request = request
+        self._kind = kind
         self._selected = selected
         self._current: set[bytes] = set()
         self._checked: set[tuple[str, bool, bool]] = set()
@@ -151,7 +159,8 @@ class SiblingCheck:
             from swarmcache.client.files.siblings import Siblings
 
         self._current = self._current or {answer.copy_path for answer in self._selected}
-        Siblings(self._request.connections, new, self._current, self._request.end_s).check()
+        kind = self._kind or Siblings
+        kind(self._request.connections, new, self._current, self._request.end_s).check()
 
 
 class Held:

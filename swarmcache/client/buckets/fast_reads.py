@@ -7,6 +7,7 @@ the session token. So ``bucket.py`` repeats a failed GET with botocore, and lear
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -62,7 +63,8 @@ class FastReads:
 
     def __init__(self, access: Access) -> None:
         self._store: S3Store | None = None
-        if _stores and os.getpid() not in _stores:
+        # If the program or its parent has loaded obstore, this may be a child, or may get one.
+        if "obstore" in sys.modules and os.getpid() not in _stores:
             return
 
         own_stores = _stores.setdefault(os.getpid(), [])

@@ -20,6 +20,7 @@ from swarmcache.client.calls.names import has_bucket_scheme
 from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, side_by_side, stream
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.source import LOCAL_PATH_WINS, is_bucket_url
+from swarmcache.client.request import SiblingCheck
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 
 if TYPE_CHECKING:
@@ -139,7 +140,10 @@ class _Waits:
 
 
 def _get_objects(request: Request) -> Generator[Answer, None, None]:
-    yield from request.exchanges().run()
+    with IMPORTING:
+        from swarmcache.client.buckets.siblings import ObjectSiblings
+
+    yield from SiblingCheck(request, kind=ObjectSiblings).run(request.exchanges().run())
 
 
 def _get_prefixes(request: Request) -> Generator[Answer, None, None]:

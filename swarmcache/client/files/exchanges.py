@@ -702,8 +702,7 @@ class Exchanges:
             self._close_answered()
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
-        has_siblings = not isinstance(exchange.asked, Relayed)  # with originals to link to
-        if answer.cached and is_new and has_siblings:
+        if answer.cached and is_new:
             answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
 

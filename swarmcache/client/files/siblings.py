@@ -80,8 +80,11 @@ class Siblings:
         with os.scandir(self._directory) as entries:
             for entry in entries if self._new.in_selection else islice(entries, SAMPLE_MAX):
                 with suppress(FileNotFoundError):
-                    if entry.stat(follow_symlinks=False).st_ctime_ns <= self._new.changed_ns:
+                    if self._may_be_outdated(entry.stat(follow_symlinks=False)):
                         yield entry.name
+
+    def _may_be_outdated(self, entry: os.stat_result) -> bool:
+        return entry.st_ctime_ns <= self._new.changed_ns
 
     def _renew(self, names: Iterable[bytes]) -> bool:
         """Replace or update the outdated copies among these, and return whether there were any."""
@@ -118,8 +121,11 @@ class Siblings:
                 differing |= found
         return differing
 
+    def _is_late(self) -> bool:
+        return time.monotonic() >= self._end_s + GRACE_S
+
     def _compare_in_time(self, name: bytes) -> Differing | None:
-        if time.monotonic() >= self._end_s + GRACE_S:
+        if self._is_late():
             return {}
         try:
             return self._compare(name)

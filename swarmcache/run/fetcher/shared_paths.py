@@ -34,7 +34,7 @@ class SharedPaths:
         self._copies = copies
         self._links = SharedLinks()
         is_alone = order.cache_users is CacheUsers.THIS_JOB
-        self._ends_with_job = is_alone and not order.options.keep_cache
+        self.ends_with_job = is_alone and not order.options.keep_cache
 
     def may_have(self, job_input: JobInput, copies: list[bytes]) -> bool:
         """Whether this input can stay at its path in the shared cache.
@@ -48,7 +48,7 @@ class SharedPaths:
         if any(os.path.dirname(path) != directory for path in (*given_paths, *copies)):
             return False  # it is a link to another directory, or on several disks
 
-        if self._ends_with_job:
+        if self.ends_with_job:
             return True
         has_directory = bool(self.directories_below(original_directory))
         return has_directory and self._has_only_inputs(directory, user_directory)
@@ -82,7 +82,7 @@ class SharedPaths:
     def surround(self, path: bytes, neighbours: Neighbours, record: Surroundings) -> bool:
         """Link the neighbours of a shared path, and return whether the limits allowed all."""
         user_directory = user_directory_of(os.path.dirname(path))
-        if not self._ends_with_job:
+        if not self.ends_with_job:
             self._links.join(user_directory)
 
         whole = {user_directory + source for source in self._directory_sources}

@@ -149,11 +149,13 @@ def test_without_a_daemon_every_call_raises(bucket, tmp_path):
 
 
 def test_a_timeout_raises_and_names_the_endpoint(bucket, client):
+    bucket.put("first", b"loads botocore, which can take longer than the timeout")
+    client.get(bucket.url("first"))
     bucket.hook = lambda _: Refuse(503, "SlowDown")
     waits = []
 
     with pytest.raises(NotCached, match=r"in time: waiting for s3://127.0.0.1:\d+ .*503"):
-        client.get(bucket.url("a"), 0.5, lambda progress: waits.append(progress.waiting_for))
+        client.get(bucket.url("a"), 2, lambda progress: waits.append(progress.waiting_for))
     assert "answered 503" in waits[0]
     with pytest.raises(NotCached, match="in time"):
         next(client.iter_files([bucket.url("a")], timeout_s=0))
@@ -251,6 +253,30 @@ def test_a_child_that_is_forked_after_a_read_reads_too_and_exits(bucket, nodes):
     assert (done.returncode, done.stdout, done.stderr) == (0, "zero\none a\n", "")
 
 
+OWN_OBSTORE = """
+import os, signal, sys, obstore.store, swarmcache
+options = {"allow_http": True}
+reads = {
+    "theirs": lambda: obstore.store.S3Store("data", client_options=options).head("theirs"),
+    "ours": lambda: swarmcache.Client(sys.argv[1]).get("s3://data/" + sys.argv[2]),
+}
+reads[sys.argv[2]]()
+if child := os.fork():
+    sys.exit(bool(os.waitpid(child, 0)[1]))
+signal.alarm(30)
+reads[sys.argv[3]]()
+"""
+
+
+@pytest.mark.parametrize("order", [("ours", "theirs"), ("theirs", "ours")])
+def test_a_program_that_uses_obstore_itself_can_still_fork(bucket, nodes, order):
+    store(bucket, "", dict.fromkeys(order, b"data"))
+
+    done = subprocess.run([sys.executable, "-c", OWN_OBSTORE, nodes[0].socket, *order], check=False)
+
+    assert done.returncode == 0
+
+
 @pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGSTOP])
 def test_another_client_takes_over_from_one_that_ends(bucket, nodes, client, end):
     bucket.put("model", model := os.urandom(8 * MIB))
@@ -279,3 +305,27 @@ def test_without_the_extra_a_url_fails_with_advice_and_a_file_imports_nothing(no
 
     assert (done.returncode, len(done.stdout.splitlines())) == (1, 1)
     assert b"install swarmcache with its extra 's3'" in done.stderr
+
+
+@pytest.mark.parametrize("first", [["g/"], ["g/ref", "g/index", "g/gone", "g/same"]])
+def test_a_replaced_object_has_no_outdated_copy_beside_it(bucket, client, first):
+    store(bucket, "g/", dict.fromkeys(["ref", "index", "gone", "same"], b"v1"))
+    client.get_many(map(bucket.url, first))
+    store(bucket, "g/", {"ref": b"v2", "index": b"v2"})
+    bucket.delete("g/gone")
+
+    directory = Path(client.get(bucket.url("g/ref"))).parent
+
+    assert content(directory) == {"ref": b"v2", "same": b"v1"}
+    assert content(client.get(bucket.url("g/"))) == {"ref": b"v2", "index": b"v2", "same": b"v1"}
+
+
+def test_a_held_copy_beside_a_replaced_object_is_renewed(bucket, client):
+    store(bucket, "h/", {"ref": b"v1", "index": b"v1"})
+    client.get(bucket.url("h/ref"))
+
+    with client.hold(bucket.url("h/index")):
+        store(bucket, "h/", {"ref": b"v2", "index": b"v2"})
+        directory = Path(client.get(bucket.url("h/ref"))).parent
+
+    assert content(directory) == {"ref": b"v2", "index": b"v2"}

@@ -56,3 +56,20 @@ def test_what_the_job_writes_into_the_copy_of_a_prefix_is_saved(bucket, tmp_path
     assert done.returncode == 0, done.stderr
     saved = {each.name: each.read_text() for each in tmp_path.glob("swarmcache-saved-*/*/D/*")}
     assert saved == {"a": "new\n", "out": "result\n"}, os.listdir(tmp_path)
+
+
+def test_an_object_has_nothing_of_other_jobs_beside_it(bucket, nodes, tmp_path):
+    task = '[ -e {F}.fai ] || sed "s/^/index-of-/" {F} >{F}.fai; cat {F}.fai {F}.dict'
+    words = ["--data=F=s3://data/ref.fa", "--prefetch=s3://data/ref.fa.dict", "--", "sh", "-ec"]
+    bucket.put("ref.fa.dict", b"dict\n")
+
+    printed = []
+    for version in (b"v1\n", b"v2\n"):
+        bucket.put("ref.fa", version)
+        done = run(tmp_path, *words, task, socket=nodes[0].socket, **bucket.environ())
+        assert done.returncode == 0, done.stderr
+        printed += done.stdout.split()
+
+    assert printed == ["index-of-v1", "dict", "index-of-v2", "dict"]
+    saved = [each for each in tmp_path.glob("swarmcache-saved-*/**/*") if not each.is_dir()]
+    assert sorted(each.read_text() for each in saved) == ["index-of-v1\n", "index-of-v2\n"]

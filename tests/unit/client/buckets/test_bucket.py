@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import sys
 import time
 
 import pytest
@@ -36,6 +37,7 @@ def library(request, monkeypatch):
     """With botocore, the process looks like a child that was forked after a first read."""
     if request.param == "botocore":
         monkeypatch.setattr(fast_reads, "_stores", {0: []})
+        monkeypatch.setitem(sys.modules, "obstore", sys.modules.get("obstore"))
     return request.param
 
 
