@@ -31,7 +31,7 @@ PREFIXES_IN_FLIGHT = 8
 # A request that ends for one of these reasons is repeated. It may have depended on a client that
 # was killed or stopped, which can be this one.
 ATTEMPTS_MAX = 3
-_TRANSIENT = (ReasonCode.STALLED, ReasonCode.SOURCE_FAILED, ReasonCode.SOURCE_CHANGED)
+_TRANSIENT = (ReasonCode.STALLED, ReasonCode.SOURCE_FAILED)
 
 
 def get_with_urls(request: Request, stage: Stage) -> Iterator[Answer]:
@@ -164,8 +164,11 @@ def _settled(request: Request, answer: Answer, *, is_object: bool) -> Answer:
     """The final answer for the one URL of a request, which is repeated if that may help."""
     (url,) = request.paths
     assert isinstance(url, BucketUrl)
+    # A changing prefix has been listed several times already.
+    transient = (*_TRANSIENT, ReasonCode.SOURCE_CHANGED) if is_object else _TRANSIENT
+
     for _ in range(ATTEMPTS_MAX - 1):
-        may_help = answer.reason_code in _TRANSIENT and url.failure is None
+        may_help = answer.reason_code in transient and url.failure is None
         if answer.cached or not may_help or request.left_s() == 0:
             break
         (answer,) = _get_objects(request) if is_object else _get_prefixes(request)

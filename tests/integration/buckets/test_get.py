@@ -104,6 +104,7 @@ def test_a_prefix_that_never_settles_fails_instead_of_linking_to_an_original(buc
     bucket.hook = grow
     with pytest.raises(NotCached, match="did not settle"):
         client.get(bucket.url("set"))
+    assert sum(each.method == "LIST" for each in bucket.requests) < 10
 
 
 @pytest.mark.parametrize("name", ["large", "d/small"])

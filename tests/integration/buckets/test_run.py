@@ -73,3 +73,16 @@ def test_an_object_has_nothing_of_other_jobs_beside_it(bucket, nodes, tmp_path):
     assert printed == ["index-of-v1", "dict", "index-of-v2", "dict"]
     saved = [each for each in tmp_path.glob("swarmcache-saved-*/**/*") if not each.is_dir()]
     assert sorted(each.read_text() for each in saved) == ["index-of-v1\n", "index-of-v2\n"]
+
+
+def test_a_relative_path_in_a_setting_begins_at_the_working_directory(bucket, tmp_path):
+    bucket.put("a", b"data")
+    bucket.access_keys = {"of-the-file"}
+    keys = "[default]\naws_access_key_id = of-the-file\naws_secret_access_key = made-up\n"
+    (tmp_path / "keys").write_text(keys)
+    variables = {name: value for name, value in bucket.environ().items() if "KEY" not in name}
+    variables["AWS_SHARED_CREDENTIALS_FILE"] = "keys"
+
+    done = run(tmp_path, "--data=F=s3://data/a", "--", "cat", "{F}", **variables)
+
+    assert (done.returncode, done.stdout) == (0, "data"), done.stderr
