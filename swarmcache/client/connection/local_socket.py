@@ -257,8 +257,11 @@ class Connections:
         self._pid = os.getpid()
 
     def close(self) -> None:
-        while self._idle:
-            self._idle.pop().close()
+        try:
+            while True:
+                self._idle.pop().close()
+        except IndexError:  # not tested first, since another thread may take the last one
+            return
 
     def send(self, line: bytes, *fds: int) -> tuple[Connection, bool]:
         """Send a request; return the connection and whether it came from the pool.

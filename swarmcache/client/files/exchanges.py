@@ -696,15 +696,25 @@ class Exchanges:
 
         source = exchange.source
         if answer.cached and exchange.asked not in self._trees:
-            answer = keep_requested_name(answer, source)
+            answer = self._with_requested_name(answer, source)
         self._answered.append(source)
-        if answer.cached and answer.reason:  # its alias may have lacked a descriptor
-            self._close_answered()
 
         is_new = answer.replaced or not answer.hit or source.linked_ns >= self._began_ns
         if answer.cached and is_new:
             answer = NewCopy.of(answer, source.real_path, source.changed_ns)
         self._answers[exchange.index] = answer
+
+    def _with_requested_name(self, answer: Answer, source: Source) -> Answer:
+        """``keep_requested_name``, which gets a second attempt since it may lack a descriptor."""
+        reason = answer.reason
+        named = keep_requested_name(answer, source)
+        if named.reason == reason:
+            return named
+
+        self._close_answered()
+        self._connections.close()
+        answer.reason = reason
+        return keep_requested_name(answer, source)
 
     def _give_back(self, answered: Exchange | LookUp) -> None:
         """Pass the connection of an answered request to the call's hold, or else to the pool."""
