@@ -8,7 +8,7 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmcache.base.file_servers import file_server_of
+from swarmcache.base.file_servers import BUCKET_SERVER_PREFIX, file_server_of
 from swarmcache.core.tracker.slot_ledger import SlotLedger
 from swarmcache.core.tracker.statistics import ServerStatistics, TrackerStatistics
 from swarmcache.protocol.control import (
@@ -49,7 +49,8 @@ class FileServers:
         server = self.active.get(name) or self.idle.pop(name, None)
         if server is None:
             statistics = self._statistics.of_server(name)
-            ledger = SlotLedger(self._slots_max(name), statistics)
+            is_bucket = name.startswith(BUCKET_SERVER_PREFIX)
+            ledger = SlotLedger(self._slots_max(name), statistics, limits_hung=not is_bucket)
             server = FileServer(ledger, statistics)
         self.active[name] = server
         return server

@@ -12,6 +12,9 @@ occupies a slot, so that a file server that is down collects requests from at mo
 
 With 8 slots, for example, 8 hung nodes leave all slots free, 11 leave five, and 16 leave none.
 
+A bucket's hung nodes are only recorded. There the clients wait between their attempts, and the
+cause may be one user's proxy or throttled bucket, which must not stop the others.
+
 Invariant: at most ``slots_max`` leases are outstanding, and a slot becomes free only when its lease
 is released or expires. Leases adopted after a restart can exceed a limit that was lowered; nothing
 is then granted until enough have ended.
@@ -59,21 +62,25 @@ class LedgerWatch:
 
 
 class SlotLedger:
-    """Tickets and leases of one file server."""
+    """Tickets and leases of one file server. ``limits_hung``: false for a bucket's endpoint."""
 
-    def __init__(self, slots_max: int, watch: LedgerWatch | None = None) -> None:
+    def __init__(
+        self, slots_max: int, watch: LedgerWatch | None = None, *, limits_hung: bool = True
+    ) -> None:
         assert slots_max >= 1, "a file server without slots"
         self.slots_max = slots_max
         self._watch = watch or LedgerWatch()
         self.leases: dict[int, SlotLease] = {}
         self.hung: dict[str, HungMount] = {}  # by node
         self._hung_counted = 0
+        self._limits_hung = limits_hung
         self._queues: dict[str, UserQueue] = {}  # by user, in the order of their turns
 
     @property
     def free(self) -> int:
         """Slots that may be granted now."""
-        occupied_by_hung = max(self._hung_counted - self.slots_max, 0)
+        hung_nodes = self._hung_counted if self._limits_hung else 0
+        occupied_by_hung = max(hung_nodes - self.slots_max, 0)
         return max(self.slots_max - len(self.leases) - occupied_by_hung, 0)
 
     @property
@@ -94,7 +101,7 @@ class SlotLedger:
         mount hangs, every lease ends as a hung transfer, and the node gets none after the ninth.
         """
         mount = self.hung.get(node)
-        if mount is None:
+        if mount is None or not self._limits_hung:
             return True
         leased = sum(lease.node == node for lease in self.leases.values())
         return mount.transfers + leased <= self.slots_max

@@ -9,7 +9,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from swarmcache.core.tracker.file_servers import FileServers
 from swarmcache.core.tracker.slot_ledger import SlotLedger
+from swarmcache.core.tracker.statistics import TrackerStatistics
 from swarmcache.core.tracker.user_queue import Work
 from swarmcache.protocol.control import HungMount
 
@@ -254,6 +256,16 @@ def test_a_nodes_own_leases_count_with_its_hung_transfers() -> None:
         admitted.append(ledger.admits("hung"))
 
     assert admitted == [True, True, False]
+
+
+@pytest.mark.parametrize(("name", "is_usable"), [("nfs", False), ("s3://host", True)])
+def test_hung_reads_of_a_bucket_stop_no_other_read(name, is_usable) -> None:
+    ledger = FileServers(lambda _: SLOTS, TrackerStatistics(None, 0.0)).ledger(name)
+
+    for node in map(str, range(2 * SLOTS)):
+        ledger.set_hung(node, HungMount(name, transfers=SLOTS + 1, hung_s=20.0))
+
+    assert (ledger.admits("0"), ledger.free > 0) == (is_usable, is_usable)
 
 
 def test_a_lease_expires_behind_an_older_one_that_lasts() -> None:
