@@ -359,7 +359,8 @@ def test_a_descriptor_that_cannot_be_read_does_not_keep_the_file_from_others(roo
         tracker = local.start_tracker()
         node = local.start_daemon(command=[sys.executable, "-c", FAILING_DIRECT_READS])
         tracker.process.send_signal(signal.SIGSTOP)  # no read starts until both have asked
-        users = {EVE: ask(node, EVE, file, os.O_DIRECT), ANN: ask(node, ANN, file)}
+        # The daemon tries the latest descriptor first.
+        users = {ANN: ask(node, ANN, file), EVE: ask(node, EVE, file, os.O_DIRECT)}
         tracker.process.send_signal(signal.SIGCONT)
 
         for uid, connection in users.items():

@@ -67,10 +67,11 @@ def test_under_root_squash_the_path_is_checked_as_the_client(
         groups = os.getgroups()
         with opened_by_job(root, path) as (fd, client):
             assert client == Credentials(ANN, ANN, GROUPS)
+            assert examiner.examine(fd, client).version.path == bytes(path)
+
+            # This comes last, since a denied lookup can make the kernel drop the file's name.
             with pytest.raises(SourceUnreadable, match="cannot resolve this path"):
                 examiner.examine(fd)
-
-            assert examiner.examine(fd, client).version.path == bytes(path)
 
         assert os.getgroups() == groups
         with pytest.raises(PermissionError):  # this thread is root again
