@@ -12,7 +12,7 @@ from swarmcache.base.console import BadOption, report
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.source import HUB_NAME_REFUSED
+from swarmcache.client.files.source import HUB_NAME_REFUSED, is_unsupported_url
 from swarmcache.errors import UsageError
 from swarmcache.terminal.meter import Meter
 from swarmcache.terminal.tally import CopyTally
@@ -61,9 +61,13 @@ def prepare_cp(
 
     def run() -> int:
         try:
-            return run_cp(copies, progress=progress)
+            status = run_cp(copies, progress=progress)
         except UsageError as error:
             raise BadOption("SRC... DST", error) from error
+
+        if status and is_unsupported_url(destination):
+            report("cp writes only to file systems: upload to a bucket with a tool such as rclone")
+        return status
 
     return run
 

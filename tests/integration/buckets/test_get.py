@@ -330,3 +330,13 @@ def test_a_held_copy_beside_a_replaced_object_is_renewed(bucket, client):
         directory = Path(client.get(bucket.url("h/ref"))).parent
 
     assert content(directory) == {"ref": b"v2", "index": b"v2"}
+
+
+def test_cp_to_a_url_says_what_works(bucket, tmp_path):
+    (tmp_path / "file").touch()
+    command = [*COMMAND, "cp", "file", bucket.url("file")]
+
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert (done.returncode, bucket.requests) == (4, [])
+    assert "writes only to file systems" in done.stderr
