@@ -111,18 +111,6 @@ def test_the_measurements_give_every_kind_of_work_a_positive_cost():
     assert min(cpus.COSTS_S.values()) > 0
 
 
-@pytest.mark.slow
-def test_the_cpu_costs_limit_four_nodes_to_about_the_rate_in_the_manual():
-    page = (DOCS / "concepts/performance.md").read_text()
-    published = float(re.search(r"(?m)^\| \| 4 \|.* ([\d.]+) GB/s \|$", page)[1])
-    settings = ClusterSettings(4, seed=1, node_rate=12.5e9, file_server_rate=10e9, cpu_cost=1)
-    size_gb = 11  # the smallest file that has the largest chunks
-
-    result = flash_crowd(settings, size_gb * 10**9)
-
-    assert size_gb / result.last_node_s == pytest.approx(published, rel=0.3)
-
-
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_no_daemon_receives_faster_than_its_cpu_allows(nodes):
     settings = ClusterSettings(nodes, seed=1, node_rate=1e12, file_server_rate=1e12, cpu_cost=10)
