@@ -53,7 +53,8 @@ class Site:
             script += f"; mount -o loop {image} {SCRATCH}; chmod 1777 {SCRATCH}"
             node.run(["sh", "-ec", script], env={"PATH": PATH})
         # A job that waits for SIGKILL does not end before its test has timed out.
-        settings = {"KillWait": "600", **settings}
+        # A directory such as pytest-3 would count as the scratch space of job 3.
+        settings = {"KillWait": "600", "FirstJobId": "700001", **settings}
         self.slurm = Slurm(box, {node.name: 1 for node in box.nodes}, "/bin/true", **settings)
         self.shared = box.directory / "shared"
         self.shared.mkdir()
