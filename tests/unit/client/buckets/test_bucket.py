@@ -4,6 +4,7 @@ import itertools
 import os
 import sys
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -12,6 +13,7 @@ from swarmcache.client.buckets import fast_reads
 from swarmcache.client.buckets.bucket import bucket_named
 from swarmcache.client.buckets.objects import version_of
 from swarmcache.errors import SourceChanged, SourceUnreadable
+from tests.support import mock_bucket
 from tests.support.mock_bucket import Cut, Drop, MockBucket, Refuse
 
 SIZE = 700_000
@@ -88,6 +90,25 @@ def test_a_listing_has_all_pages_and_the_versions_of_a_head(server):
 def test_a_range_takes_one_get(server, library):
     assert read(offset=5, size=600_000) == DATA[5:600_005]
     assert [request.range for request in gets(server)] == ["bytes=5-600004"]
+
+
+@pytest.fixture
+def without_ranges(monkeypatch):
+    """The endpoint ignores each range, and sends the whole object."""
+    content = mock_bucket._content
+    monkeypatch.setattr(
+        mock_bucket, "_content", lambda it, found: content(replace(it, range=None), found)
+    )
+
+
+def test_an_endpoint_without_ranges_serves_a_whole_object(server, without_ranges):
+    assert read() == DATA
+
+
+@pytest.mark.parametrize(("offset", "size"), [(0, 5), (5, SIZE)])
+def test_an_endpoint_without_ranges_serves_no_part(server, without_ranges, offset, size):
+    with pytest.raises(SourceUnreadable, match="another range"):
+        read(offset=offset, size=size)
 
 
 def test_obstore_makes_the_first_attempt(server, monkeypatch):
