@@ -315,10 +315,51 @@ def test_a_replaced_object_has_no_outdated_copy_beside_it(bucket, client, first)
     store(bucket, "g/", {"ref": b"v2", "index": b"v2"})
     bucket.delete("g/gone")
 
-    directory = Path(client.get(bucket.url("g/ref"))).parent
+    copy = client.get(bucket.url("g/ref"))
+    directory = Path(copy).parent
 
-    assert content(directory) == {"ref": b"v2", "same": b"v1"}
+    assert not copy.reason
+    assert content(directory) == {"ref": b"v2", "index": b"v2", "gone": b"v1", "same": b"v1"}
     assert content(client.get(bucket.url("g/"))) == {"ref": b"v2", "index": b"v2", "same": b"v1"}
+
+
+@pytest.mark.parametrize(("method", "status"), [("HEAD", 403), ("HEAD", 503), ("GET", 403)])
+def test_a_copy_beside_a_replaced_object_that_cannot_be_renewed_is_reported(
+    bucket, client, method, status
+):
+    store(bucket, "f/", {"ref": b"v1", "index": b"v1"})
+    client.get_many([bucket.url("f/ref"), bucket.url("f/index")])
+    store(bucket, "f/", {"ref": b"v2", "index": b"v2"})
+    refusal = Refuse(status, "Refused")
+    bucket.hook = lambda it: refusal if (it.method, it.key) == (method, "f/index") else None
+
+    copy = client.get(bucket.url("f/ref"))
+
+    assert content(Path(copy).parent) == {"ref": b"v2", "index": b"v1"}
+    assert str(status) in copy.reason
+
+
+def test_an_unchanged_copy_beside_a_replaced_object_costs_one_head(bucket, client):
+    store(bucket, "u/", {"ref": b"v1", "same": b"v1"})
+    client.get_many([bucket.url("u/ref"), bucket.url("u/same")])
+    store(bucket, "u/", {"ref": b"v2"})
+    bucket.requests.clear()
+
+    copy = client.get(bucket.url("u/ref"))
+
+    assert [each.method for each in bucket.requests if each.key == "u/same"] == ["HEAD"]
+    assert not copy.reason
+
+
+def test_a_jobs_file_beside_a_replaced_object_stays(bucket, client):
+    store(bucket, "j/", {"ref": b"v1", "index": b"v1"})
+    directory = Path(client.get(bucket.url("j/ref"))).parent
+    (directory / "index").write_bytes(b"the job's")
+    store(bucket, "j/", {"ref": b"v2"})
+
+    client.get(bucket.url("j/ref"))
+
+    assert content(directory) == {"ref": b"v2", "index": b"the job's"}
 
 
 def test_a_held_copy_beside_a_replaced_object_is_renewed(bucket, client):
