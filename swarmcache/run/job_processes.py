@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ SWARM_VARIABLE = "_SWARMCACHE_SWARM"
 # Slurm's cgroup of a job. It also reveals the processes that have cleared their environment.
 # Since 26.05 its name in cgroup v2 is the job's SLUID, such as s8FJ2K0M4QT100.
 _JOB_CGROUP = re.compile(rb"/job_\d+/|/s[0-9A-Z]{13}/(?=step_)")
+_POLL_S = 0.1
 
 
 class JobProcesses:
@@ -38,11 +40,22 @@ class JobProcesses:
         self._witness = self._scan() or self._scan()
         return self._witness is not None
 
-    def terminate(self) -> None:
-        """Send SIGTERM to each of them."""
+    def end(self, grace_s: float) -> bool:
+        """Send them SIGTERM, and after ``grace_s`` SIGKILL. Returns whether SIGTERM was enough."""
+        self._signal(signal.SIGTERM)
+
+        kill_at_s = time.monotonic() + grace_s
+        while self.exist():
+            if time.monotonic() >= kill_at_s:
+                self._signal(signal.SIGKILL)
+                return False
+            time.sleep(_POLL_S)
+        return True
+
+    def _signal(self, number: int) -> None:
         for process in list(self._all()):
             with suppress(OSError):  # it has ended meanwhile
-                os.kill(process.pid, signal.SIGTERM)
+                os.kill(process.pid, number)
 
     def _scan(self) -> Process | None:
         return next(self._all(), None)

@@ -193,10 +193,12 @@ def test_htcondor_jobs_are_told_what_ends_with_their_sandbox(site, file):
     assert re.search(r"saved in .*temporary directory", process.stderr), process.stderr
 
 
-def test_a_removed_htcondor_job_saves_its_files(site, file):
-    (directory := site.shared / "removed").mkdir()
+@pytest.mark.parametrize("on_sigterm", ["default", "ignore"])
+def test_a_removed_htcondor_job_saves_its_files(site, file, on_sigterm):
+    (directory := site.shared / on_sigterm).mkdir()
     os.chown(directory, UID, UID)
-    command = "sh -c 'echo index > $F.idx; sleep 600 & kill $PPID; wait'"
+    child = f'env --{on_sigterm}-signal=TERM sh -c "kill $PPID; exec sleep 600"'
+    command = f"sh -c 'echo index > $F.idx; {child} & wait'"
 
     process = condor_job(site, f"cd {directory}; exec swarmcache run --data F={file} -- {command}")
 
