@@ -54,6 +54,7 @@ def test_the_mounts_of_all_tasks_share_one_limit(tmp_path):
     tasks = [[Request(bytes(tmp_path / name), Use.MOUNT), copy] for name in "ab"]
 
     assert [len(files) for files in sample_inputs(tasks).values()] == [3, 3]
+    assert [len(files) for files in sample_inputs(tasks[:1]).values()] == [6]
 
 
 def test_of_too_many_mounts_each_task_keeps_its_first():

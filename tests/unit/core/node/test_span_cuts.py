@@ -111,6 +111,15 @@ def test_each_pipeline_is_cut_at_its_own_time(node):
     assert cuts.take_late(SPAN_MAX_S, lambda _: False) == cuts_for([second])
 
 
+def test_all_late_pipelines_are_cut_at_once(node):
+    fetches = node.get(BIG)
+    cuts = SpanCuts(flights=None)
+    for fetch in fetches:
+        cuts.request_began(fetch, 0.0)
+
+    assert cuts.take_late(SPAN_MAX_S, lambda _: False) == cuts_for(fetches)
+
+
 def test_a_short_span_is_never_cut(node):
     assert are_long(node.get(SMALL)) == [False]
 

@@ -18,7 +18,7 @@ from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.sources.reader import SourceAccess
 from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed, SourceUnreadable
-from swarmcache.protocol.relay import REASON_MAX_BYTES, Claim, ObjectVersion, bucket_path
+from swarmcache.protocol.relay import QUESTION, REASON_MAX_BYTES, Claim, ObjectVersion, bucket_path
 
 DATA = os.urandom(10_000)
 PATH = bucket_path("store:9000", b"data", b"set/a")
@@ -211,5 +211,10 @@ def test_a_client_that_is_stopped_fails_the_read(monkeypatch):
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     ours.send(msgspec.msgpack.encode(Claim(PATH, VERSION)))
 
-    with ours, theirs, pytest.raises(SourceFailed, match="is stopped"):
-        read_all(theirs.fileno())
+    with ours, theirs:
+        with pytest.raises(SourceFailed, match="is stopped"):
+            read_all(theirs.fileno())
+        theirs.shutdown(socket.SHUT_WR)
+        questions = list(iter(lambda: ours.recv(QUESTION.size), b""))
+
+    assert questions == [QUESTION.pack(0, len(DATA)), QUESTION.pack(0, 0)]
