@@ -62,10 +62,13 @@ def test_an_htcondor_sandbox_is_not_preferred_to_a_larger_disk(tmp_path):
     assert places.best_first([sandbox, larger], keep=False) == [larger, sandbox]
 
 
-def test_tmp_ends_with_an_htcondor_job_only_if_it_is_the_sandboxs(tmp_path):
+@pytest.mark.parametrize(("mounted", "other"), [("/tmp", "/var/tmp"), ("/var/tmp", "/tmp")])
+def test_tmp_ends_with_an_htcondor_job_only_if_it_is_the_sandboxs(tmp_path, mounted, other):
     environ = {"_CONDOR_SCRATCH_DIR": str(tmp_path)}
-    (tmp_path / "tmp").symlink_to("/tmp")  # in place of a mount
-    (tmp_path / "var/tmp").mkdir(parents=True)
+    (tmp_path / "var").mkdir()
+    (tmp_path / mounted[1:]).symlink_to(mounted)  # in place of a mount
+    (tmp_path / other[1:]).mkdir()
 
-    assert places.is_in_job_scratch(Path("/tmp"), environ)
-    assert not places.is_in_job_scratch(Path("/var/tmp"), environ)
+    assert places.is_in_job_scratch(Path(mounted), environ)
+    assert not places.is_in_job_scratch(Path(other), environ)
+    assert not places.is_in_job_scratch(Path(mounted), {})

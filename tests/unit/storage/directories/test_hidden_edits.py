@@ -87,3 +87,18 @@ def test_a_wrong_chunk_is_an_edit_only_in_a_copy_that_the_job_has_touched(cache,
 
     assert rescued(cache) == (EDITED if is_of_a_job else False)
     assert not cache.store.touched
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_a_touched_copy_without_a_wrong_chunk_is_no_edit(cache, copy, monkeypatch, is_readable):
+    cache.store.objects.editable_since_ns = 0
+    overwrite(copy, DATA)
+    with cache.store.lock:
+        assert cache.store.checked(VERSION.version_id) is None
+
+    with closing(cache.begin(VERSION, CHUNK_BYTES)) as partial:
+        if not is_readable:
+            monkeypatch.setattr(partial, "_digest", lambda _: None)
+        assert len(list(partial.recover())) == is_readable
+
+    assert not rescued(cache)
