@@ -11,6 +11,7 @@ import os
 import stat
 import time
 from collections.abc import Iterable
+from functools import partial
 
 from swarmcache.client.buckets.failures import RequestFailed
 from swarmcache.client.buckets.urls import BucketUrl
@@ -54,18 +55,17 @@ class ObjectSiblings(Siblings):
 
     def _differs(self, url: BucketUrl, copy: os.stat_result) -> bool:
         """Whether an object exists in another version than a copy. Raises SourceUnreadable."""
-        give_up_s = time.monotonic() + _OUTAGE_MAX_S
-
-        def on_wait(reason: str) -> None:
-            check_cancelled()
-            self._is_down |= time.monotonic() >= give_up_s or self._is_late()
-            if self._is_down:
-                raise SourceUnreadable(reason)
-
         try:
-            version = url.bucket.head(url.key, on_wait)
+            version = url.bucket.head(url.key, partial(self._limit_wait, time.monotonic()))
         except RequestFailed as failure:
             if failure.status == 404:  # as for a job's own file
                 return False
             raise
         return (copy.st_size, copy.st_mtime_ns) != (version.size_bytes, version.mtime_ns)
+
+    def _limit_wait(self, began_s: float, reason: str) -> None:
+        """End the whole check if the endpoint stays down. Raises SourceUnreadable, Cancelled."""
+        check_cancelled()
+        self._is_down |= time.monotonic() >= began_s + _OUTAGE_MAX_S or self._is_late()
+        if self._is_down:
+            raise SourceUnreadable(reason)
