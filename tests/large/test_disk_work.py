@@ -54,7 +54,8 @@ def test_a_partial_file_is_resumed(cluster, node, file):
     assert node.read_bytes < 1.05 * SIZE_BYTES
 
 
-def test_a_disk_that_hangs_during_a_check_is_noticed(node, file):
+def test_a_disk_that_hangs_during_a_check_is_noticed(cluster, node, file):
+    cluster.set_server(SIZE_BYTES / 20)  # so that chunks are committed before the crash
     interrupt_download(node, file, 0.1 * SIZE_BYTES)
     node.set_hardware(Hardware(disk=RATE / 10))
     get = node.get(file)
