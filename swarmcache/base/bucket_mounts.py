@@ -1,6 +1,6 @@
 """The mounts of buckets that multiply the traffic, and the warning about them.
 
-rclone and s3fs read far ahead, and start anew at each jump of a reader. Nodes that share a file
+rclone and s3fs read far ahead, and restart the download at each seek. Nodes that share a file
 read scattered ranges of it, so the bucket sends it several times, while swarmcache counts it once.
 """
 
