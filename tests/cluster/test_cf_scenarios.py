@@ -180,16 +180,18 @@ def a_time_confusion(it: CfCluster, name: str) -> None:
 
 @row(11)
 def wait_copy(it: CfCluster, name: str) -> None:
-    """Differs: the slot is reassigned every half second, so small files overtake large ones."""
+    """Differs: the slot is reassigned every half second, and so short a wait may not be logged.
+    Here the first reader hangs, and so keeps the slot."""
     first, second = it.file(f"{name}.a", LONG_BYTES), it.file(f"{name}.b")
     with it.slow(it.box.fs):
-        begun = it.cf(it.here, first)
-        it.wait_for_bytes(it.here)
-        waiting = it.cf(it.here, second)
-        waiting.process.wait_for_stderr("LOG: no copy slot available. waiting", PATIENCE_S)
+        begun = it.cf(it.a, first)
+        it.wait_for_bytes(it.a)
+        with it.hung_mount(it.a):
+            waiting = it.cf(it.here, second)
+            waiting.process.wait_for_stderr("LOG: no copy slot available. waiting", PATIENCE_S)
     waiting.copied(second)
     begun.copied(first)
-    it.forget(it.here, first)
+    it.forget(it.a, first)
 
 
 @row(12)
@@ -450,7 +452,7 @@ def copy_to_server_fail(it: CfCluster, name: str) -> None:
 
 @row(31)
 def copy_to_server_wait(it: CfCluster, name: str) -> None:
-    first, second = it.local(it.here, f"{name}.a", 8 * MIB), it.local(it.here, f"{name}.b")
+    first, second = it.local(it.here, f"{name}.a", LONG_BYTES), it.local(it.here, f"{name}.b")
     earlier = len(it.box.file_server.writes())  # from other scenarios
     with it.slow(it.here):
         begun = it.cf(it.here, "-cp", first, it.box.export)
