@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 
+from swarmcache.base.queries import output_of
+
 _SQUEUE_MAX_S = 5.0
 
 
@@ -19,14 +21,9 @@ def has_state(job_id: str, states: str) -> bool:
 
     Raises TimeoutExpired.
     """
+    command = ["squeue", "--noheader", f"--jobs={job_id}", f"--states={states}", "--format=%A"]
     try:
-        listed = subprocess.check_output(
-            ["squeue", "--noheader", f"--jobs={job_id}", f"--states={states}", "--format=%A"],
-            env=query_environ(),
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=_SQUEUE_MAX_S,
-        )
+        listed = output_of(command, query_environ(), _SQUEUE_MAX_S)
     except (OSError, subprocess.CalledProcessError):
         return False
-    return job_id.encode() in listed.split()  # the id of one task of an array selects the others
+    return job_id in listed.split()  # the id of one task of an array selects the others

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from swarmcache.base.console import report
+from swarmcache.base.queries import output_of
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.processes import agent_command
 from swarmcache.run.task.interpreter import STARTER
@@ -70,12 +71,5 @@ def _is_script_of_own_instance(environ: Mapping[str, str]) -> bool:
 def _flux(environ: Mapping[str, str], *arguments: str) -> str:
     """The output of a command of Flux; empty if it fails."""
     with suppress(OSError, subprocess.SubprocessError):
-        return subprocess.check_output(
-            ["flux", *arguments],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=_WAIT_MAX_S,
-            errors="replace",
-        )
+        return output_of(["flux", *arguments], environ, _WAIT_MAX_S)
     return ""

@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Mapping
 
 from swarmcache.base.locations import job_of, swarm_prefix
+from swarmcache.base.queries import output_of
 from swarmcache.errors import LocalError
 
 QRSH = ("qrsh", "-inherit")
@@ -52,13 +53,6 @@ def reserve_spare_tasks(environ: Mapping[str, str], *, on_first_host: bool) -> N
 def _qconf(environ: Mapping[str, str], *arguments: str) -> str:
     """The output of qconf. Raises NoSpareTask."""
     try:
-        return subprocess.check_output(
-            ["qconf", *arguments],
-            env=environ,
-            stdin=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            timeout=_QCONF_WAIT_MAX_S,
-            errors="replace",
-        )
+        return output_of(["qconf", *arguments], environ, _QCONF_WAIT_MAX_S)
     except (OSError, subprocess.SubprocessError) as error:
         raise NoSpareTask(f"'qconf {' '.join(arguments)}' fails on this host") from error
