@@ -201,21 +201,38 @@ def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> I
 
 
 def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
-    """Run a stage in a thread that is abandoned at the timeout. Late paths get their originals."""
+    """Run a stage until the timeout. Late paths get their originals."""
+    connections = request.connections
+    return until_timeout(
+        request,
+        stage,
+        lambda paths, error: originals(connections, paths, error),
+        on_slow=connections.report_slow_file_server,
+    )
+
+
+def until_timeout(
+    request: Request,
+    stage: Stage,
+    answer_late: Callable[[Sequence[bytes], TimedOut], Iterable[Answer]],
+    *,
+    on_slow: Callable[[], None] | None = None,
+) -> Iterator[Answer]:
+    """Yield a stage's answers from a thread, and at the timeout ``answer_late``'s for the rest."""
     done = 0
     answers = stream(
         lambda relay: stage(request.replace(on_progress=relay)),
         request.paths,
         request.call_timeout_s(),
         request.on_progress,
-        on_slow=request.connections.report_slow_file_server,
+        on_slow=on_slow,
     )
     try:
         for answer in answers:
             done += 1
             yield answer
     except TimedOut as error:
-        yield from originals(request.connections, request.paths[done:], error)
+        yield from answer_late(request.paths[done:], error)
     finally:
         answers.close()
 

@@ -17,10 +17,10 @@ from swarmcache.client.answers import Answer, NoCopy, Progress
 from swarmcache.client.branches import Branches
 from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.client.calls.names import has_bucket_scheme
-from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, side_by_side, stream
+from swarmcache.client.calls.threads import TimedOut, call, check_cancelled, side_by_side
 from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.files.source import LOCAL_PATH_WINS, is_bucket_url
-from swarmcache.client.request import SiblingCheck
+from swarmcache.client.request import SiblingCheck, until_timeout
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 
 if TYPE_CHECKING:
@@ -64,21 +64,10 @@ def _urls_among(request: Request) -> set[int]:
 
 
 def _get_in_time(request: Request) -> Iterator[Answer]:
-    """Answer for URLs in a thread that is abandoned at the timeout."""
-    done = 0
-    answers = stream(
-        lambda relay: _get_all(request.replace(on_progress=relay)),
-        request.paths,
-        request.call_timeout_s(),
-        request.on_progress,
+    """Answer for URLs until the timeout. Late ones get no copy."""
+    return until_timeout(
+        request, _get_all, lambda names, error: [NoCopy.of(name, error) for name in names]
     )
-    with closing(answers):
-        try:
-            for answer in answers:
-                done += 1
-                yield answer
-        except TimedOut as error:
-            yield from (NoCopy.of(name, error) for name in request.paths[done:])
 
 
 def _get_all(request: Request) -> Iterator[Answer]:
