@@ -194,8 +194,8 @@ def exec_(command: CommandArgument) -> None:
     """Run a task that sees the copies of "run --mount".
 
     Put it in front of a task that ssh or another launcher starts, which would otherwise read the
-    originals. Tasks of srun see the mounted copies without it. Outside a job with "run --mount", it
-    just runs COMMAND.
+    originals. Tasks of srun, "flux run", Open MPI and MPICH normally see the mounted copies without
+    it. Outside a job with "run --mount", it just runs COMMAND.
 
     The exit code is COMMAND's, or 2: usage error, 126: COMMAND cannot be executed, 127: it was not
     found.
