@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.base.locations import NO_JOB, jobs_of
+from swarmcache.base.locations import NO_JOB, SANDBOX_VARIABLE, jobs_of
 from swarmcache.base.procfs import Process, processes_of, read_process
 from swarmcache.run.processes import HELPER_VARIABLE
 
@@ -68,8 +68,17 @@ class JobProcesses:
 
 
 def processes_of_command(name: str) -> JobProcesses:
-    """For the coordinator of ``run``: the processes that the COMMAND of this swarm has started."""
-    return JobProcesses(lambda process: process.environ.get(SWARM_VARIABLE) == name)
+    """For the coordinator of ``run``: the processes that the COMMAND of this swarm has started.
+
+    An HTCondor job that COMMAND has submitted can inherit its variables, but has another sandbox.
+    """
+    sandbox = os.environ.get(SANDBOX_VARIABLE)
+
+    def belongs(process: Process) -> bool:
+        is_of_this_job = process.environ.get(SANDBOX_VARIABLE, sandbox) == sandbox
+        return is_of_this_job and process.environ.get(SWARM_VARIABLE) == name
+
+    return JobProcesses(belongs)
 
 
 def users_of_swarm(name: str, job: str) -> JobProcesses:

@@ -12,7 +12,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from swarmcache.base.linux import MAXSYMLINKS
-from swarmcache.base.locations import NO_JOB, SWARMS_DIRS, job_of, scheduler_and_id
+from swarmcache.base.locations import (
+    NO_JOB,
+    SANDBOX_VARIABLE,
+    SWARMS_DIRS,
+    job_of,
+    scheduler_and_id,
+)
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
@@ -48,8 +54,6 @@ _STANDARD = ("$SLURM_TMPDIR", "$TMPDIR", *_DEFAULTS)
 _MAY_BE_NOEXEC = ("$SLURM_TMPDIR", "$TMPDIR", "/tmp")  # noqa: S108
 # Snakemake runs a rule with ``shadow:`` below this directory, and removes it afterwards.
 _SHADOW_DIRECTORY = "/.snakemake/shadow/"
-# The working directory of an HTCondor job, which is removed with the job.
-SANDBOX_VARIABLE = "_CONDOR_SCRATCH_DIR"
 _SANDBOX = f"${SANDBOX_VARIABLE}"
 _IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 # With less, a daemon can hardly start.

@@ -219,6 +219,19 @@ def test_the_program_of_a_removed_htcondor_job_ends_before_its_input(site, file)
     assert (directory / "size").read_text() == f"{2 << 20}\n", process.stderr
 
 
+def test_a_removed_htcondor_job_spares_one_that_has_inherited_its_variables(site, file):
+    (directory := site.shared / "submitting").mkdir()
+    os.chown(directory, UID, UID)
+    add_program(site, "other.sh", "trap 'touch signalled' TERM; touch began; sleep 600 & wait")
+    other = f"_CONDOR_SCRATCH_DIR=/other {site.shared}/other.sh >/dev/null 2>&1"
+    command = f"sh -c '{other} & until [ -e began ]; do sleep 0.1; done; kill $PPID; wait'"
+
+    process = condor_job(site, f"cd {directory}; exec swarmcache run --data F={file} -- {command}")
+
+    process.wait(TIMEOUT_S)
+    assert os.listdir(directory) == ["began"], process.stderr
+
+
 # --- Apptainer ------------------------------------------------------------------------------------
 
 
