@@ -113,14 +113,14 @@ class SiblingCheck:
 
     A directory is checked once for each kind of new copy. ``selected``: answers whose
     copies have just been compared with their sources, such as those of a selection.
-    ``kind``: the class that checks the siblings, if the sources are no files.
+    ``kind``: makes the check of the siblings, if the sources are no files.
     """
 
     def __init__(
         self,
         request: Request,
         selected: Collection[Answer] = (),
-        kind: type[Siblings] | None = None,
+        kind: Callable[..., Siblings] | None = None,
     ) -> None:
         self._request = request
         self._kind = kind

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Generator, Iterator
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmcache.base.file_servers import BUCKET_SERVER_PREFIX
@@ -132,7 +133,8 @@ def _get_objects(request: Request) -> Generator[Answer, None, None]:
     with IMPORTING:
         from swarmcache.client.buckets.siblings import ObjectSiblings
 
-    yield from SiblingCheck(request, kind=ObjectSiblings).run(request.exchanges().run())
+    siblings = partial(ObjectSiblings, requested=set(request.paths))
+    yield from SiblingCheck(request, kind=siblings).run(request.exchanges().run())
 
 
 def _get_prefixes(request: Request) -> Generator[Answer, None, None]:

@@ -8,12 +8,14 @@ import subprocess
 import sys
 import tarfile
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from swarmcache import Client, aio
+from swarmcache.client.buckets.siblings import ObjectSiblings
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND
@@ -318,7 +320,7 @@ def test_a_replaced_object_has_no_outdated_copy_beside_it(bucket, client, first)
     copy = client.get(bucket.url("g/ref"))
     directory = Path(copy).parent
 
-    assert not copy.reason
+    assert copy.reason == "'gone' beside it is not in the bucket"
     assert content(directory) == {"ref": b"v2", "index": b"v2", "gone": b"v1", "same": b"v1"}
     assert content(client.get(bucket.url("g/"))) == {"ref": b"v2", "index": b"v2", "same": b"v1"}
 
@@ -360,6 +362,67 @@ def test_a_jobs_file_beside_a_replaced_object_stays(bucket, client):
     client.get(bucket.url("j/ref"))
 
     assert content(directory) == {"ref": b"v2", "index": b"the job's"}
+
+
+def test_a_jobs_edit_beside_a_replaced_object_stays(bucket, client):
+    store(bucket, "e/", {"ref": b"v1", "index": b"v1"})
+    directory = Path(client.get(bucket.url("e/")))
+    subprocess.run(["sed", "-i", "s/v1/edited/", directory / "index"], check=True)
+    store(bucket, "e/", {"ref": b"v2"})
+
+    copy = client.get(bucket.url("e/ref"))
+
+    assert content(directory) == {"ref": b"v2", "index": b"edited"}
+    assert copy.reason == "'index' beside it is newer than its object"
+
+
+@pytest.mark.parametrize(
+    ("names", "renewed"),
+    [
+        (["config"], {"config", "index"}),
+        (["weights"], {"config", "index", "weights", "shard"}),
+        (["config", "weights", "shard"], {"config", "index", "weights", "shard"}),
+    ],
+)
+def test_a_replaced_object_waits_for_no_larger_copy_beside_it(bucket, client, names, renewed):
+    prefix = f"{'-'.join(names)}/"
+    sizes = {"config": 1, "index": MIB, "shard": 8 * MIB, "weights": 10 * MIB}
+    store(bucket, prefix, {name: b"1" * size for name, size in sizes.items()})
+    client.get(bucket.url(prefix))
+    store(bucket, prefix, {name: b"2" * size for name, size in sizes.items()})
+
+    copy, *_ = client.get_many(bucket.url(prefix + name) for name in names)
+
+    found = content(Path(copy).parent)
+    assert {name for name in sizes if found[name].startswith(b"2")} == renewed
+    assert ("'shard' beside it is outdated" in copy.reason) == ("shard" not in renewed)
+
+
+def test_a_replaced_object_renews_only_some_of_many_copies_beside_it(bucket, client):
+    names = [str(number) for number in range(100)]
+    store(bucket, "m/", dict.fromkeys(names, b"v1"))
+    client.get(bucket.url("m/"))
+    store(bucket, "m/", dict.fromkeys(names, b"v2"))
+    bucket.requests.clear()
+
+    copy = client.get(bucket.url("m/0"))
+
+    methods = [each.method for each in bucket.requests if each.key != "m/0"]
+    assert (methods.count("HEAD"), methods.count("GET")) == (64, 32)
+    assert "beside it is outdated" in copy.reason
+
+
+def test_after_the_timeout_no_copy_beside_an_object_is_checked(bucket, client):
+    store(bucket, "t/", {"ref": b"v1", "index": b"v1"})
+    client.get(bucket.url("t/"))
+    store(bucket, "t/", {"ref": b"v2"})
+    copy = client.get(bucket.url("t/ref"))
+    bucket.requests.clear()
+
+    ObjectSiblings(client.connections, copy, set(), time.monotonic(), requested=()).check()
+
+    assert copy.reason == "cannot check the copies beside it: the timeout has passed"
+    assert not bucket.requests
 
 
 def test_a_held_copy_beside_a_replaced_object_is_renewed(bucket, client):
