@@ -102,7 +102,7 @@ class ObjectSiblings(Siblings):
             return None
         if (status.st_size, status.st_mtime_ns) == (version.size_bytes, version.mtime_ns):
             return None
-        if status.st_mtime_ns // _SECOND_NS > version.mtime_ns // _SECOND_NS:  # a job's edit
+        if _whole_seconds(status.st_mtime_ns) > _whole_seconds(version.mtime_ns):  # a job's edit
             self._warn(f"{_name_of(url)} beside it is newer than its object")
             return None
         return url
@@ -125,23 +125,20 @@ class ObjectSiblings(Siblings):
             raise SourceUnreadable(reason)
 
     def _fetch_again(self, outdated: list[BucketUrl]) -> bool:
-        """Fetch the smallest objects that the budget allows, and return whether any has come."""
-        is_late = time.monotonic() >= self._end_s
+        """Fetch the smallest objects that the budget allows, and return whether there are any."""
         affordable: list[bytes] = []
-
         for url in sorted(outdated, key=_cost_bytes):
             self._budget_bytes -= _cost_bytes(url)
-            if self._budget_bytes < 0 or is_late:
+            if self._budget_bytes < 0:
                 advice = "name the objects that you need, or their prefix"
                 self._warn(f"the copy of {_name_of(url)} beside it is outdated: {advice}")
                 break
             affordable.append(url)
 
-        updates = list(self._get(affordable))
-        for update in updates:
+        for update in self._get(affordable):
             if not update.cached:
                 self._warn(f"the copy of {update.asked!r} is outdated: {update.reason}")
-        return any(update.cached for update in updates)
+        return bool(affordable)
 
     def _warn(self, reason: str) -> None:
         self._new.reason = reason
@@ -151,6 +148,11 @@ class ObjectSiblings(Siblings):
 def _cost_bytes(url: BucketUrl) -> int:
     assert url.version is not None
     return max(url.version.size_bytes, _COST_MIN_BYTES)
+
+
+def _whole_seconds(mtime_ns: int) -> int:
+    """The part of a copy's mtime that is a time. The rest comes from the ETag."""
+    return mtime_ns // _SECOND_NS
 
 
 def _name_of(url: BucketUrl) -> str:

@@ -329,20 +329,20 @@ def test_a_replaced_object_has_no_outdated_copy_beside_it(bucket, client, first)
 def test_a_copy_beside_a_replaced_object_that_cannot_be_renewed_is_reported(
     bucket, client, method, status
 ):
-    store(bucket, "f/", {"ref": b"v1", "index": b"v1"})
-    client.get_many([bucket.url("f/ref"), bucket.url("f/index")])
-    store(bucket, "f/", {"ref": b"v2", "index": b"v2"})
+    store(bucket, "f/", dict.fromkeys(["ref", "small", "index"], b"v1"))
+    client.get_many(bucket.url(f"f/{name}") for name in ("ref", "small", "index"))
+    store(bucket, "f/", {"ref": b"v2", "small": b"v2", "index": bytes(MIB)})
     refusal = Refuse(status, "Refused")
     bucket.hook = lambda it: refusal if (it.method, it.key) == (method, "f/index") else None
 
     copy = client.get(bucket.url("f/ref"))
 
-    assert content(Path(copy).parent) == {"ref": b"v2", "index": b"v1"}
+    assert content(Path(copy).parent) == {"ref": b"v2", "small": b"v2", "index": b"v1"}
     assert str(status) in copy.reason
 
 
 def test_an_unchanged_copy_beside_a_replaced_object_costs_one_head(bucket, client):
-    store(bucket, "u/", {"ref": b"v1", "same": b"v1"})
+    store(bucket, "u/", {"ref": b"v1", "same": bytes(9 * MIB)})
     client.get_many([bucket.url("u/ref"), bucket.url("u/same")])
     store(bucket, "u/", {"ref": b"v2"})
     bucket.requests.clear()
@@ -407,9 +407,22 @@ def test_a_replaced_object_renews_only_some_of_many_copies_beside_it(bucket, cli
 
     copy = client.get(bucket.url("m/0"))
 
-    methods = [each.method for each in bucket.requests if each.key != "m/0"]
+    asked = {(each.method, each.key) for each in bucket.requests if each.key != "m/0"}
+    methods = [method for method, _ in asked]
     assert (methods.count("HEAD"), methods.count("GET")) == (64, 32)
     assert "beside it is outdated" in copy.reason
+
+
+def test_an_outdated_copy_in_the_sample_beside_a_first_copy_has_all_checked(bucket, client):
+    names = [str(number) for number in range(40)]
+    store(bucket, "s/", dict.fromkeys(names, b"v1"))
+    client.get(bucket.url("s/"))
+    store(bucket, "s/", dict.fromkeys(names, b"v2"))
+    bucket.put("s/new", bytes(12 * MIB), modified_s=time.time())
+
+    copy = client.get(bucket.url("s/new"))
+
+    assert {Path(copy).with_name(name).read_bytes() for name in names} == {b"v2"}
 
 
 def test_after_the_timeout_no_copy_beside_an_object_is_checked(bucket, client):
