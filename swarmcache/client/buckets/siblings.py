@@ -1,8 +1,7 @@
 """The check of ``files/siblings.py`` for a new copy of an object.
 
 An outdated copy beside it has no original to link to. It is fetched again if that adds little to
-the caller's wait. Any other file that differs from the bucket stays, and ends the check with a
-warning.
+the caller's wait. Any other file that differs from the bucket stays, with a warning.
 
 Invariant: nothing is removed, because a running job may have the copy as its input.
 """
@@ -57,7 +56,7 @@ class ObjectSiblings(Siblings):
         super().__init__(connections, new, current, end_s)
         self._requested = requested
         self._budget_bytes = max(new.size_bytes, _BUDGET_MIN_BYTES)
-        self._has_warned = False
+        self._has_given_up = False
 
     def _may_be_outdated(self, entry: os.stat_result) -> bool:
         return entry.st_ctime_ns <= self._new.changed_ns + _SECOND_NS
@@ -71,7 +70,7 @@ class ObjectSiblings(Siblings):
             batch = siblings[start : start + SAMPLE_MAX]
             outdated = list(filter(None, side_by_side(self._if_outdated, batch)))
             has_renewed |= self._fetch_again(outdated)
-            if self._has_warned:
+            if self._has_given_up:
                 return False
         return has_renewed
 
@@ -94,16 +93,16 @@ class ObjectSiblings(Siblings):
         try:
             url.version = version = self._version_of(url)
         except SourceUnreadable as error:
-            self._warn(f"cannot check the copies beside it: {error}")
+            self._give_up(f"cannot check the copies beside it: {error}")
             return None
 
         if version is None:
-            self._warn(f"{_name_of(url)} beside it is not in the bucket")
+            self._new.reason = f"{_name_of(url)} beside it is not in the bucket"
             return None
         if (status.st_size, status.st_mtime_ns) == (version.size_bytes, version.mtime_ns):
             return None
         if _whole_seconds(status.st_mtime_ns) > _whole_seconds(version.mtime_ns):  # a job's edit
-            self._warn(f"{_name_of(url)} beside it is newer than its object")
+            self._new.reason = f"{_name_of(url)} beside it is newer than its object"
             return None
         return url
 
@@ -131,18 +130,19 @@ class ObjectSiblings(Siblings):
             self._budget_bytes -= _cost_bytes(url)
             if self._budget_bytes < 0:
                 advice = "name the objects that you need, or their prefix"
-                self._warn(f"the copy of {_name_of(url)} beside it is outdated: {advice}")
+                self._give_up(f"the copy of {_name_of(url)} beside it is outdated: {advice}")
                 break
             affordable.append(url)
 
         for update in self._get(affordable):
             if not update.cached:
-                self._warn(f"the copy of {update.asked!r} is outdated: {update.reason}")
+                self._give_up(f"the copy of {update.asked!r} is outdated: {update.reason}")
         return bool(affordable)
 
-    def _warn(self, reason: str) -> None:
+    def _give_up(self, reason: str) -> None:
+        """Warn, and end the check after this batch."""
         self._new.reason = reason
-        self._has_warned = True
+        self._has_given_up = True
 
 
 def _cost_bytes(url: BucketUrl) -> int:

@@ -364,6 +364,19 @@ def test_a_jobs_file_beside_a_replaced_object_stays(bucket, client):
     assert content(directory) == {"ref": b"v2", "index": b"the job's"}
 
 
+def test_many_files_of_a_job_hide_no_outdated_copy_beside_them(bucket, client):
+    store(bucket, "o/", {"ref": b"v1", "index": b"v1"})
+    directory = Path(client.get(bucket.url("o/ref"))).parent
+    for number in range(40):
+        (directory / f"result{number}").touch()
+    client.get(bucket.url("o/index"))
+    store(bucket, "o/", {"ref": b"v2", "index": b"v2"})
+
+    client.get(bucket.url("o/ref"))
+
+    assert (directory / "index").read_bytes() == b"v2"
+
+
 def test_a_jobs_edit_beside_a_replaced_object_stays(bucket, client):
     store(bucket, "e/", {"ref": b"v1", "index": b"v1"})
     directory = Path(client.get(bucket.url("e/")))
