@@ -45,8 +45,8 @@ def costs_from(pair: Measurement, crowd: Measurement) -> dict[str, float]:
 
 # The benchmark case ``crowd_file`` on one core of a virtual machine, with the largest files that
 # fit its memory: 4,608 MiB on 2 nodes, and 1,792 MiB on 8. Small files overstate a byte's cost.
-PAIR = Measurement(serial_s=0.27, spans=59, refused_requests=0, messages=53)
-CROWD = Measurement(serial_s=0.98, spans=245, refused_requests=4, messages=860)
+PAIR = Measurement(serial_s=0.11, spans=44, refused_requests=0, messages=37)
+CROWD = Measurement(serial_s=0.31, spans=197, refused_requests=5, messages=493)
 
 # Seconds for each kind of work. A byte costs its receiver; a message or request costs both ends.
 COSTS_S = {
