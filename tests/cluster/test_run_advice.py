@@ -1,6 +1,5 @@
 """From a job that reads from a file server, `run` finds what to mount."""
 
-import re
 import shlex
 import subprocess
 import sys
@@ -28,7 +27,8 @@ for step in range(20):
     open(f"{ROOT}/results/{step}", "rb").read()
 if os.environ.get("IS_FULL_JOB"):
     open(ROOT + "/results/last", "w").write("saved")
-print("first version")
+copies = [path for path in paths if os.stat(path).st_dev != os.stat(ROOT).st_dev]
+print(f"first version, {len(copies)} copies")
 """
 
 
@@ -61,8 +61,8 @@ def test_the_advice_for_a_short_job_without_inputs_is_safe_to_paste(tmp_path):
 
     assert sorted(options[1::2]) == ["nfs/models/base", "nfs/sets/train"], advice
     assert "nfs/results/last (changed recently" in advice and "nfs/venv (an environ" in advice
-    assert (first.stdout, second.stdout) == ("first version\n", "second version\n")
-    assert sum(bool(re.search(r": opened \d", it)) for it in closing_lines(second, tmp_path)) == 2
+    assert first.stdout == "first version, 201 copies\n", first.stderr
+    assert (second.returncode, second.stdout) == (0, "second version, 201 copies\n"), second.stderr
 
 
 def test_a_file_server_that_hangs_does_not_hold_up_the_job(tmp_path, server):
