@@ -121,11 +121,8 @@ class Siblings:
                 differing |= found
         return differing
 
-    def _is_late(self) -> bool:
-        return time.monotonic() >= self._end_s + GRACE_S
-
     def _compare_in_time(self, name: bytes) -> Differing | None:
-        if self._is_late():
+        if time.monotonic() >= self._end_s + GRACE_S:
             return {}
         try:
             return self._compare(name)
