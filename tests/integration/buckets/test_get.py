@@ -420,8 +420,7 @@ def test_a_replaced_object_renews_only_some_of_many_copies_beside_it(bucket, cli
 
     copy = client.get(bucket.url("m/0"))
 
-    asked = {(each.method, each.key) for each in bucket.requests if each.key != "m/0"}
-    methods = [method for method, _ in asked]
+    methods = [each.method for each in bucket.requests if each.key != "m/0"]
     assert (methods.count("HEAD"), methods.count("GET")) == (64, 32)
     assert "beside it is outdated" in copy.reason
 
