@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from testbed.box.keeper import Keeper
@@ -152,6 +153,22 @@ class Host:
     def cont(self, process: Process) -> None:
         """SIGCONT to its process group."""
         process.signal(signal.SIGCONT)
+
+    @contextmanager
+    def hung_mount(self) -> Iterator[None]:
+        """Stop this node's one sshfs process, so that its calls to the file server hang."""
+        pids = []
+        for name in Path(f"/proc/{self.keeper.pid}/root/proc").glob("[0-9]*/comm"):
+            with suppress(OSError):  # that process has ended
+                if name.read_bytes() == b"sshfs\n":
+                    pids.append(name.parent.name)
+
+        (pid,) = pids
+        self.run(["sh", "-c", f"kill -STOP {pid}"])
+        try:
+            yield
+        finally:
+            self.run(["sh", "-c", f"kill -CONT {pid}"])
 
     # Link
 

@@ -181,12 +181,12 @@ def a_time_confusion(it: CfCluster, name: str) -> None:
 @row(11)
 def wait_copy(it: CfCluster, name: str) -> None:
     """Differs: the slot is reassigned every half second, and so short a wait may not be logged.
-    Here the first reader hangs, and so keeps the slot."""
+    Here the first reader hangs, and so keeps the slot for 10 s."""
     first, second = it.file(f"{name}.a", LONG_BYTES), it.file(f"{name}.b")
     with it.slow(it.box.fs):
         begun = it.cf(it.a, first)
         it.wait_for_bytes(it.a)
-        with it.hung_mount(it.a):
+        with it.a.hung_mount():
             waiting = it.cf(it.here, second)
             waiting.process.wait_for_stderr("LOG: no copy slot available. waiting", PATIENCE_S)
     waiting.copied(second)

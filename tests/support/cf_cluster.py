@@ -202,15 +202,6 @@ class CfCluster:
         finally:
             host.shape(up_mbit=None, down_mbit=None)
 
-    @contextmanager
-    def hung_mount(self, node: Host) -> Iterator[None]:
-        """Stop the node's file system client. A read in flight then keeps its slot for 10 s."""
-        node.run(["sh", "-c", "kill -STOP $(pidof sshfs)"])
-        try:
-            yield
-        finally:
-            node.run(["sh", "-c", "kill -CONT $(pidof sshfs)"])
-
     # Commands
 
     def cf(self, node: Host, *words: str | Path, online: bool = True) -> Call:

@@ -83,17 +83,6 @@ class Site:
         job = self.first.run([*words, *options, file], env=self.env | env, uid=UID).stdout.strip()
         return job, file.with_suffix(".out")
 
-    @contextmanager
-    def hung_mount(self, node):
-        """Stop the sshfs process of a node."""
-        processes = Path(f"/proc/{node.keeper.pid}/root/proc").glob("[0-9]*/comm")
-        (pid,) = (path.parent.name for path in processes if text_of(path) == "sshfs\n")
-        node.run(["sh", "-c", f"kill -STOP {pid}"])
-        try:
-            yield
-        finally:
-            node.run(["sh", "-c", f"kill -CONT {pid}"])
-
     def files_on(self, node):
         """What swarms have stored on a node."""
         parents = (f"/proc/{node.keeper.pid}/root{each}" for each in ("/var/tmp", SCRATCH))

@@ -477,7 +477,7 @@ def test_the_command_starts_although_the_mount_of_one_node_hangs(site):
     hosts = ",".join(node.name for node in site.box.nodes[1:3])
     options = f"--hosts {hosts} --start-timeout 10 --prefetch {file}"
 
-    with site.hung_mount(wedged):
+    with wedged.hung_mount():
         done = site.shell(f"swarmcache run {options} echo ran")
         wait_until(lambda: site.leftovers() == [], 30, "the end of all its processes")
 
