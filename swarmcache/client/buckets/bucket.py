@@ -15,8 +15,8 @@ from swarmcache.base.bucket_settings import bucket_variables
 from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.failures import RequestFailed, failure_of
 from swarmcache.client.buckets.fast_reads import PART_BYTES
-from swarmcache.client.buckets.objects import Listed, prefix_of, tag_of, version_of
-from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
+from swarmcache.client.buckets.objects import tag_of, version_from
+from swarmcache.errors import SourceChanged, SwarmcacheError
 from swarmcache.protocol.relay import ObjectVersion
 
 # A request is repeated for this long. An endpoint that is down cannot be told from a mistyped one,
@@ -64,43 +64,19 @@ class Bucket:
         self._renewing = threading.Lock()
         self.endpoint = self._connection.endpoint
 
-    def look_up(self, key: str, on_wait: OnWait) -> ObjectVersion | None:
-        """The version of an object, or None if the key is only a prefix, with or without its slash.
-
-        A missing object gives 403 to a user who may list only a prefix, so any refusal of the HEAD
-        is followed by a listing. Its reply also has the error code, which that of a HEAD lacks.
-        """
-        denial = None
-        if key and not key.endswith("/"):
-            try:
-                return self.head(key, on_wait)
-            except RequestFailed as failure:
-                if failure.status != 404 and not failure.is_refusal:
-                    raise
-                denial = failure if failure.is_refusal else None
-
-        prefix = prefix_of(key)
-        page = self._page(on_wait, Prefix=prefix, MaxKeys=1)
-        if prefix and not page.get("Contents") and not page.get("IsTruncated"):
-            raise denial or SourceUnreadable("no such object or prefix")
-        return None
-
     def head(self, key: str, on_wait: OnWait) -> ObjectVersion:
         """The current version of an object."""
         found = self._request(lambda it: it.client.head_object(Bucket=self.name, Key=key), on_wait)
-        return _version(found, "ContentLength")
+        return version_from(found, "ContentLength")
 
-    def pages(self, prefix: str, on_wait: OnWait) -> Iterator[list[Listed]]:
-        """Yield the objects below a prefix, one request at a time."""
-        position: dict[str, str] = {}
-        while True:
-            page = self._page(on_wait, Prefix=prefix, **position)
-            yield [Listed(each["Key"], _version(each, "Size")) for each in page.get("Contents", ())]
-            if not page.get("IsTruncated"):
-                return
-            if not page.get("NextContinuationToken"):
-                raise SourceUnreadable("the endpoint cannot list it whole: it lacks ListObjectsV2")
-            position = {"ContinuationToken": page["NextContinuationToken"]}
+    def list_page(self, on_wait: OnWait, **parameters: object) -> dict[str, Any]:
+        """The reply to one ListObjectsV2 with these parameters."""
+
+        def request(connection: Connection) -> Any:
+            return connection.client.list_objects_v2(Bucket=self.name, **parameters)
+
+        page: dict[str, Any] = self._request(request, on_wait)
+        return page
 
     def read(
         self, key: str, version: ObjectVersion, offset: int, size_bytes: int, on_wait: OnWait
@@ -141,13 +117,6 @@ class Bucket:
 
     def close_idle_connections(self) -> None:
         self._connection.client.close()
-
-    def _page(self, on_wait: OnWait, **parameters: object) -> dict[str, Any]:
-        def request(connection: Connection) -> Any:
-            return connection.client.list_objects_v2(Bucket=self.name, **parameters)
-
-        page: dict[str, Any] = self._request(request, on_wait)
-        return page
 
     def _request(self, attempt: Callable[[Connection], Result], on_wait: OnWait) -> Result:
         """Make attempts until one succeeds."""
@@ -208,13 +177,6 @@ class _Retries:
         while (left_s := resume_s - time.monotonic()) > 0:
             time.sleep(min(left_s, WAKE_S))
             self._on_wait(str(failure))
-
-
-def _version(fields: dict[str, Any], size_field: str) -> ObjectVersion:
-    if size_field not in fields:
-        raise SourceUnreadable("the endpoint does not tell the size of an object")
-    modified_s = fields["LastModified"].timestamp() if "LastModified" in fields else 0
-    return version_of(fields[size_field], modified_s, fields.get("ETag"))
 
 
 def _require_version(etag: str | None, version: ObjectVersion) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
@@ -39,6 +39,14 @@ def version_of(size_bytes: int, modified_s: float, etag: str | None) -> ObjectVe
     """
     tag = tag_of(etag)
     return ObjectVersion(size_bytes, max(int(modified_s), 0) * 10**9 + tag % 10**9, tag)
+
+
+def version_from(fields: dict[str, Any], size_field: str) -> ObjectVersion:
+    """The version in the reply to a HEAD, or in an item of a listing. Raises SourceUnreadable."""
+    if size_field not in fields:
+        raise SourceUnreadable("the endpoint does not tell the size of an object")
+    modified_s = fields["LastModified"].timestamp() if "LastModified" in fields else 0
+    return version_of(fields[size_field], modified_s, fields.get("ETag"))
 
 
 def version_in(entry: Entry) -> ObjectVersion:

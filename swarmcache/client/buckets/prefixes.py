@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 
+from swarmcache.client.buckets.listing import pages
 from swarmcache.client.buckets.objects import Listed, entries_of, prefix_of, version_in
 from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.buckets.urls import BucketUrl, ListedUrl
@@ -66,7 +67,7 @@ class Prefix:
 
     def _listing(self, work: Work) -> Iterator[Listed]:
         work.gate()
-        for page in self._url.bucket.pages(self._prefix, lambda _: work.require_open()):
+        for page in pages(self._url.bucket, self._prefix, lambda _: work.require_open()):
             yield from page
             work.gate()
 

@@ -69,8 +69,11 @@ class BucketUrl(Relayed):
 
     def look_up(self, on_wait: OnWait) -> None:
         """Ask the endpoint for the ``version``, which stays None for a prefix."""
-        key = self.key
-        self.version = self.bucket.look_up(key, on_wait)
+        key, bucket = self.key, self.bucket  # which fails if the extra is missing
+        with IMPORTING:
+            from swarmcache.client.buckets.listing import look_up
+
+        self.version = look_up(bucket, key, on_wait)
 
     def below(self, name: bytes, version: ObjectVersion) -> ListedUrl:
         """The URL of an object that a listing of this prefix has found."""

@@ -45,7 +45,7 @@ def library(request, monkeypatch):
 
 def read(key="set/a", offset=0, size=SIZE, version=None):
     bucket = bucket_named("data")
-    version = version or bucket.look_up(key, ignore)
+    version = version or bucket.head(key, ignore)
     return b"".join(bucket.read(key, version, offset, size, ignore))
 
 
@@ -57,34 +57,6 @@ def in_turn(*faults, method="GET"):
 
 def gets(server):
     return [request for request in server.requests if request.method == "GET"]
-
-
-def test_a_key_is_an_object_or_else_a_prefix(server):
-    look_up = bucket_named("data").look_up
-
-    assert look_up("set/b", ignore).size_bytes == 1
-    assert look_up("set2", ignore).size_bytes == 0
-    assert [look_up(key, ignore) for key in ("set", "set/", "")] == [None] * 3
-    for key in ("se", "set2/", "set/c"):
-        with pytest.raises(SourceUnreadable, match="no such object or prefix"):
-            look_up(key, ignore)
-
-
-def test_a_refused_head_is_followed_by_a_listing(server):
-    server.hook = lambda request: Refuse(403, "Denied") if request.method == "HEAD" else None
-
-    assert bucket_named("data").look_up("set", ignore) is None
-    with pytest.raises(SourceUnreadable, match="answered 403"):
-        bucket_named("data").look_up("set/b", ignore)
-
-
-def test_a_listing_has_all_pages_and_the_versions_of_a_head(server):
-    server.page_size = 1
-    bucket = bucket_named("data")
-
-    pages = list(bucket.pages("set/", ignore))
-
-    assert pages == [[(key, bucket.look_up(key, ignore))] for key in ("set/a", "set/b")]
 
 
 def test_a_range_takes_one_get(server, library):
@@ -149,7 +121,7 @@ def test_an_endpoint_that_comes_back_costs_only_time(server):
         if len(reasons) == 3:
             server.start()
 
-    assert bucket.look_up("set/b", on_wait).size_bytes == 1
+    assert bucket.head("set/b", on_wait).size_bytes == 1
     assert reasons[0] == "the connection to the endpoint failed: Connection refused"
 
 
@@ -158,12 +130,12 @@ def test_an_outage_ends_a_request_after_its_limit(server, monkeypatch):
     server.hook = lambda _: Refuse(503, "SlowDown")
 
     with pytest.raises(SourceUnreadable, match=r"127.0.0.1:\d+ .* answered 503 SlowDown"):
-        bucket_named("data").look_up("set/", ignore)
+        bucket_named("data").list_page(ignore)
 
 
 @pytest.mark.parametrize("change", ["replace", "shorten", "remove"])
 def test_a_read_gives_nothing_of_another_version(server, library, change):
-    version = bucket_named("data").look_up("set/a", ignore)
+    version = bucket_named("data").head("set/a", ignore)
     if change == "remove":
         server.delete("set/a")
     else:
@@ -225,7 +197,7 @@ def test_nothing_is_signed_without_keys(server, monkeypatch, how):
     assert read() == DATA
     assert [request.access_key for request in server.requests] == [None, None]
     with pytest.raises(SourceUnreadable, match="403 AccessDenied to a request without keys"):
-        read("set/b")
+        read("set/b", version=version_of(1, 0, "any"))
 
 
 def use_key_file(monkeypatch, path, key):
@@ -238,7 +210,7 @@ def use_key_file(monkeypatch, path, key):
 def test_a_key_file_is_read_again_after_a_refusal(server, monkeypatch, tmp_path):
     monkeypatch.setattr(module, "SETTINGS_KEPT_S", 0)
     use_key_file(monkeypatch, tmp_path / "keys", "old")
-    version = bucket_named("data").look_up("set/a", ignore)
+    version = bucket_named("data").head("set/a", ignore)
     server.access_keys = {"new"}
 
     with pytest.raises(SourceUnreadable, match="403 InvalidAccessKeyId"):
@@ -289,7 +261,7 @@ def test_obstore_signs_for_the_region_that_a_reply_has_named(server, monkeypatch
     assert connection._access(None).region == "eu-west-1"
 
     server.region = "ap-south-1"
-    bucket_named("data").look_up("set/", ignore)
+    bucket_named("data").list_page(ignore)
 
     assert connection._access(None).region == "ap-south-1"
 
