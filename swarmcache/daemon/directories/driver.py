@@ -392,7 +392,9 @@ class RequestDriver:
             arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable, site)
             # Kept by the thread, so that a cancellation cannot lose it.
             build = self._build = self._store.begin(self._copy_source, self._user, *arguments)
-            return build, LocalFiles(self._store.disks(), self._source, self._user, site)
+            local = LocalFiles(self._store.disks(), self._source, self._user, site)
+            local.verify_before_writing(build.large_files())
+            return build, local
 
         build, local = await self._in_thread(begin)
         packs, server = self._shared.packs, self._subject.file_server

@@ -100,7 +100,8 @@ class Filler:
                 PackAt(indexes[member], offset, delivery.received[member].pack.digest)
                 for member, offset in delivery.offsets.items()
             ]
-            served = await self._unpack(segments[min(delivery.offsets)], delivery.data, packs)
+            arrived = [segments[member] for member in delivery.offsets]
+            served = await self._unpack(arrived, delivery.data, packs)
             for member, received in delivery.received.items():
                 on_filled(_filled(indexes[member], received))
             return served
@@ -115,7 +116,7 @@ class Filler:
     async def fill(self, index: int, segment: Segment) -> SegmentFilled:
         """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
         if not segment.pack_bytes:
-            await self.in_thread(self.build.unpack, index, b"")
+            await self.in_thread(self._write_empty, index, segment)
             return SegmentFilled(index)
 
         if self.local.may_exist:
@@ -132,7 +133,7 @@ class Filler:
                 version, self.file_server, self.user, reader, is_counted=self.is_counted
             ) as received:
                 pack = received.pack
-                served = await self._unpack(segment, pack.data, [PackAt(index, 0, pack.digest)])
+                served = await self._unpack([segment], pack.data, [PackAt(index, 0, pack.digest)])
                 self.packs.announce(served if len(served) > 1 else [])  # the torrent knows of one
         return _filled(index, received)
 
@@ -151,12 +152,26 @@ class Filler:
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
 
     async def _unpack(
-        self, first: Segment, data: memoryview, packs: list[PackAt]
+        self, segments: list[Segment], data: memoryview, packs: list[PackAt]
     ) -> list[VersionId]:
         """Write received packs into the copy; return the ids under which they can be served."""
-        async with self._unpacking_lock(first):
-            served: list[VersionId] = await self.in_thread(self.build.unpack_all, data, packs)
+
+        def write() -> list[VersionId]:
+            self._verify_before_writing(segments)
+            return self.build.unpack_all(data, packs)
+
+        async with self._unpacking_lock(segments[0]):
+            served: list[VersionId] = await self.in_thread(write)
         return served
+
+    def _write_empty(self, index: int, segment: Segment) -> None:
+        """Write a segment whose small files are all empty. Blocks."""
+        self._verify_before_writing([segment])
+        self.build.unpack(index, b"")
+
+    def _verify_before_writing(self, segments: list[Segment]) -> None:
+        # The generator decodes the segments only if this is an update.
+        self.local.verify_before_writing(entry for each in segments for entry in each.entries())
 
     def _assemble(self, index: int, segment: Segment) -> list[VersionId] | None:
         """Write a segment from files that this node has already. Blocks.

@@ -1,9 +1,10 @@
-"""Fills a pack from the files that are on this node already, in other copies or singly.
+"""Fills a pack from the files that are on this node already, in copies or singly.
 
-``_locate`` finds each file by its path: among the permitted files of site copies, in the snapshots
-of the user's overlapping copies, and then among the user's replicas. ``_read`` fills the pack from
-there. A copy has a checksum only for each whole segment, so its files stay unverified if that would
-take too much reading (``is_worth_verifying``).
+``_locate`` finds each file by its path: among the permitted files of site copies, in the former
+snapshots of the copy that is being updated, in those of the user's overlapping copies, and then
+among the user's replicas. ``_read`` fills the pack from there. A copy has a checksum only for each
+whole segment, so its files stay unverified if that would take too much reading
+(``is_worth_verifying``).
 
 Invariants: a file is taken only if a request for it alone would be a hit. A pack is ``verified``,
 and may go to peers, only if every file taken has also matched a stored checksum.
@@ -12,7 +13,7 @@ and may go to peers, only if every file taken has also matched a stored checksum
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -27,10 +28,11 @@ from swarmcache.core.directories.snapshot import (
     DirectorySource,
     Entry,
     Segment,
+    state_of,
 )
 from swarmcache.errors import LocalError
 from swarmcache.fs.user_tree import User
-from swarmcache.records.record import Record, Scope
+from swarmcache.records.record import Listing, Record, Scope, directory_id
 from swarmcache.runtime.buffers import own_buffer
 from swarmcache.storage.directories.building.other_copies import OtherCopy
 from swarmcache.storage.directories.building.site_files import SiteFiles
@@ -72,8 +74,11 @@ class _Places:
     segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
 
     def found_in_copy(self, offset: int, copy: OtherCopy, theirs: Entry) -> None:
-        """Note that the entry ``theirs`` of another copy supplies the file at ``offset``."""
+        """Note that a copy's entry ``theirs`` supplies the file at ``offset``, if it is written."""
         index = copy.listing.index_of(theirs.name)
+        if index not in copy.record.checksums:  # an interrupted build did not come to it
+            return
+
         if (copy, index) not in self.in_copies:
             entries = len(copy.listing.segment(index))
             self.segment_sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
@@ -82,7 +87,7 @@ class _Places:
 
 
 class LocalFiles:
-    """Assembles packs from local files for one build. Thread-safe; all calls block.
+    """Assembles packs from local files for one build that has started. Thread-safe; calls block.
 
     A file that a disk cannot read counts as missing.
     """
@@ -97,9 +102,12 @@ class LocalFiles:
         self._source, self._user = source, user
         self._site = site
         self._copies: list[OtherCopy] = []
+        self._former: list[OtherCopy] = []  # the earlier states of the copy that is being built
+        self._listing = Listing([], lambda _: b"")  # its new state
         self._disks_with_replicas: list[Registry] = []
         for disk in disks:
             with disk.lock:
+                self._note_former_states(disk)
                 ready = [
                     OtherCopy(disk, copy.record, copy.listing) for copy in disk.all() if copy.ready
                 ]
@@ -109,6 +117,24 @@ class LocalFiles:
                 if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
                     self._disks_with_replicas.append(disk)
         self._copies.sort(key=lambda copy: copy.record.files, reverse=True)
+        self._copies[:0] = self._former
+
+    def _note_former_states(self, disk: Registry) -> None:
+        """If the copy is being updated on this disk, note what it was before. Needs the lock."""
+        own = disk.get(directory_id(self._user, self._source.root, self._source.selection))
+        if own is not None and own.superseded:
+            states = [OtherCopy(disk, record, listing) for record, listing in own.superseded]
+            self._former = [state for state in states if self._has_this_source(state.record)]
+            self._listing = own.listing
+
+    def _has_this_source(self, record: Record) -> bool:
+        """Whether a former state is of the same directory, not of another that had its path.
+
+        The id of a snapshot covers the directory's identity.
+        """
+        snapshot_bytes = sum(record.extents[-1]) if record.extents else 0
+        version = self._source.snapshot_version(record.digest, snapshot_bytes)
+        return version.version_id == record.snapshot_id
 
     def _overlaps(self, record: Record) -> bool:
         """Whether a copy has the source's user and home, and lies at, above or below its root."""
@@ -151,6 +177,28 @@ class LocalFiles:
             places.in_copies.clear()
         return self._read(segment, places) if places.in_copies or places.in_replicas else None
 
+    def verify_before_writing(self, entries: Iterable[Entry]) -> None:
+        """Verify the former segments that these entries would spoil for other packs.
+
+        An update is in place, and a segment cannot be verified once one of its files is replaced.
+        That matters where a new name has split a segment, or where a small file has become large.
+        """
+        if not self._former:
+            return
+
+        written = {entry.name: entry for entry in entries}
+        for former in self._former:
+            with suppress(LocalError), former.disk.visiting(self._user, _DOING) as files:
+                for index in _segments_changed_by(written, former):
+                    others = [e for e in former.plain_files_in(index) if e.name not in written]
+                    if any(map(self._is_unchanged, others)):
+                        former.verify(files, index)
+
+    def _is_unchanged(self, former: Entry) -> bool:
+        """Whether the new snapshot has a file of a former one in the same state."""
+        entry = self._listing.get(former.name)
+        return entry is not None and state_of(entry) == state_of(former)
+
     # --- finding --------------------------------------------------------------------------------
 
     def _locate(self, segment: Segment) -> _Places:
@@ -171,7 +219,10 @@ class LocalFiles:
             with suppress(LocalError), copy.disk.gate.visit():
                 for path, theirs in copy.plain_files(paths):
                     ours = places.not_found.get(offsets[path])
-                    if ours is not None and is_same_file(ours, theirs):
+                    if ours is None or not is_same_file(ours, theirs):
+                        continue
+                    # A link may now lead to another file, whose marks can be the same.
+                    if ours.real_path(self._source.root) == (theirs.source or path):
                         places.found_in_copy(offsets[path], copy, theirs)
         for disk in self._disks_with_replicas:
             with suppress(LocalError), disk.gate.visit():
@@ -219,6 +270,16 @@ class LocalFiles:
         step = manifest.layout.chunk_size_bytes
         digests = (blake3(content[at : at + step]).digest() for at in range(0, len(content), step))
         return content if tuple(digests) == manifest.digests else None
+
+
+def _segments_changed_by(entries: Mapping[bytes, Entry], former: OtherCopy) -> set[int]:
+    """The written segments of a former state in which these entries, by name, replace a file."""
+    replaced = [
+        theirs.name
+        for theirs in former.listing.get_all(sorted(entries))
+        if theirs.packed and state_of(entries[theirs.name]) != state_of(theirs)
+    ]
+    return set(map(former.listing.index_of, replaced)) & former.record.checksums.keys()
 
 
 def _locate_site_files(site: SiteFiles, segment: Segment, places: _Places) -> None:
