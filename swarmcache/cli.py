@@ -12,6 +12,8 @@ from __future__ import annotations
 import os
 import sys
 
+from swarmcache.base import lazy_imports  # the package has imported it already
+
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +28,7 @@ _IN_MAIN_THREAD = (
 
 def run() -> NoReturn:
     """Run ``main`` and exit. The installed script calls this."""
+    lazy_imports.mark_own_process()  # not in ``main``, which a user's program may call
     command = sys.argv[1] if len(sys.argv) > 1 else ""
     try:
         put_pythonpath_last()

@@ -6,6 +6,9 @@
 A child deadlocks if it imports a module that another thread of its parent was importing during the
 fork. So a fork waits for these imports. Other imports never wait for the lock, because a signal
 handler that interrupts an import may itself wait for a thread that imports.
+
+No lock helps with a library whose threads a child would lack, such as obstore. It may be imported
+only if ``is_own_process()``, because a user's program can fork at any time.
 """
 
 from __future__ import annotations
@@ -15,6 +18,18 @@ from _thread import RLock  # the import of ``threading`` takes longer
 
 # A longer import has hung, or has ended without releasing the lock because of a signal.
 IMPORT_MAX_S = 10.0
+
+_is_own_process = False
+
+
+def mark_own_process() -> None:
+    """Note that this process and its forks run one of swarmcache's programs, not a user's."""
+    global _is_own_process  # noqa: PLW0603
+    _is_own_process = True
+
+
+def is_own_process() -> bool:
+    return _is_own_process
 
 
 class _Importing:

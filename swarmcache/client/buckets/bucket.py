@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from swarmcache.base.bucket_settings import bucket_variables
 from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.failures import RequestFailed, failure_of
-from swarmcache.client.buckets.fast_reads import PART_BYTES
+from swarmcache.client.buckets.fast_reads import PART_BYTES, FastReads, Trial
 from swarmcache.client.buckets.objects import tag_of, version_from
 from swarmcache.errors import SourceChanged, SwarmcacheError
 from swarmcache.protocol.relay import ObjectVersion
@@ -62,6 +62,7 @@ class Bucket:
         self.variables = variables
         self._connection = Connection(name)
         self._renewing = threading.Lock()
+        self._trial = Trial()
         self.endpoint = self._connection.endpoint
 
     def head(self, key: str, on_wait: OnWait) -> ObjectVersion:
@@ -83,13 +84,14 @@ class Bucket:
     ) -> Iterator[memoryview]:
         """Yield a range of one version in parts. Raises SourceChanged too."""
         end = offset + size_bytes
-        fast = self._request(lambda it: it.fast_reads(), on_wait).get(key, offset, size_bytes)
-        if fast is not None:
-            _require_version(fast.etag, version)
-            for part in fast.parts:
+        has_only_obstore_failed = False
+        if self._trial.allows_attempt:
+            reads = self._request(lambda it: it.fast_reads(), on_wait)
+            has_only_obstore_failed = True  # until it gives data, or botocore fails too
+            for part in _get_fast(reads, key, version, offset, end):
+                self._trial.note_success()
+                has_only_obstore_failed = False
                 offset += len(part)
-                if offset > end:
-                    raise RequestFailed(_OTHER_RANGE)
                 yield part
 
         retries = _Retries(self, on_wait)
@@ -97,10 +99,14 @@ class Bucket:
             connection = self._connection
             try:
                 for part in self._get(connection, key, version, offset, end):
+                    if has_only_obstore_failed:
+                        self._trial.note_lone_failure()
+                        has_only_obstore_failed = False
                     offset += len(part)
                     retries = _Retries(self, on_wait)
                     yield part
             except RequestFailed as failure:
+                has_only_obstore_failed = False
                 if failure.status in _GONE:
                     raise SourceChanged("the object was replaced or removed") from None
                 retries.after(failure, connection)
@@ -126,7 +132,7 @@ class Bucket:
             try:
                 return attempt(connection)
             except Exception as error:
-                failure = failure_of(error)
+                failure = failure_of(error, self.endpoint)
             retries.after(failure, connection)
 
     def _get(
@@ -145,7 +151,23 @@ class Bucket:
         except SwarmcacheError:
             raise
         except Exception as error:
-            raise failure_of(error) from None
+            raise failure_of(error, self.endpoint) from None
+
+
+def _get_fast(
+    reads: FastReads, key: str, version: ObjectVersion, offset: int, end: int
+) -> Iterator[memoryview]:
+    """Yield the parts of one GET by obstore until it fails. Raises RequestFailed, SourceChanged."""
+    reply = reads.get(key, offset, end - offset)
+    if reply is None:
+        return
+
+    _require_version(reply.etag, version)
+    for part in reply.parts:
+        offset += len(part)
+        if offset > end:
+            raise RequestFailed(_OTHER_RANGE)
+        yield part
 
 
 class _Retries:

@@ -12,11 +12,13 @@ from urllib.parse import urlsplit
 import botocore.session
 from botocore import UNSIGNED
 from botocore.config import Config
+from botocore.handlers import validate_bucket_name
 from botocore.httpsession import get_cert_path
-from botocore.utils import get_environ_proxies, parse_timestamp
+from botocore.utils import parse_timestamp
 
 from swarmcache.client.buckets.failures import RequestFailed, failure_of
 from swarmcache.client.buckets.fast_reads import Access, FastReads, Keys
+from swarmcache.client.buckets.route import Route, RouteFinder
 
 CONNECT_MAX_S = 10
 SILENCE_MAX_S = 30
@@ -35,12 +37,14 @@ class Connection:
         """Raises RequestFailed."""
         self.made_s = time.monotonic()
         self._bucket = bucket
-        self._region = os.environ.get("AWS_REGION") or None  # botocore ignores it, unlike the CLI
         self._lock = threading.Lock()
-        self._fast: tuple[tuple[str | None, Keys | None], FastReads] | None = None
+        self._route: Route | None = None
+        self._fast: tuple[tuple[Route, Keys | None], FastReads] | None = None
 
         try:
             self._session = botocore.session.Session()
+            # botocore would refuse Ceph's TENANT:BUCKET. ``urls.py`` has checked the name.
+            self._session.unregister("before-parameter-build.s3", validate_bucket_name)
             parsers = self._session.get_component("response_parser_factory")
             parsers.set_parser_defaults(timestamp_parser=_parse_time)
             skips_signing = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in _TRUE
@@ -51,7 +55,8 @@ class Connection:
         except Exception as error:
             raise failure_of(error) from None
 
-        self.client.meta.events.register_first("needs-retry.s3", self._note_region)
+        self._route_finder = RouteFinder(self.client, bucket)
+        self.client.meta.events.register_first("needs-retry.s3", self._note_attempt)
         self.endpoint: str = urlsplit(self.client.meta.endpoint_url).netloc.rpartition("@")[2]
 
     @property
@@ -59,45 +64,44 @@ class Connection:
         return self._credentials is not None
 
     def fast_reads(self) -> FastReads:
-        """The reader for the current keys and region. Raises what botocore does."""
+        """The reader for the current keys and route. Raises what botocore does."""
         keys = None if self._credentials is None else self._credentials.get_frozen_credentials()
-        wanted = (self._region, keys and Keys(keys.access_key, keys.secret_key, keys.token))
         with self._lock:
+            self._route = self._route or self._route_finder.find()
+            wanted = (self._route, keys and Keys(keys.access_key, keys.secret_key, keys.token))
             if self._fast is None or self._fast[0] != wanted:
-                self._fast = wanted, FastReads(self._access(wanted[1]))
+                self._fast = wanted, FastReads(self._access(*wanted))
             return self._fast[1]
 
     def _new_client(self) -> Any:
         config = Config(
-            signature_version=UNSIGNED if self._credentials is None else "s3v4",
+            # With keys botocore chooses, since AWS's directory buckets have their own signature.
+            signature_version=None if self.signs else UNSIGNED,
             retries={"total_max_attempts": 1},
             connect_timeout=CONNECT_MAX_S,
             read_timeout=SILENCE_MAX_S,
             max_pool_connections=POOLED_MAX,
             response_checksum_validation="when_required",  # a range has no checksum
         )
-        return self._session.create_client("s3", region_name=self._region, config=config)
+        region = os.environ.get("AWS_REGION") or None  # botocore ignores it, unlike the CLI
+        return self._session.create_client("s3", region_name=region, config=config)
 
-    def _note_region(self, response: tuple[Any, Any] | None = None, **_: object) -> None:
-        """Remember the region that a reply names. Unlike botocore, obstore follows no redirect."""
-        if response is not None:
-            self._region = response[0].headers.get("x-amz-bucket-region") or self._region
+    def _note_attempt(self, attempts: int, **_: object) -> None:
+        """Forget the route after a redirect, which is botocore's only reason for a second attempt.
 
-    def _access(self, keys: Keys | None) -> Access:
-        """What botocore would use for a GET. Presigning reveals its URL, and sends nothing."""
-        is_elsewhere = self._region not in (None, self.client.meta.region_name)
-        client = self._new_client() if is_elsewhere else self.client
-        target = {"Bucket": self._bucket, "Key": "k"}
-        url = client.generate_presigned_url("get_object", target).partition("?")[0]
+        obstore follows no redirect itself.
+        """
+        if attempts > 1:
+            with self._lock:
+                self._route = None
 
+    def _access(self, route: Route, keys: Keys | None) -> Access:
         authorities = self._session.get_config_variable("ca_bundle")
         return Access(
             bucket=self._bucket,
-            bucket_url=url.removesuffix("/k"),
-            region=client.meta.region_name or "us-east-1",
+            route=route,
             keys=keys,
             ca_file=authorities or os.environ.get("REQUESTS_CA_BUNDLE") or get_cert_path(True),
-            proxy=get_environ_proxies(url).get(urlsplit(url).scheme),
             connect_max_s=CONNECT_MAX_S,
             silence_max_s=SILENCE_MAX_S,
         )

@@ -23,6 +23,7 @@ _BROKEN_CONNECTIONS = (
     exceptions.ReadTimeoutError,
     exceptions.ResponseStreamingError,
 )
+_BUCKET_OPERATIONS = ("CreateSession", "GetObject", "HeadBucket", "HeadObject", "ListObjectsV2")
 _CODE = re.compile(r"[A-Za-z.]{1,40}")
 
 
@@ -40,10 +41,10 @@ class RequestFailed(SourceUnreadable):
         return self.status in (400, 401, 403)
 
 
-def failure_of(error: Exception) -> RequestFailed:
-    """The cause of an exception that a request has raised."""
+def failure_of(error: Exception, endpoint: str = "") -> RequestFailed:
+    """The cause of an exception that a request has raised. ``endpoint``: HOST or HOST:PORT."""
     if isinstance(error, exceptions.ClientError):
-        return _failure_of_reply(error)
+        return _failure_of_reply(error, endpoint)
 
     causes = list(_causes_of(error))
     for cause in causes:
@@ -63,12 +64,19 @@ def failure_of(error: Exception) -> RequestFailed:
     return RequestFailed(f"the request to the endpoint failed: {type(error).__name__}")
 
 
-def _failure_of_reply(error: exceptions.ClientError) -> RequestFailed:
+def _failure_of_reply(error: exceptions.ClientError, endpoint: str) -> RequestFailed:
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
     code = error.response.get("Error", {}).get("Code") or ""
     shown = f"{status} {code}" if _CODE.fullmatch(code) else str(status)
     is_transient = status in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES
-    return RequestFailed(f"the endpoint answered {shown}", status, is_transient=is_transient)
+
+    if error.operation_name not in _BUCKET_OPERATIONS:  # botocore was assuming a role, or the like
+        party = "the service that issues your keys"
+    elif is_transient:  # the progress line and the error of an outage name the host themselves
+        party = "the endpoint"
+    else:
+        party = f"the endpoint {endpoint}"
+    return RequestFailed(f"{party} answered {shown}", status, is_transient=is_transient)
 
 
 def _is_of_urllib3(error: Exception) -> bool:

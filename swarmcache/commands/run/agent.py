@@ -3,10 +3,18 @@
 A coordinator imports this module and uses its two names. That of 0.3.0 runs it with ``-m``.
 """
 
+from swarmcache.base.lazy_imports import mark_own_process
 from swarmcache.protocol.run import PROTOCOL
-from swarmcache.run.agent.supervisor import main
+from swarmcache.run.agent import supervisor
 
 __all__ = ["PROTOCOL", "main"]
+
+
+def main() -> None:
+    """Serve the plan on stdin."""
+    mark_own_process()
+    supervisor.main()
+
 
 if __name__ == "__main__":
     main()

@@ -2,17 +2,22 @@
 
 import itertools
 import os
-import sys
 import time
 from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
+from botocore.exceptions import ClientError
 
+from swarmcache.base import lazy_imports
 from swarmcache.client.buckets import bucket as module
 from swarmcache.client.buckets import fast_reads
 from swarmcache.client.buckets.bucket import bucket_named
+from swarmcache.client.buckets.failures import failure_of
 from swarmcache.client.buckets.objects import version_of
 from swarmcache.errors import SourceChanged, SourceUnreadable
+from testbed import no_cloud
 from tests.support import mock_bucket
 from tests.support.mock_bucket import Cut, Drop, MockBucket, Refuse
 
@@ -34,12 +39,15 @@ def server(monkeypatch):
         yield server
 
 
+@pytest.fixture(autouse=True)
+def _own_process(monkeypatch):
+    monkeypatch.setattr(lazy_imports, "_is_own_process", True)
+
+
 @pytest.fixture(params=["obstore", "botocore"])
 def library(request, monkeypatch):
-    """With botocore, the process looks like a child that was forked after a first read."""
-    if request.param == "botocore":
-        monkeypatch.setattr(fast_reads, "_stores", {0: []})
-        monkeypatch.setitem(sys.modules, "obstore", sys.modules.get("obstore"))
+    """With botocore, the process looks like a user's program."""
+    monkeypatch.setattr(lazy_imports, "_is_own_process", request.param == "obstore")
     return request.param
 
 
@@ -89,6 +97,57 @@ def test_obstore_makes_the_first_attempt(server, monkeypatch):
     assert read() == DATA
 
 
+@pytest.fixture
+def by_botocore(monkeypatch):
+    """The keys of the GETs that botocore makes."""
+    keys, get = [], module.Bucket._get
+
+    def note_and_get(bucket, connection, key, *rest):
+        keys.append(key)
+        return get(bucket, connection, key, *rest)
+
+    monkeypatch.setattr(module.Bucket, "_get", note_and_get)
+    return keys
+
+
+def test_a_child_that_is_forked_after_a_read_leaves_obstore_alone(server, monkeypatch, by_botocore):
+    monkeypatch.setattr(fast_reads, "_stores", {os.getppid(): []})
+
+    assert read() == DATA
+    assert (len(gets(server)), by_botocore) == (1, ["set/a"])
+
+
+FAILS_ALONE = [Refuse(403, "AccessDenied"), None]
+FAILS_TWICE = [Refuse(503, "SlowDown"), Refuse(503, "SlowDown"), None]
+WORKS = [None]
+
+
+@pytest.mark.parametrize(
+    ("reads", "is_given_up"),
+    [
+        ([FAILS_ALONE] * 2, False),
+        ([FAILS_ALONE] * 3, True),
+        ([FAILS_TWICE] * 4, False),
+        ([FAILS_ALONE, FAILS_TWICE, FAILS_ALONE, FAILS_ALONE], True),
+        ([WORKS, *[FAILS_ALONE] * 4], False),
+    ],
+)
+def test_obstore_is_given_up_only_if_it_never_works_where_botocore_does(
+    server, monkeypatch, by_botocore, reads, is_given_up
+):
+    for faults in reads:
+        server.hook = in_turn(*faults)
+        assert read() == DATA
+
+    monkeypatch.setattr(module, "SETTINGS_KEPT_S", 0)
+    bucket = bucket_named("data")
+    assert bucket.renew(bucket._connection)  # new keys do not give it another chance
+    by_botocore.clear()
+
+    assert read() == DATA
+    assert bool(by_botocore) == is_given_up
+
+
 @pytest.mark.parametrize("key", ["a b+c%20d?e#f", "é/~$&=;,:@*'[]{}|^<>\"\\`", "tab\tand\nline"])
 def test_a_key_is_taken_literally(server, key):
     server.put(key, b"content")
@@ -131,6 +190,54 @@ def test_an_outage_ends_a_request_after_its_limit(server, monkeypatch):
 
     with pytest.raises(SourceUnreadable, match=r"127.0.0.1:\d+ .* answered 503 SlowDown"):
         bucket_named("data").list_page(ignore)
+
+
+def test_progress_restarts_the_limit_of_an_outage(server, monkeypatch, library):
+    clock = SimpleNamespace(now_s=0)
+
+    def sleep(seconds):
+        clock.now_s += seconds
+
+    def cut_late(request):
+        clock.now_s += module.OUTAGE_MAX_S * 0.6
+        return Cut(fast_reads.PART_BYTES + 1)
+
+    content = os.urandom(6 * fast_reads.PART_BYTES)
+    server.put("long", content)
+    version = bucket_named("data").head("long", ignore)
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s, sleep=sleep))
+    server.hook = cut_late
+
+    assert read("long", size=len(content), version=version) == content
+    assert clock.now_s > 2 * module.OUTAGE_MAX_S
+
+
+@pytest.mark.parametrize("method", ["HEAD", "GET", "LIST"])
+def test_a_refusal_names_the_host_without_its_password(server, monkeypatch, method):
+    host = server.endpoint.removeprefix("http://")
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://ann:made-up@{host}")
+    server.hook = lambda request: Refuse(403, "Denied") if request.method == method else None
+    request = partial(bucket_named("data").list_page, ignore) if method == "LIST" else read
+
+    with pytest.raises(SourceUnreadable, match=f"^the endpoint {host} answered 403"):
+        request()
+
+
+def test_a_refusal_of_keys_is_not_blamed_on_the_endpoint():
+    reply = {"Error": {"Code": "AccessDenied"}, "ResponseMetadata": {"HTTPStatusCode": 403}}
+
+    failure = failure_of(ClientError(reply, "AssumeRole"), "store.test")
+
+    assert str(failure) == "the service that issues your keys answered 403 AccessDenied"
+
+
+def test_the_bucket_of_a_tenant_is_read(server, library, by_botocore):
+    server.name = "tenant:data"
+    bucket = bucket_named(server.name)
+
+    assert bucket.list_page(ignore, Prefix="set/")["KeyCount"] == 2
+    assert b"".join(bucket.read("set/a", bucket.head("set/a", ignore), 0, SIZE, ignore)) == DATA
+    assert bool(by_botocore) == (library == "botocore")
 
 
 @pytest.mark.parametrize("change", ["replace", "shorten", "remove"])
@@ -255,26 +362,65 @@ def test_a_wrong_setting_is_named(server, monkeypatch, name, value, reason):
         bucket_named("data")
 
 
-def test_obstore_signs_for_the_region_that_a_reply_has_named(server, monkeypatch):
+def test_obstore_follows_botocore_to_another_region(server, monkeypatch):
+    regions, new_store = [], fast_reads._new_store
+
+    def note_and_make(access):
+        regions.append(access.route.region)
+        return new_store(access)
+
+    monkeypatch.setattr(fast_reads, "_new_store", note_and_make)
     monkeypatch.setenv("AWS_REGION", "eu-west-1")
-    connection = bucket_named("data")._connection
-    assert connection._access(None).region == "eu-west-1"
+    read()
 
     server.region = "ap-south-1"
-    bucket_named("data").list_page(ignore)
+    server.hook = in_turn(Refuse(301, "PermanentRedirect"), method="HEAD")
+    read()
+    read()
 
-    assert connection._access(None).region == "ap-south-1"
+    assert regions == ["eu-west-1", "ap-south-1"]
 
 
-def test_both_libraries_use_the_proxy(server, monkeypatch, library):
-    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.2:9")  # only the proxy answers
-    monkeypatch.setenv("http_proxy", server.endpoint)
-    monkeypatch.setenv("no_proxy", "")
-    monkeypatch.setenv("NO_PROXY", "")
-    if library == "obstore":
-        monkeypatch.setattr(module.Bucket, "_get", None)
+@pytest.fixture
+def _no_proxies(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+
+
+@pytest.mark.usefixtures("_no_proxies")
+@pytest.mark.parametrize(
+    "variables",
+    [
+        {"http_proxy": "{proxy}", "no_proxy": "{host}"},
+        {"http_proxy": "{proxy}", "no_proxy": "*"},
+        {"http_proxy": "{proxy}", "no_proxy": "127.0.0.1", "NO_PROXY": "other.test"},
+        {"all_proxy": "{proxy}"},
+        {"AWS_PROXY_URL": "{proxy}"},
+    ],
+)
+def test_obstore_uses_no_proxy_that_botocore_does_not(server, monkeypatch, by_botocore, variables):
+    with MockBucket() as proxy:
+        host = server.endpoint.removeprefix("http://")
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value.format(proxy=proxy.endpoint, host=host))
+
+        assert read() == DATA
+        assert (proxy.requests, by_botocore) == ([], [])
+
+
+@pytest.mark.usefixtures("_no_proxies")
+@pytest.mark.parametrize(
+    "exemption",
+    [{}, {"no_proxy": "127.0.0.0/8"}, {"AWS_PROXY_EXCLUDES": "127.0.0.1"}],  # botocore has neither
+)
+def test_both_libraries_use_the_proxy(server, monkeypatch, library, by_botocore, exemption):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", no_cloud.variables()["AWS_ENDPOINT_URL"])  # it is closed
+    monkeypatch.setenv("http_proxy", server.endpoint.removeprefix("http://"))
+    for name, value in exemption.items():
+        monkeypatch.setenv(name, value)
 
     assert read() == DATA
+    assert bool(by_botocore) == (library == "botocore")
 
 
 @pytest.mark.slow
