@@ -145,7 +145,8 @@ class Scan(Task):
 
     ``careful``: try to read each file rather than trust its mode. ``local_types``: the file systems
     that only this node sees. ``shared``: other nodes will use the snapshot. ``stable_inodes``: they
-    see the same inode numbers. ``unneeded``: globs of entries to skip.
+    see the same inode numbers. ``unneeded``: globs of entries to skip. ``capacity_bytes``: for a
+    prefix, the size of all cache disks together. Daemons up to 0.13.0 do not send it.
     """
 
     use_slot: bool
@@ -154,6 +155,7 @@ class Scan(Task):
     shared: bool
     stable_inodes: bool
     unneeded: list[bytes] = []
+    capacity_bytes: int | None = None
 
 
 class ReadPack(Task):

@@ -55,14 +55,23 @@ class Claim(Struct, frozen=True):
     version: ObjectVersion | None = None
 
 
-def bucket_path(endpoint: str, bucket: bytes, key: bytes) -> bytes:
+def bucket_path(endpoint: str, bucket: bytes, key: bytes, selection: str = "") -> bytes:
     """The source path of an object or prefix, which exists in no file system but names its copy.
 
-    ``endpoint`` is HOST or HOST:PORT. Its colon is replaced, since that would split the path in a
-    list such as ``PATH`` or a container's binds.
+    ``endpoint`` is HOST or HOST:PORT. ``selection`` is the digest of a selection's prefix and
+    patterns. It gives a directory that no bucket can have, so its copy is within no other.
     """
-    names = (BUCKETS_ROOT, endpoint.replace(":", "+").encode(), bucket, key)
+    above = f"selection~{selection}".encode() if selection else b""
+    names = (BUCKETS_ROOT, without_colons(endpoint.encode()), above, without_colons(bucket), key)
     return b"/".join(filter(None, names))
+
+
+def without_colons(name: bytes) -> bytes:
+    """The name of an endpoint or a bucket in a path.
+
+    A colon would split the path in a list such as ``PATH`` or a container's binds.
+    """
+    return name.replace(b":", b"+")
 
 
 def endpoint_in(path: bytes) -> str:

@@ -13,6 +13,15 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.relay import OBJECT_MODE, ObjectVersion
 
 NAME_MAX_BYTES = 255
+NO_ETAG = "the endpoint sends no ETag, so a change would go unnoticed"
+
+
+class NoVersion(SourceUnreadable):
+    """A reply lacks the size or the ETag of an object. ``has_data``: it has a size above 0."""
+
+    def __init__(self, reason: str, *, has_data: bool = False) -> None:
+        super().__init__(reason)
+        self.has_data = has_data
 
 
 class Listed(NamedTuple):
@@ -25,7 +34,7 @@ class Listed(NamedTuple):
 def tag_of(etag: str | None) -> int:
     """A hash of an ETag, with or without its quotes. Raises SourceUnreadable if there is none."""
     if not etag:
-        raise SourceUnreadable("the endpoint sends no ETag, so a change would go unnoticed")
+        raise SourceUnreadable(NO_ETAG)
     digest = blake3(etag.removeprefix("W/").strip('"').encode()).digest(8)
     return int.from_bytes(digest) >> 1
 
@@ -42,11 +51,14 @@ def version_of(size_bytes: int, modified_s: float, etag: str | None) -> ObjectVe
 
 
 def version_from(fields: dict[str, Any], size_field: str) -> ObjectVersion:
-    """The version in the reply to a HEAD, or in an item of a listing. Raises SourceUnreadable."""
+    """The version in the reply to a HEAD, or in an item of a listing. Raises NoVersion."""
     if size_field not in fields:
-        raise SourceUnreadable("the endpoint does not tell the size of an object")
+        raise NoVersion("the endpoint does not tell the size of an object")
+    if not fields.get("ETag"):
+        raise NoVersion(NO_ETAG, has_data=fields[size_field] > 0)
+
     modified_s = fields["LastModified"].timestamp() if "LastModified" in fields else 0
-    return version_of(fields[size_field], modified_s, fields.get("ETag"))
+    return version_of(fields[size_field], modified_s, fields["ETag"])
 
 
 def version_in(entry: Entry) -> ObjectVersion:
@@ -67,8 +79,8 @@ def prefix_of(key: str) -> str:
 def entries_of(prefix: str, listing: Iterable[Listed]) -> list[Entry]:
     """The sorted entries of the directory that a prefix becomes. Raises SourceUnreadable.
 
-    ``prefix`` is empty or ends in a slash. A *folder marker*, an empty object whose key ends in a
-    slash, is skipped.
+    ``prefix`` is empty or ends in a slash. A *folder marker* is skipped: an empty object whose
+    key ends in a slash, or that has other objects below its name.
     """
     files: dict[bytes, Entry] = {}
     for key, version in listing:
@@ -85,11 +97,11 @@ def entries_of(prefix: str, listing: Iterable[Listed]) -> list[Entry]:
     for name in files:
         parent = os.path.dirname(name)
         while parent and parent not in directories:
-            if parent in files:
+            if parent in files and files[parent].size_bytes:
                 keys = f"{prefix + parent.decode()!r} and {prefix + name.decode()!r}"
                 raise SourceUnreadable(f"the keys {keys} cannot both be the names of files")
             directories[parent] = Entry(parent, Kind.DIRECTORY)
             parent = os.path.dirname(parent)
 
-    entries = files | directories
+    entries = files | directories  # a directory replaces its marker
     return [entries[name] for name in sorted(entries)]

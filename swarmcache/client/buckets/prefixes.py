@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 
-from swarmcache.client.buckets.listing import pages
-from swarmcache.client.buckets.objects import Listed, entries_of, prefix_of, version_in
+from swarmcache.client.buckets.inventory import Inventory
+from swarmcache.client.buckets.listing import pages, start_of_keys, version_with_data
+from swarmcache.client.buckets.objects import entries_of, prefix_of, version_in
 from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.buckets.urls import BucketUrl, ListedUrl
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.client.directories.workers import TaskGroup
 from swarmcache.core.directories.snapshot import Entry, encode_snapshot
-from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable, SwarmcacheError
+from swarmcache.errors import (
+    NotCached,
+    SourceChanged,
+    SourceFailed,
+    SourceUnreadable,
+    SwarmcacheError,
+)
 from swarmcache.protocol.directories import EntryUnreadable, Scan
-from swarmcache.protocol.relay import Claim
+from swarmcache.protocol.relay import Claim, ObjectVersion
+
+EMPTY_SAMPLE_MAX = 100  # each hit repeats these HEADs, and one costs as much as 50 listed keys
 
 
 class Prefix:
-    """An open prefix: the ``Tree`` of a session, whose ``fd`` is a relay.
+    """An open prefix or selection: the ``Tree`` of a session, whose ``fd`` is a relay.
 
     The first key that cannot be read becomes the ``failure`` of the URL, and ends the request.
     """
 
     fd = -1
+    listed_count = 0
 
     def __init__(self, url: BucketUrl) -> None:
         """Raises SourceUnreadable."""
@@ -44,10 +53,15 @@ class Prefix:
         if self._url.failure is not None:
             raise self._url.failure
         try:
-            return encode_snapshot(entries_of(self._prefix, self._listing(work)))
+            return encode_snapshot(self._entries(task, work))
         except SourceUnreadable as error:
             self._url.failure = SourceUnreadable(str(error))
             raise
+        except NotCached as error:
+            self._url.failure = NotCached(str(error), reason_code=error.reason_code)
+            raise
+        finally:
+            self.listed_count = 0
 
     def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
         group = TaskGroup(work.workers)
@@ -65,11 +79,51 @@ class Prefix:
             return type(self._unreadable(entry, name.failure))
         return SourceChanged if name.has_changed else SourceFailed
 
-    def _listing(self, work: Work) -> Iterator[Listed]:
+    def _entries(self, task: Scan, work: Work) -> list[Entry]:
+        """List the prefix, and return the entries of its copy."""
+        inventory = self._list(task.capacity_bytes, work)
+
+        # Ceph lists an object that Swift has stored in segments as empty.
+        doubtful = inventory.empty_keys()
+        corrected = self._versions_with_data(doubtful[:EMPTY_SAMPLE_MAX], work)
+        if corrected:
+            corrected |= self._versions_with_data(doubtful[EMPTY_SAMPLE_MAX:], work)
+
+        entries = entries_of(self._prefix, inventory.objects(corrected))
+        if self._url.patterns and not entries:
+            raise SourceUnreadable("no object matches its patterns")
+        return entries
+
+    def _list(self, capacity_bytes: int | None, work: Work) -> Inventory:
+        bucket, patterns = self._url.bucket, self._url.patterns
+        inventory = Inventory(self._prefix, patterns)
+        start = start_of_keys(bucket, self._prefix, patterns)
+
         work.gate()
-        for page in pages(self._url.bucket, self._prefix, lambda _: work.require_open()):
-            yield from page
+        for page in pages(bucket, start, lambda _: work.require_open()):
+            self.listed_count += len(page.items)
+            inventory.add(page.items)
+            if not page.is_last:  # the daemon's refusal of a whole listing tells more
+                inventory.require_fit(capacity_bytes)
             work.gate()
+        return inventory
+
+    def _versions_with_data(self, keys: list[str], work: Work) -> dict[str, ObjectVersion]:
+        """Ask for objects that are listed as empty, and return the versions of those with data."""
+        found = {}
+
+        def ask(batch: list[str]) -> None:
+            for key in batch:
+                work.gate()
+                version = version_with_data(self._url.bucket, key, lambda _: work.require_open())
+                if version is not None:
+                    found[key] = version
+
+        group = TaskGroup(work.workers)
+        for batch in work.workers.batches(keys, 1):
+            group.submit(ask, batch)
+        group.wait()
+        return found
 
     def _read_file(self, pack: Pack, offset: int, work: Work) -> None:
         entry = pack.unread[offset]

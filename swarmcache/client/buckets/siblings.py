@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from swarmcache.client.answers import NewCopy
 from swarmcache.client.buckets.failures import RequestFailed
-from swarmcache.client.buckets.urls import BucketUrl
+from swarmcache.client.buckets.urls import BucketUrl, LiteralUrl
 from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.files.siblings import SAMPLE_MAX, Siblings
@@ -80,7 +80,7 @@ class ObjectSiblings(Siblings):
         siblings = []
 
         for name in names:
-            url = BucketUrl(os.path.join(prefix, name))
+            url = LiteralUrl(os.path.join(prefix, name))
             with suppress(FileNotFoundError):
                 status = os.lstat(os.path.join(self._directory, name))
                 if stat.S_ISREG(status.st_mode) and url not in self._requested:

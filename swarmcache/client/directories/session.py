@@ -241,6 +241,8 @@ class Session:
         if self._progress is not None:
             index, asked, report = self._progress
             total = DirectoryProgress(index, asked, message)
+            if not isinstance(self._root, Root) and (listed_count := self._root.listed_count):
+                total.waiting_for = f"the listing ({listed_count:,} objects so far)"
             if self._agent is not None:
                 done_files = total.done_files + self._agent.add_progress(total)
                 total.done_files = min(done_files, total.files)

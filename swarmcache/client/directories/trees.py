@@ -34,10 +34,14 @@ class Work:
 
 
 class Tree(Protocol):
-    """An open directory or prefix. The daemon gets its ``fd``, and knows it by its ``path``."""
+    """An open directory or prefix. The daemon gets its ``fd``, and knows it by its ``path``.
+
+    ``listed_count``: the objects that a running listing of a prefix has seen; otherwise 0.
+    """
 
     fd: int
     path: bytes
+    listed_count: int
 
     def is_at(self, asked: bytes) -> bool:
         """Whether the requested name still leads to it."""
@@ -57,6 +61,8 @@ class Tree(Protocol):
 
 class FileTree:
     """The ``Tree`` of a directory, or of the files of a ``selection`` below it."""
+
+    listed_count = 0
 
     def __init__(self, root: Root, selection: Sequence[bytes]) -> None:
         self.fd, self.path = root.fd, root.path

@@ -6,9 +6,9 @@ import os
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from urllib.parse import unquote
 
+from swarmcache.base.patterns import Patterns, parse_patterns
 from swarmcache.errors import SourceUnreadable
 
 SYNTAX = "hf://[datasets/]ORG/NAME[@REVISION][/PATH][?include=GLOB&exclude=GLOB]"
@@ -49,11 +49,8 @@ class HubName:
         if self.path in files:
             return [] if self.has_patterns else [self.path]
         top = os.path.join(self.path, "")
-        return sorted(f for f in files if f.startswith(top) and self._matches(f[len(top) :]))
-
-    def _matches(self, file: str) -> bool:
-        included = not self.include or any(fnmatchcase(file, glob) for glob in self.include)
-        return included and not any(fnmatchcase(file, glob) for glob in self.exclude)
+        patterns = Patterns(self.include, self.exclude)
+        return sorted(f for f in files if f.startswith(top) and patterns.match(f[len(top) :]))
 
 
 def is_commit(text: str) -> bool:
@@ -85,16 +82,4 @@ def parse(name: bytes) -> HubName:
     valid = all(map(_WORD.fullmatch, repository.split("/"))) and "--" not in repository
     if not valid or not is_inside(revision) or (path and not is_inside(path)):
         raise SourceUnreadable(f"expected {SYNTAX}")
-    return HubName(_KINDS.get(first, "model"), repository, revision, path, *_patterns(query))
-
-
-def _patterns(query: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Parse the text after "?" into the globs to include and the globs to exclude."""
-    found: dict[str, set[str]] = {"include": set(), "exclude": set()}
-    for option in filter(None, query.split("&")):
-        key, _, glob = option.partition("=")
-        if key not in found or not glob:
-            raise SourceUnreadable('expected include=GLOB or exclude=GLOB after "?" and each "&"')
-        glob = unquote(glob)
-        found[key].add(f"{glob}*" if glob.endswith("/") else glob)
-    return tuple(sorted(found["include"])), tuple(sorted(found["exclude"]))
+    return HubName(_KINDS.get(first, "model"), repository, revision, path, *parse_patterns(query))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from swarmcache.base.console import BadOption, report
+from swarmcache.client.calls.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.commands.run import LOADED_S
 from swarmcache.protocol.run import Input, Options
 from swarmcache.run.coordinator.closing import is_observed
@@ -44,7 +45,9 @@ def prepare_run(
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
     options.no_wait, options.observe = no_wait, is_observed()
     if exclude and not mount:
-        raise BadOption("--exclude", "needs --mount")
+        has_url = any(has_bucket_scheme(each.typed) for each in inputs)
+        advice = f"; {SELECTION_ADVICE}" if has_url else ""
+        raise BadOption("--exclude", f"needs --mount{advice}")
     if "" in (exclude or ()):
         raise BadOption("--exclude", "is empty")
     options.exclude = list(map(os.fsencode, exclude or ()))

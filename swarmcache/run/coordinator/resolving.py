@@ -9,11 +9,13 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmcache.base.console import report
-from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name
+from swarmcache.client.calls.names import SELECTION_ADVICE, has_bucket_scheme, is_hub_name
 from swarmcache.client.files.source import (
     LOCAL_PATH_WINS,
+    LOST_SLASH,
     URL_REFUSED,
     is_bucket_url,
+    is_mangled_url,
     is_unsupported_url,
 )
 from swarmcache.errors import SourceUnreadable
@@ -64,14 +66,26 @@ def _with_supported_urls(inputs: Sequence[Input]) -> Iterator[Input]:
                 continue
             report(f"{given.option}: {os.fsdecode(given.typed)!r}: {LOCAL_PATH_WINS}")
 
-        if not is_unsupported_url(given.typed):
+        problem = _problem_of_url(given)
+        if not problem:
             yield given
             continue
 
-        refusal = f"{given.option}: {os.fsdecode(given.typed)!r}: {URL_REFUSED}"
+        refusal = f"{given.option}: {os.fsdecode(given.typed)!r}: {problem}"
         if given.name:
             raise SourceUnreadable(refusal)
         report(refusal)
+
+
+def _problem_of_url(given: Input) -> str:
+    """Why an input is a URL that cannot be used. Empty for a path."""
+    if is_mangled_url(given.typed):
+        return LOST_SLASH
+    if not is_unsupported_url(given.typed):
+        return ""
+    if given.kind is Kind.MOUNT and has_bucket_scheme(given.typed):
+        return f"{URL_REFUSED}; with --data, {SELECTION_ADVICE}"
+    return URL_REFUSED
 
 
 def recent_work(options: Options) -> list[bytes]:

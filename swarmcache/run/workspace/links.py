@@ -22,6 +22,8 @@ import tempfile
 import zlib
 from collections.abc import Mapping, Sequence
 
+from swarmcache.client.calls.names import split_patterns
+from swarmcache.protocol.relay import without_colons
 from swarmcache.protocol.run import Input, Kind
 
 # Leads to the node's cache, or else to the directory of links itself; see ``handover.binds``.
@@ -31,7 +33,8 @@ CACHE_LINK = b".swarmcache-cache"
 def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""
     is_directory = each.kind is Kind.DATA and each.path.endswith((b"/", b"/.", b"/.."))
-    slash = is_directory or each.kind is Kind.ARCHIVE
+    has_patterns = each.is_url and bool(split_patterns(each.path)[1])  # the slash is then a glob's
+    slash = (is_directory and not has_patterns) or each.kind is Kind.ARCHIVE
     return os.path.join(directory, _link_name(each), _last_part(each)) + b"/" * slash
 
 
@@ -96,4 +99,10 @@ def _link_name(each: Input) -> bytes:
 
 
 def _last_part(each: Input) -> bytes:
-    return os.path.basename(os.path.normpath(each.path)) or b"root"
+    if not each.is_url:
+        return os.path.basename(os.path.normpath(each.path)) or b"root"
+
+    location = split_patterns(each.path)[0]  # a job's shell or ``glob`` must not meet the patterns
+    parent, last = os.path.split(os.path.normpath(location))
+    is_bucket = parent == b"s3:"
+    return without_colons(last) if is_bucket else last

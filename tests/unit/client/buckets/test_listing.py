@@ -1,10 +1,16 @@
 """What a bucket has under a name: the look-up of a key, and the listing of a prefix."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from swarmcache.base.patterns import parse_patterns
+from swarmcache.client.buckets import bucket as bucket_module
 from swarmcache.client.buckets import listing
 from swarmcache.client.buckets.bucket import bucket_named
+from swarmcache.client.buckets.objects import version_from
 from swarmcache.errors import SourceUnreadable
+from tests.support import mock_bucket
 from tests.support.mock_bucket import MockBucket, Refuse
 
 
@@ -46,4 +52,105 @@ def test_a_listing_has_all_pages_and_the_versions_of_a_head(server):
 
     pages = list(listing.pages(bucket_named("data"), "set/", ignore))
 
-    assert pages == [[(key, look_up(key))] for key in ("set/a", "set/b")]
+    versions = [[version_from(item, "Size") for item in page.items] for page in pages]
+    assert versions == [[look_up("set/a")], [look_up("set/b")]]
+    assert [page.is_last for page in pages] == [False, True]
+
+
+def test_only_an_empty_object_gives_way_to_a_prefix_of_its_name(server):
+    server.put("set", b"")
+    assert look_up("set") is None
+
+    server.put("set", b"data")
+    server.requests.clear()
+    assert look_up("set").size_bytes == 4
+    assert len(server.requests) == 1
+
+
+@pytest.mark.parametrize("refusal", [Refuse(403, "AccessDenied"), Refuse(501, "NotImplemented")])
+def test_an_empty_object_needs_no_listing(server, refusal):
+    server.hook = lambda request: refusal if request.method == "LIST" else None
+
+    assert look_up("set2").size_bytes == 0
+
+
+def test_an_outage_does_not_show_that_an_object_is_empty(server, monkeypatch):
+    monkeypatch.setattr(bucket_module, "OUTAGE_MAX_S", 0)
+    server.hook = lambda request: Refuse(503, "SlowDown") if request.key != "set2" else None
+
+    with pytest.raises(SourceUnreadable, match="is down"):
+        look_up("set2")
+    with pytest.raises(SourceUnreadable, match="is down"):
+        listing.version_with_data(bucket_named("data"), "set/a", ignore)
+
+
+def test_only_a_marker_or_an_empty_object_may_lack_the_etag_of_its_head(server, monkeypatch):
+    monkeypatch.setattr(
+        mock_bucket, "_content", lambda _, found: mock_bucket._Reply(200, found.content)
+    )
+    server.put("set", b"")
+    server.put("set/a/below", b"x")
+
+    assert look_up("set") is None
+    assert listing.version_with_data(bucket_named("data"), "set2", ignore) is None
+    for key in ("set2", "set/a"):
+        with pytest.raises(SourceUnreadable, match="no ETag"):
+            look_up(key)
+    with pytest.raises(SourceUnreadable, match="no ETag"):
+        listing.version_with_data(bucket_named("data"), "set/a", ignore)
+
+
+@pytest.mark.parametrize("head", [None, Refuse(403, "Denied")])
+def test_a_missing_key_with_a_star_gets_the_form_of_a_selection(server, head):
+    server.hook = lambda request: head if request.method == "HEAD" else None
+
+    with pytest.raises(SourceUnreadable, match=r"'s3://\S+\?include=\S+'"):
+        look_up("set/*.tar")
+
+
+def scripted(*replies):
+    """A bucket whose listings give these pairs of keys and token. None ends the listing."""
+    remaining = iter(replies)
+
+    def list_page(_on_wait, **_):
+        keys, token = next(remaining)
+        contents = [{"Key": key} for key in keys]
+        return {"Contents": contents, "IsTruncated": bool(token), "NextContinuationToken": token}
+
+    return SimpleNamespace(list_page=list_page, head=lambda *_: SimpleNamespace(size_bytes=0))
+
+
+@pytest.mark.parametrize("length", [1, 3])
+def test_a_listing_that_loops_is_stopped(length):
+    ring = [([f"key{number}"], f"token{number}") for number in range(length)]
+
+    with pytest.raises(SourceUnreadable, match="repeats a page"):
+        list(listing.pages(scripted(*ring, ring[0]), "", ignore))
+
+
+def test_a_token_or_an_empty_page_alone_may_repeat():
+    bucket = scripted((["a"], "cursor"), (["b"], "cursor"), ([], "1"), ([], "2"), (["c"], None))
+
+    assert len(list(listing.pages(bucket, "", ignore))) == 5
+
+
+@pytest.mark.parametrize("keys", [[], ["set/a"]])
+def test_the_keys_below_an_empty_object_may_follow_empty_pages(keys):
+    bucket = scripted(([], "1"), ([], "1"), (keys, None))
+
+    assert (listing.look_up(bucket, "set", ignore) is None) == bool(keys)
+
+
+@pytest.mark.parametrize(
+    ("name", "query", "start"),
+    [
+        ("data", "include=d/train-*&include=d/test?", "set/d/t"),
+        ("data", "include=d/train-*&include=*.json", "set/"),
+        ("data", "exclude=d/", "set/"),
+        ("data--use1-az4--x-s3", "include=d/train-*", "set/d/"),
+    ],
+)
+def test_a_listing_begins_at_the_common_start_of_the_patterns(name, query, start):
+    bucket = SimpleNamespace(name=name)
+
+    assert listing.start_of_keys(bucket, "set/", parse_patterns(query)) == start

@@ -59,6 +59,15 @@ def test_a_file_cannot_be_a_directory_too(keys):
         entries_of("p/", listing(*keys))
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_empty_object_gives_way_to_a_directory_of_its_name(order):
+    objects = listing("p/a", "p/a/b", size=0) + listing("p/a/b/c")
+
+    kinds = {entry.name: entry.kind for entry in entries_of("p/", objects[::order])}
+
+    assert kinds == {b"a": Kind.DIRECTORY, b"a/b": Kind.DIRECTORY, b"a/b/c": Kind.FILE}
+
+
 @pytest.mark.parametrize("seed", range(200))
 def test_any_listing_is_refused_or_gives_a_valid_snapshot_of_all_its_objects(seed):
     draw = random.Random(seed)

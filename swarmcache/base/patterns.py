@@ -1,0 +1,42 @@
+"""The part ``?include=GLOB&exclude=GLOB`` of an ``hf://`` name or an ``s3://`` URL."""
+
+from __future__ import annotations
+
+import os
+from fnmatch import fnmatchcase
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from swarmcache.base.globs import literal_start
+from swarmcache.errors import SourceUnreadable
+
+
+class Patterns(NamedTuple):
+    """Sorted globs that select files. Without any, all files are selected.
+
+    A glob matches the whole name below the directory, and its ``*`` also matches a slash.
+    """
+
+    include: tuple[str, ...] = ()
+    exclude: tuple[str, ...] = ()
+
+    def match(self, name: str) -> bool:
+        included = not self.include or any(fnmatchcase(name, glob) for glob in self.include)
+        return included and not any(fnmatchcase(name, glob) for glob in self.exclude)
+
+    def common_start(self) -> str:
+        """A text with which each selected name begins."""
+        starts = [os.fsdecode(literal_start(os.fsencode(glob))) for glob in self.include]
+        return os.path.commonprefix(starts)  # noqa: RUF071 (it may end within a name)
+
+
+def parse_patterns(query: str) -> Patterns:
+    """Parse the text after "?". Raises SourceUnreadable."""
+    found: dict[str, set[str]] = {"include": set(), "exclude": set()}
+    for option in filter(None, query.split("&")):
+        key, _, glob = option.partition("=")
+        if key not in found or not glob:
+            raise SourceUnreadable('expected include=GLOB or exclude=GLOB after "?" and each "&"')
+        glob = unquote(glob)
+        found[key].add(f"{glob}*" if glob.endswith("/") else glob)
+    return Patterns(tuple(sorted(found["include"])), tuple(sorted(found["exclude"])))

@@ -1,0 +1,101 @@
+"""Collects the selected objects of a listing, within the bounds of a copy. No I/O."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from swarmcache.base.patterns import Patterns
+from swarmcache.base.units import rounded_size
+from swarmcache.client.buckets.objects import NO_ETAG, Listed, version_from
+from swarmcache.core.directories.snapshot import ENTRIES_MAX
+from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from swarmcache.protocol.relay import ObjectVersion
+
+
+class Inventory:
+    """The objects below a prefix that its ``patterns`` select.
+
+    Invariant: of an object that is left out, nothing is checked or kept, so it cannot fail a copy.
+    """
+
+    def __init__(self, prefix: str, patterns: Patterns | None) -> None:
+        self._prefix = prefix
+        self._patterns = patterns
+        self._with_data: list[Listed] = []
+        self._size_bytes = 0
+        self._empty: dict[str, ObjectVersion | None] = {}  # None if it has no ETag
+        self._markers: set[str] = set()  # the empty objects that have others below their names
+
+    def add(self, items: Iterable[dict[str, Any]]) -> None:
+        """Take one page of the listing. Raises SourceUnreadable."""
+        for item in items:
+            key, is_empty = item["Key"], item.get("Size") == 0
+            if is_empty and key.endswith("/"):
+                continue
+
+            self._note_markers_above(key)
+            if self._patterns and not self._patterns.match(key.removeprefix(self._prefix)):
+                continue
+
+            if is_empty:
+                self._empty[key] = version_from(item, "Size") if item.get("ETag") else None
+            else:
+                self._with_data.append(Listed(key, version_from(item, "Size")))
+                self._size_bytes += item["Size"]
+
+        if self._count > ENTRIES_MAX:
+            raise SourceUnreadable(f"it has more than {ENTRIES_MAX} entries")
+
+    def require_fit(self, capacity_bytes: int | None) -> None:
+        """Raise NotCached if the objects so far are larger than the cache's disks."""
+        if capacity_bytes is not None and self._size_bytes > capacity_bytes:
+            raise NotCached(
+                f"its first {self._count:,} objects have {rounded_size(self._size_bytes)},"
+                f" but the cache's disks hold only {rounded_size(capacity_bytes)}",
+                reason_code=ReasonCode.NO_SPACE,
+            )
+
+    def empty_keys(self) -> list[str]:
+        """The keys that are listed as empty and have an ETag, those with the rarest suffixes first.
+
+        An object that only seems empty rarely has the suffix of the many empty files beside it.
+        """
+        suffixes = {
+            key: os.path.splitext(key)[1]
+            for key, version in self._empty.items()
+            if version is not None
+        }
+        counts = Counter(suffixes.values())
+        return sorted(suffixes, key=lambda key: counts[suffixes[key]])
+
+    def objects(self, corrected: Mapping[str, ObjectVersion]) -> Iterator[Listed]:
+        """Yield the objects, without folder markers. Raises SourceUnreadable.
+
+        ``corrected``: the versions of those that are listed as empty, but have data.
+        """
+        yield from self._with_data
+        for key, version in self._empty.items():
+            if key in corrected:
+                yield Listed(key, corrected[key])
+            elif key in self._markers:
+                continue
+            elif version is None:
+                raise SourceUnreadable(NO_ETAG)
+            else:
+                yield Listed(key, version)
+
+    @property
+    def _count(self) -> int:
+        return len(self._with_data) + len(self._empty)
+
+    def _note_markers_above(self, key: str) -> None:
+        """Find the empty objects that are named like a directory of this key.
+
+        They come first in a sorted listing. ``entries_of`` finds the others.
+        """
+        while self._empty and (key := key.rpartition("/")[0]):
+            if key in self._empty:
+                self._markers.add(key)

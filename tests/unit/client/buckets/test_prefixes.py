@@ -1,0 +1,173 @@
+"""The scan of a prefix: which objects it takes, with which sizes, and where it stops."""
+
+import random
+
+import pytest
+
+from swarmcache.client.buckets import inventory, prefixes
+from swarmcache.client.buckets.inventory import Inventory
+from swarmcache.client.buckets.prefixes import Prefix
+from swarmcache.client.buckets.urls import BucketUrl
+from swarmcache.client.directories.trees import Work
+from swarmcache.client.directories.workers import Workers
+from swarmcache.client.hub.name import parse
+from swarmcache.core.directories.snapshot import Kind, Snapshot
+from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from swarmcache.protocol.directories import Scan
+from tests.support import mock_bucket
+from tests.support.mock_bucket import MockBucket, Refuse
+
+
+@pytest.fixture
+def server(monkeypatch):
+    with MockBucket() as server:
+        for name, value in server.environ().items():
+            monkeypatch.setenv(name, value)
+        yield server
+
+
+@pytest.fixture
+def listed_as(monkeypatch):
+    """By key: the fields that a listing gives in place of the true ones."""
+    changes, elements = {}, mock_bucket._elements
+
+    def changed(**fields):
+        return elements(**fields | changes.get(fields.get("Key"), {}))
+
+    monkeypatch.setattr(mock_bucket, "_elements", changed)
+    return changes
+
+
+def store(server, files):
+    for name, data in files.items():
+        server.put(f"set/{name}", data, modified_s=1000)
+
+
+def scan(url="s3://data/set", capacity_bytes=None):
+    """The entries of the files, by name."""
+    task = Scan(0, 1, False, False, [], False, False, capacity_bytes=capacity_bytes)
+    work = Work(Workers(0), lambda: 0.0, lambda: None, lambda: None)
+    entries = Snapshot(Prefix(BucketUrl(url.encode())).scan(task, work)).entries()
+    return {entry.name.decode(): entry for entry in entries if entry.kind is Kind.FILE}
+
+
+def sizes(*arguments):
+    return {name: entry.size_bytes for name, entry in scan(*arguments).items()}
+
+
+def asked(server, method="HEAD"):
+    return [request.key for request in server.requests if request.method == method]
+
+
+def test_a_folder_marker_needs_no_etag_but_an_object_does(server, listed_as):
+    store(server, {"": b"", "d": b"", "d/": b"", "d/a": b"a", "empty": b""})
+    listed_as |= {key: {"ETag": ""} for key in ("set/", "set/d", "set/d/")}
+    assert sizes() == {"d/a": 1, "empty": 0}
+
+    for key in ("set/d/a", "set/empty"):
+        listed_as[key] = {"ETag": ""}
+        with pytest.raises(SourceUnreadable, match="no ETag"):
+            scan()
+        del listed_as[key]
+
+
+def test_the_marker_of_a_folder_that_is_left_out_is_no_file(server):
+    store(server, {"a": b"a", "step": b"", "step.txt": b"", "step/d/b": b"b"})
+
+    assert sizes("s3://data/set?exclude=*/*") == {"a": 1, "step.txt": 0}
+
+
+def test_only_a_sample_of_empty_objects_is_asked_for_its_size(server, monkeypatch):
+    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 3)
+    store(server, {f"{number}.txt": b"" for number in range(6)} | {"z.tar": b"", "full": b"x"})
+
+    assert len(scan()) == 8
+    assert asked(server) == ["set/z.tar", "set/0.txt", "set/1.txt"]
+
+
+def test_all_empty_objects_are_asked_if_one_has_data(server, listed_as, monkeypatch):
+    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 1)
+    files = {"0.txt": b"", "1.txt": b"", "2.txt": b"text", "z.tar": b"archive"}
+    store(server, files)
+    truth = scan()
+    listed_as |= {key: {"Size": 0, "ETag": "of-nothing"} for key in ("set/2.txt", "set/z.tar")}
+
+    assert scan() == truth
+
+
+def test_a_segmented_object_is_not_taken_for_the_marker_of_its_segments(server, listed_as):
+    store(server, {"big": b"ab", "big/1": b"a", "big/2": b"b"})
+    listed_as["set/big"] = {"Size": 0}
+
+    assert sizes("s3://data/set?exclude=big/") == {"big": 2}
+    with pytest.raises(SourceUnreadable, match="cannot both be"):
+        scan()
+
+
+@pytest.mark.parametrize("reply", [None, Refuse(403, "AccessDenied"), Refuse(404, "NoSuchKey")])
+def test_an_empty_object_stays_as_it_is_listed(server, listed_as, reply):
+    store(server, {"_SUCCESS": b""})
+    listed_as["set/_SUCCESS"] = {"LastModified": "1970-01-01T00:00:07.000Z"}
+    server.hook = lambda request: reply if request.method == "HEAD" else None
+
+    entry = scan()["_SUCCESS"]
+
+    assert (entry.size_bytes, entry.mtime_ns // 10**9) == (0, 7)
+
+
+def test_what_a_selection_leaves_out_cannot_fail_it(server, listed_as, monkeypatch):
+    monkeypatch.setattr(inventory, "ENTRIES_MAX", 1)
+    server.page_size = 1
+    store(server, {"a//b": b"x", "c": b"large", "c/d": b"x", "e": b"", "model": b"m", "z": b"x"})
+    listed_as["set/z"] = {"ETag": ""}
+
+    assert sizes("s3://data/set/?include=*odel", 1) == {"model": 1}
+    assert not asked(server)
+
+
+def test_a_selection_of_nothing_is_an_error(server):
+    store(server, {"a": b"a", "d/": b""})
+
+    with pytest.raises(SourceUnreadable, match="no object matches"):
+        scan("s3://data/set/?include=d/")
+
+
+def test_a_listing_stops_when_it_exceeds_the_disks(server):
+    server.page_size = 2
+    store(server, dict.fromkeys("abcdefgh", b"12345"))
+
+    with pytest.raises(NotCached, match="first 4 objects") as raised:
+        scan(capacity_bytes=10)
+
+    assert raised.value.reason_code == ReasonCode.NO_SPACE
+    assert len(asked(server, "LIST")) == 2
+    assert len(scan(capacity_bytes=30)) == 8  # a whole listing is left to the daemon
+
+
+def test_a_listing_stops_at_the_limit_of_entries(server, monkeypatch):
+    monkeypatch.setattr(inventory, "ENTRIES_MAX", 2)
+    server.page_size = 1
+    store(server, {"a": b"a", "b": b"", "c": b"c", "d": b"d"})
+
+    with pytest.raises(SourceUnreadable, match="more than 2 entries"):
+        scan()
+    assert len(asked(server, "LIST")) == 3
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_patterns_select_the_same_files_as_in_a_hub_name(seed):
+    draw = random.Random(seed)
+    names = {
+        "/".join(draw.choices(["a", "ab", "b.x", "é"], k=draw.randint(1, 3))) for _ in range(9)
+    }
+    globs = ["a", "a*", "a/", "ab/*.x", "*.x", "a?", "[ab]*", "*/*", "%C3%A9/", "a/a*"]
+    kinds = draw.choices(["include", "exclude"], k=draw.randint(1, 3))
+    query = "&".join(f"{kind}={draw.choice(globs)}" for kind in kinds)
+    patterns = BucketUrl(f"s3://data/set?{query}".encode()).patterns
+    listed = sorted(name for name in names if name.startswith(patterns.common_start()))
+
+    found = Inventory("set/", patterns)
+    found.add({"Key": f"set/{name}", "Size": 1, "ETag": "e"} for name in listed)
+
+    expected = parse(f"hf://org/name/set?{query}".encode()).select({f"set/{it}" for it in names})
+    assert [each.key for each in found.objects({})] == expected
