@@ -244,7 +244,7 @@ class Session:
             if not isinstance(self._root, Root) and (listed_count := self._root.listed_count):
                 total.waiting_for = f"the listing ({listed_count:,} objects so far)"
             if self._agent is not None:
-                done_files = total.done_files + self._agent.add_progress(total)
+                done_files = total.done_files + self._agent.large_progress.add_to(total)
                 total.done_files = min(done_files, total.files)
             report(total)
 

@@ -2,14 +2,13 @@
 
 import asyncio
 import json
-from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 from blake3 import blake3
 
 from swarmcache.client.answers import Progress
-from swarmcache.client.directories.agent import Agent
+from swarmcache.client.directories.large_progress import LargeProgress
 from swarmcache.core.node.events import ChunksRecovered, DiskProgressed, DiskWork, ReserveSpace
 from swarmcache.daemon.handlers.status import progress_of
 from swarmcache.daemon.transfers import disk_progress, files
@@ -119,9 +118,10 @@ def test_the_progress_line_names_the_work(work, text):
 def test_a_directory_shows_the_disk_work_of_its_large_files():
     total, first, second = (seen_by_client(DiskWork.CHECKING, done) for done in (0, 1, 2))
 
-    with closing(Agent(None, None, None, None, 1)) as agent:
-        agent._large = {b"first": first, b"second": second}
-        agent.add_progress(total)
+    large = LargeProgress()
+    large.note(b"first", first)
+    large.note(b"second", second)
+    large.add_to(total)
 
     assert (total.disk_work_done, total.waiting_for) == (3, first.waiting_for)
 
