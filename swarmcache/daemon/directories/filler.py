@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from swarmcache.base.ids import VersionId
@@ -31,7 +32,7 @@ from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.directories.building.build import PackAt
-from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
+from swarmcache.storage.directories.building.local_files import Assembly, Coverage, LocalFiles
 from swarmcache.storage.directories.store import Build
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on
@@ -62,16 +63,18 @@ class Filler:
 
     def __post_init__(self) -> None:
         self._unpacking = asyncio.Lock()
+        self._all_new: set[int] = set()  # the segments of which this node has no file
         file_workers().expect(self.build.files_to_unpack)
 
     def remote_among(self, segments: Mapping[int, Segment]) -> list[int]:
         """The segments whose packs this node cannot make by itself. Blocks."""
-        return [
-            index
+        coverages = {
+            index: self.local.coverage(segment, self.build.is_replica)
             for index, segment in segments.items()
             if segment.pack_bytes and not self.packs.serves(self.versions[index].version_id)
-            if not self.local.finds_all(segment, self.build.is_replica)
-        ]
+        }
+        self._all_new = {index for index in coverages if coverages[index] is Coverage.NONE}
+        return [index for index in coverages if coverages[index] is not Coverage.ALL]
 
     async def find_groups(self, indexes: Sequence[int]) -> GroupsFound:
         """Divide the packs of these segments into groups that are downloaded together."""
@@ -87,13 +90,18 @@ class Filler:
         versions = [self.versions[index] for index in indexes]
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
 
+        def is_all_new(fragment: Fragment) -> bool:
+            return indexes[fragment.member] in self._all_new
+
         async def read(fragments: list[Fragment], lease_id: int) -> AsyncIterator[FragmentsRead]:
-            # The files that this node has already are found pack by pack.
-            singly = [[fragment] for fragment in fragments]
-            for each in singly if self.local.may_exist else reads_of(segments, fragments):
-                yield FragmentsRead(
-                    each, *await self._read(segment_of_read(segments, each), lease_id)
-                )
+            for all_new, adjacent in groupby(fragments, is_all_new):
+                run = list(adjacent)
+                # The files that this node has already are found pack by pack.
+                reads = reads_of(segments, run) if all_new else [[each] for each in run]
+                read_pack = self._read_all if all_new else self._read_missing
+                for each in reads:
+                    data, read_bytes = await read_pack(segment_of_read(segments, each), lease_id)
+                    yield FragmentsRead(each, data, read_bytes)
 
         async def unpack(delivery: Delivery) -> list[VersionId]:
             packs = [
@@ -127,7 +135,7 @@ class Filler:
                 return SegmentFilled(index, reused_bytes=segment.pack_bytes)
 
         version = self.versions[index]
-        reader = None if self.channel is None else partial(self._read, segment)
+        reader = None if self.channel is None else partial(self._read_missing, segment)
         with self._showing(version):
             async with self.packs.get(
                 version, self.file_server, self.user, reader, is_counted=self.is_counted
@@ -183,17 +191,22 @@ class Filler:
             return None
         return self.build.unpack(index, assembly.data, serve=assembly.verified)
 
-    async def _read(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
-        """Make a pack from local files and the client's reads; return it and the bytes read."""
+    async def _read_all(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
+        """Have the client read a whole pack; return it and the bytes read."""
         assert self.channel is not None, "a prefetch reads nothing"
+        return await self.channel.read_pack(segment, lease_id), segment.pack_bytes
+
+    async def _read_missing(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
+        """Make a pack from local files and the client's reads; return it and the bytes read."""
         part: Assembly | None = None
         if self.local.may_exist:
             part = await self.in_thread(self.local.part, segment)
         if part is None or not part.verified:
-            return await self.channel.read_pack(segment, lease_id), segment.pack_bytes
+            return await self._read_all(segment, lease_id)
+
         rest = Segment.of(list(part.missing.values()))
         if part.missing:
-            read_rest = await self.channel.read_pack(rest, lease_id)
+            read_rest, _ = await self._read_all(rest, lease_id)
             await self.in_thread(lambda: part.complete(read_rest()))
         return lambda: part.data, rest.pack_bytes
 

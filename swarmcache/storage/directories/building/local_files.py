@@ -16,6 +16,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from enum import Enum
 
 from blake3 import blake3
 
@@ -39,6 +40,14 @@ from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.registry import Registry
 
 _DOING = "read cached files"
+
+
+class Coverage(Enum):
+    """How much of a pack this node is expected to have."""
+
+    NONE = "no file"
+    SOME = "some files"
+    ALL = "all files that the build needs"
 
 
 @dataclass
@@ -150,9 +159,15 @@ class LocalFiles:
         """Whether this node may have any of the directory's files. Does not block."""
         return bool(self._site or self._copies or self._disks_with_replicas)
 
-    def finds_all(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> bool:
-        """Whether ``whole`` is expected to succeed. Reads no file."""
-        return self.may_exist and all(map(may_lack, self._locate(segment).not_found.values()))
+    def coverage(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> Coverage:
+        """What to expect of ``whole`` and ``part``. Reads no file."""
+        if not self.may_exist:
+            return Coverage.NONE
+
+        places = self._locate(segment)
+        if all(map(may_lack, places.not_found.values())):
+            return Coverage.ALL
+        return Coverage.SOME if places.in_copies or places.in_replicas else Coverage.NONE
 
     def whole(self, segment: Segment, may_lack: Callable[[Entry], bool]) -> Assembly | None:
         """Assemble a pack without any transfer; None if a file that the build needs is missing.
