@@ -1,0 +1,177 @@
+"""An update takes its unchanged small files from the copy, and the server sends only the others.
+
+The model: after each change of the source, every node's copy equals it, and the server has sent the
+changed files once. A job's edit costs the further files of its segment, whose checksum it spoils.
+"""
+
+import itertools
+import os
+import random
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache import Client
+from swarmcache.core.directories.snapshot import (
+    PACKED_FILE_MAX_BYTES,
+    Entry,
+    Kind,
+    Snapshot,
+    encode_snapshot,
+)
+from tests.integration.directories.test_directories import contents, put
+from tests.support.local_daemons import LocalDaemons
+
+SIZE = 3000
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("updates")
+    settings = f'[file_servers.nfs]\npaths = ["{directory}/sources"]\n'
+    with LocalDaemons(directory) as daemons:
+        daemons.start_tracker()
+        sockets = [daemons.start_daemon(name, settings).socket for name in "abc"]
+        with Client(sockets[0]) as a, Client(sockets[1]) as b, Client(sockets[2]) as c:
+            yield SimpleNamespace(sources=directory / "sources", clients=[a, b, c])
+
+
+@pytest.fixture
+def tree(cluster, request):
+    return cluster.sources / request.node.name
+
+
+def segments_of(names):
+    """The names in each segment of a directory that has only these small files."""
+    entries = [Entry(name.encode(), Kind.FILE) for name in sorted(names)]
+    segments = Snapshot(encode_snapshot(entries)).segments
+    return [[entry.name.decode() for entry in segment.entries()] for segment in segments]
+
+
+def some_names(boundaries, between):
+    """Sorted names, of which ``boundaries`` end a segment, with ``between`` others before each."""
+    segments = segments_of(f"{number:06}" for number in range(1000 * boundaries + 3000))
+    runs = (
+        each for each in segments if len(each) > between and len(segments_of([each[-1], "z"])) == 2
+    )
+    return [run[-between - 1 :] for run in itertools.islice(runs, boundaries)]
+
+
+def sent_for(client, tree):
+    """Get a directory, and return the bytes from the server."""
+    copy = client.get(tree, strict=True)
+    assert contents(copy) == contents(tree)
+    return copy.from_file_server_bytes
+
+
+def edit(path, how):
+    """What a job may do to a file of its copy."""
+    before, began_ns = path.stat(), time.time_ns()
+    if how == "remove":
+        path.unlink()
+        return
+
+    path.chmod(0o600)
+    path.write_bytes(bytes(byte ^ 1 for byte in path.read_bytes()))
+    path.chmod(before.st_mode)
+    if how == "hide":
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    while path.stat().st_ctime_ns <= began_ns:  # the kernel's clock for files lags by a tick
+        path.chmod(before.st_mode)
+
+
+class Source:
+    """A directory that changes at random. Many of its names end a segment, so that segments split
+    and merge. ``changed``: the names that were written since it was last cleared."""
+
+    def __init__(self, tree, rng):
+        self.tree, self.rng = tree, rng
+        runs = some_names(boundaries=12, between=8)
+        self.boundaries = [run[-1] for run in runs]
+        self.others = [name for run in runs for name in run[:-1]]
+        self.changed = set()
+        for name in self.boundaries[::2] + rng.sample(self.others, 70):
+            self.write(name)
+
+    def names(self):
+        return sorted(os.listdir(self.tree))
+
+    def write(self, name):
+        path = put(self.tree / name, self.rng.choice([0, 1, SIZE, SIZE, 20 * SIZE]))
+        mtime_ns = self.rng.randrange(10**18)  # differs even within one tick of the clock
+        os.utime(path, ns=(mtime_ns, mtime_ns))
+        self.changed.add(name)
+
+    def change(self):
+        rng, present = self.rng, self.names()
+        pool = rng.choice([self.boundaries, self.others])
+        old = rng.choice([name for name in pool if name in present] or present)
+        new = rng.choice([name for name in pool if name not in present] or present)
+
+        match rng.choice(["rewrite", "rewrite", "add", "remove", "rename"]):
+            case "rewrite":
+                self.write(old)
+            case "add":
+                self.write(new)
+            case "remove":
+                (self.tree / old).unlink()
+            case "rename":
+                (self.tree / old).rename(self.tree / new)
+                self.changed.add(new)
+
+    def size_of(self, names):
+        return sum((self.tree / name).stat().st_size for name in set(self.names()) & names)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("UPDATE_SEEDS", "4"))))
+def test_the_server_sends_only_what_has_changed(cluster, tree, seed):
+    rng = random.Random(seed)
+    source = Source(tree, rng)
+    copies = {client: Path(client.get(tree, strict=True)) for client in cluster.clients}
+
+    for _ in range(5):
+        clients = rng.sample(cluster.clients, 3)
+        spoiled = set()
+        if how := rng.choice([None, None, "overwrite", "hide", "remove"]):
+            name = rng.choice([name for name in source.names() if source.size_of({name})])
+            edit(copies[clients[0]] / name, how)
+            spoiled = next(set(each) for each in segments_of(source.names()) if name in each)
+
+        source.changed.clear()
+        for _ in range(rng.randint(1, 8)):
+            source.change()
+
+        at_once = rng.randint(1, 3)
+        with ThreadPoolExecutor() as threads:
+            sent = sum(threads.map(sent_for, clients[:at_once], [tree] * at_once))
+        assert sent <= source.size_of(source.changed | spoiled)
+        assert not any([sent_for(client, tree) for client in clients[at_once:]])
+
+
+@pytest.mark.slow
+def test_a_node_without_a_copy_gets_an_updated_one_from_its_peer(cluster, tree):
+    holder, new, _ = cluster.clients
+    files = [put(tree / f"{number:02}", SIZE) for number in range(10)]
+    holder.get(tree, strict=True)
+
+    put(files[3], SIZE + 1)
+    assert sent_for(holder, tree) == SIZE + 1
+    files[5].unlink()
+    assert sent_for(holder, tree) == 0
+
+    assert sent_for(new, tree) == 0
+
+
+@pytest.mark.slow
+def test_a_file_that_grows_out_of_its_pack_costs_only_itself(cluster, tree):
+    client = cluster.clients[0]
+    files = [put(tree / f"{number:02}", SIZE) for number in range(10)]
+    client.get(tree, strict=True)
+
+    put(files[3], PACKED_FILE_MAX_BYTES + 1), put(files[4], SIZE + 1)
+
+    assert sent_for(client, tree) == PACKED_FILE_MAX_BYTES + 1 + SIZE + 1
