@@ -32,7 +32,9 @@ from benchmarks.cases import (
     serial_cost,
     site_users,
     soak,
+    tight_cache,
     tracker_scale,
+    update,
     whole_job,
 )
 from benchmarks.tools import versions
@@ -60,6 +62,8 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "api": api.measure,
     "serial_cost": serial_cost.measure,
     "disk_cost": disk_cost.measure,
+    "tight_cache": tight_cache.measure,
+    "update": update.measure,
     "prediction": prediction.measure,
     "real_size": real_size.measure,
     "dilation_error": dilation_error.measure,
@@ -79,6 +83,8 @@ FOR_ANY_INSTALLATION = (
     "serial_cost",
     "real_size",
     "disk_cost",
+    "tight_cache",
+    "update",
     "round_trips",
     "cp_cephfs",
     "buckets",
@@ -90,6 +96,7 @@ RATE_MIN_MBIT = 25
 CASES = (
     *serial_cost.CASES,
     *disk_cost.CASES,
+    *update.CASES,
     *prediction.CASES,
     *real_size.CASES,
     *dilation_error.CHECKS,
@@ -222,7 +229,7 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         choices=CASES,
         default=(),
         help="datasets of serial_cost; jobs of whole_job; ways and states of round_trips;"
-        " cases of buckets, disk_cost, prediction, real_size and dilation_error",
+        " cases of buckets, disk_cost, update, prediction, real_size and dilation_error",
     )
 
 

@@ -16,6 +16,7 @@ TOP_DIRECTORIES = 16
 # As in ImageNet.
 IMAGE_BYTES = 110_000
 FILES_PER_CLASS = 1300
+SETTLE_S = 2.1  # until new files are older than the coarsest step of timestamps
 
 
 def make_files(top: Path, count: int, size_bytes: int) -> Path:
@@ -71,6 +72,12 @@ class Dataset:
 
         _backdate(path)
         return cls(path, files * file_bytes)
+
+    def rewrite(self, every: int) -> None:
+        """Give every so many files of a directory new content of the same size."""
+        files = sorted(path for path in self.path.rglob("*") if path.is_file())
+        for file in files[::every]:
+            file.write_bytes(os.urandom(file.stat().st_size))
 
     def check_copy(self, copy: Path) -> None:
         """Raise an error unless ``copy`` has all the data, and no links to the originals."""

@@ -164,8 +164,9 @@ class LocalCluster:
     ``command``: an installed ``swarmcache`` that all processes run instead of this checkout.
     ``file_server``: a local directory that counts as a file server's.
 
-    Two attributes may be set before entering. ``cache_dirs``: the caches that are elsewhere, by the
-    node's number. ``server_command``: what runs the tracker and the daemons.
+    Three attributes may be set before entering. ``cache_dirs``: the caches that are elsewhere, by
+    the node's number. ``max_usage``: that setting. ``server_command``: what runs the tracker and
+    the daemons.
     """
 
     def __init__(
@@ -182,6 +183,7 @@ class LocalCluster:
         self._file_server_paths = [str(file_server)] if file_server else []
         self.nodes: list[Node] = []
         self.cache_dirs: dict[int, Path] = {}
+        self.max_usage = "100%"
         self._directory = directory
         self._node_count = nodes
         self._programs = ExitStack()
@@ -205,7 +207,7 @@ class LocalCluster:
         secret.touch(mode=0o600)
         secret.write_text(secrets.token_hex(32))
         config = self._directory / "config.toml"
-        cache = 'min_free = "0%"\nmax_usage = "100%"\n'
+        cache = f'min_free = "0%"\nmax_usage = "{self.max_usage}"\n'
         # A JSON string is also a TOML string.
         cluster = f'secret_file = {json.dumps(str(secret))}\nencryption = "{self._encryption}"\n'
         paths = self._file_server_paths
