@@ -55,6 +55,7 @@ from swarmcache.errors import (
 )
 from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
+from swarmcache.protocol.relay import is_bucket_path
 from swarmcache.runtime.buffers import drop_tracebacks
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.directories.building.local_files import LocalFiles
@@ -295,6 +296,9 @@ class RequestDriver:
             stable_inodes=self._subject.stable_inodes,
             unneeded=list(self._source.unneeded),
         )
+        if is_bucket_path(self._source.root):
+            task.capacity_bytes = await self._in_thread(self._store.capacity_bytes)
+
         self._submit(ev.ScanBegun())
         receivers = self._shared.receivers[self._user.uid]
         _, data = await client.run(task, reply_max_bytes=SNAPSHOT_MAX_BYTES, receivers=receivers)

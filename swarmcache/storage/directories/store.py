@@ -62,6 +62,14 @@ class DirectoryStore:
     def disks(self) -> list[Registry]:
         return [directory.registry for directory in self._directories()]
 
+    def capacity_bytes(self) -> int | None:
+        """The size of all disks together, which no copy can exceed. None if it is unknown."""
+        try:
+            disks = [os.fstatvfs(directory.root.fd) for directory in self._directories()]
+        except OSError:
+            return None
+        return sum(disk.f_blocks * disk.f_frsize for disk in disks) or None
+
     def block_bytes(self) -> int:
         """The largest block size of the disks, since any may get a new copy. Does not block."""
         return max((disk.charges.block_bytes for disk in self.disks()), default=USUAL_BLOCK_BYTES)
