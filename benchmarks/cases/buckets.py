@@ -3,6 +3,7 @@
 The server is MinIO, 20 ms of round trip away. In the ``bucket_crowd`` cases it has 200 Mbit/s for
 eight nodes, so its link is the limit. In the ``bucket_node`` cases one node has no limit but the
 cores, which it shares with the server. There a tuned rclone runs too, which checks no checksum.
+``bucket_python_small`` compares the client's CPU time in ``swarmcache.get`` and in the command.
 
 swarmcache has its default settings, and its daemons are running. Objects and copies are in memory.
 The counts of bytes and GETs are the server's. Each copy is compared with the data. Time is real,
@@ -20,6 +21,7 @@ from pathlib import Path
 
 from benchmarks.tools.box_cluster import delayed_box, start_swarmcache, wait_for_all
 from benchmarks.tools.datasets import MIB, Dataset
+from benchmarks.tools.local_cluster import children_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.stopwatch import Stopwatch, Timing
 from benchmarks.tools.used_memory import leave_memory
@@ -46,16 +48,20 @@ TUNED = (
 )
 # Eight copies of rclone share the cores, so idle threads and frequent collections would fill them.
 THRIFTY_GO = {"GOMAXPROCS": "1", "GOGC": "800"}
+PYTHON_GET = "import sys, swarmcache; print(swarmcache.get(sys.argv[1]))"
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Equal objects that each node gets. ``ratio_max``: the target for the time, of rclone's."""
+    """Equal objects that each node gets. ``ratio_max``: the target for the time, of rclone's.
+
+    Without one, Python is compared with the command, and rclone does not run.
+    """
 
     nodes: int
     size_mib: int
     objects: int
-    ratio_max: float
+    ratio_max: float | None
 
     @property
     def is_crowd(self) -> bool:
@@ -74,14 +80,19 @@ CASES = {
     "bucket_crowd_small": Case(CROWD_NODES, 256, 10_000, 0.25),
     "bucket_node_object": Case(1, 1024, 1, 1.25),
     "bucket_node_small": Case(1, 300, 3000, 1.25),
+    "bucket_python_small": Case(1, 100, 10_000, None),
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The time until the last node had its copy, and what the server did meanwhile."""
+    """The time until the last node had its copy, and what the server did meanwhile.
+
+    ``cpu_s``: that of the started programs, without the daemons.
+    """
 
     timing: Timing
+    cpu_s: float
     traffic: minio.Traffic
 
 
@@ -114,19 +125,30 @@ def _measure_case(case: Case, options: Options) -> list[Figure]:
         factor=options.dilation or 1,
     ) as box:
         site = _Site(box, case, options.command)
-        ways: dict[str, Callable[[], Run]] = {"swarmcache": site.get}
-        ways["rclone"] = partial(site.rclone_copy, PLAIN)
-        if not case.is_crowd:
-            ways["tuned rclone"] = partial(site.rclone_copy, TUNED)
-
+        ways = _ways(case, site)
         runs: dict[str, list[Run]] = {name: [] for name in ways}
         for turn in range(options.choose_runs(CROWD_RUNS if case.is_crowd else NODE_RUNS)):
             for name in reversed(ways) if turn % 2 else ways:
                 runs[name].append(ways[name]())
                 _show_progress(f"{case.label}, {name}", runs[name][-1].timing)
 
+    if case.ratio_max is None:
+        return [_python_figure(case, runs)]
+
+    against_rclone = _time(case, runs, "rclone").with_ratio_max(case.ratio_max)
     figures_of = _crowd_figures if case.is_crowd else _node_figures
-    return figures_of(case, site.dataset, runs)
+    return figures_of(case, site.dataset, runs, against_rclone)
+
+
+def _ways(case: Case, site: _Site) -> dict[str, Callable[[], Run]]:
+    ways: dict[str, Callable[[], Run]] = {"swarmcache": site.get}
+    if case.ratio_max is None:
+        return ways | {"Python": site.get_in_python}
+
+    ways["rclone"] = partial(site.rclone_copy, PLAIN)
+    if not case.is_crowd:
+        ways["tuned rclone"] = partial(site.rclone_copy, TUNED)
+    return ways
 
 
 def _show_progress(what: str, timing: Timing) -> None:
@@ -134,19 +156,27 @@ def _show_progress(what: str, timing: Timing) -> None:
     print(f"{what}: {timing.elapsed_s:.2f} s, {load}", file=sys.stderr, flush=True)
 
 
-def _crowd_figures(case: Case, dataset: Dataset, runs: dict[str, list[Run]]) -> list[Figure]:
+def _python_figure(case: Case, runs: dict[str, list[Run]]) -> Figure:
+    python, command = (
+        Spread.of([run.cpu_s for run in runs[name]]) for name in ("Python", "swarmcache")
+    )
+    return Figure(f"{case.label}: CPU time in Python", python, "s", "the command", command)
+
+
+def _crowd_figures(
+    case: Case, dataset: Dataset, runs: dict[str, list[Run]], time: Figure
+) -> list[Figure]:
     def sent(name: str) -> Spread:
         return Spread.of([run.traffic.sent_bytes / dataset.size_bytes for run in runs[name]])
 
     loads = [run.timing.cores_busy_percent for each in runs.values() for run in each]
     traffic = Figure(f"{case.label}: sent", sent("swarmcache"), "times", "rclone", sent("rclone"))
-    return [
-        _time(case, runs, "rclone").with_ratio_max(case.ratio_max).with_loads(loads),
-        traffic.with_value_max(SENT_RATIO_MAX),
-    ]
+    return [time.with_loads(loads), traffic.with_value_max(SENT_RATIO_MAX)]
 
 
-def _node_figures(case: Case, dataset: Dataset, runs: dict[str, list[Run]]) -> list[Figure]:
+def _node_figures(
+    case: Case, dataset: Dataset, runs: dict[str, list[Run]], time: Figure
+) -> list[Figure]:
     def get_mib(name: str) -> Spread:
         return Spread.of([dataset.size_bytes / MIB / run.traffic.gets for run in runs[name]])
 
@@ -154,11 +184,7 @@ def _node_figures(case: Case, dataset: Dataset, runs: dict[str, list[Run]]) -> l
     gets = Figure(f"{case.label}: mean GET", ours, "MiB", "rclone", get_mib("rclone"))
     if case.objects == 1:
         gets = replace(gets, target=f">= {GET_MIN_MIB} MiB", met=ours.median >= GET_MIN_MIB)
-    return [
-        _time(case, runs, "rclone").with_ratio_max(case.ratio_max),
-        _time(case, runs, "tuned rclone"),
-        gets,
-    ]
+    return [time, _time(case, runs, "tuned rclone"), gets]
 
 
 def _time(case: Case, runs: dict[str, list[Run]], baseline: str) -> Figure:
@@ -189,7 +215,13 @@ class _Site:
             self._environ |= THRIFTY_GO
 
     def get(self) -> Run:
-        run, gets = self._on_all_nodes(lambda _: [self._command, "get", "--strict", self._url])
+        return self._get_with([self._command, "get", "--strict"])
+
+    def get_in_python(self) -> Run:
+        return self._get_with([self._command.with_name("python"), "-I", "-c", PYTHON_GET])
+
+    def _get_with(self, program: list[str | Path]) -> Run:
+        run, gets = self._on_all_nodes(lambda _: [*program, self._url])
         for get in gets:
             self.dataset.check_copy(Path(get.stdout.removesuffix("\n")))
 
@@ -220,11 +252,13 @@ class _Site:
 
         with Gate(self._box.directory) as gate:
             processes = [node.start(command(node), env=self._environ, gate=gate) for node in nodes]
+            before_s = children_cpu_s()
             stopwatch = Stopwatch(self._box.dilation, gate.open(processes))
             wait_for_all(processes)
             timing = stopwatch.stop()
+            cpu_s = children_cpu_s() - before_s
 
         traffic = self._server.traffic().since(before)
         if traffic.sent_bytes < self.dataset.size_bytes:
             raise ChildProcessError(f"the run was not cold: the server counts only {traffic}")
-        return Run(timing, traffic), processes
+        return Run(timing, cpu_s, traffic), processes

@@ -56,7 +56,9 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         pytest.param("run_few run_million", 7, marks=pytest.mark.box),
         pytest.param("compare --tools swarmcache pipeline cp", 15, marks=pytest.mark.box),
         pytest.param(
-            "buckets --cases bucket_crowd_small bucket_node_object", 5, marks=pytest.mark.box
+            "buckets --cases bucket_crowd_small bucket_node_object bucket_python_small",
+            6,
+            marks=pytest.mark.box,
         ),
         pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
