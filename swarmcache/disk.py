@@ -45,7 +45,7 @@ from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.placement import FOUND_MAX, HOMES_MAX, Placement
 from swarmcache.storage.replicas.replica_checks import no_pause
 from swarmcache.storage.replicas.replica_store import Damaged
-from swarmcache.storage.space import UserLimits
+from swarmcache.storage.space import Earmark, UserLimits
 
 __all__ = [
     "FOUND_MAX",
@@ -211,8 +211,14 @@ class Cache:
         seen_s: float | None = None,
         *,
         streamed: bool = False,
+        for_directory: bool = False,
     ) -> str | None:
-        """The path of the user's copy, or None; see ``CacheDir.lookup``. Skips failing disks."""
+        """The path of the user's copy, or None; see ``CacheDir.lookup``. Skips failing disks.
+
+        ``for_directory``: a directory's build asks, so no job gets the path yet.
+        """
+        if not for_directory:
+            self.trees.holds.note_given([version.version_id])
         if not streamed:
             self._hooks.streamed.pop(version.version_id, None)
         for directory in self._placement.likely(version.version_id):
@@ -229,9 +235,16 @@ class Cache:
         return None
 
     def lookup_many(
-        self, versions: Sequence[FileVersion], user: User, seen_s: float | None = None
+        self,
+        versions: Sequence[FileVersion],
+        user: User,
+        seen_s: float | None = None,
+        *,
+        for_directory: bool = False,
     ) -> list[str | None]:
         """Batched ``lookup``, much cheaper per file."""
+        if not for_directory:
+            self.trees.holds.note_given(version.version_id for version in versions)
         found: list[str | None] = [None] * len(versions)
         if self._hooks.streamed:
             for version in versions:
@@ -296,6 +309,7 @@ class Cache:
 
     def renew(self, version_id: VersionId) -> bool:
         """Mark a replica as used now; False if there is no valid one."""
+        self.trees.holds.note_given([version_id])
         return any(self._disks.ask(lambda disk: disk.renew(version_id)))
 
     def replicas(self) -> Iterator[VersionId]:
@@ -470,7 +484,7 @@ class Cache:
             )
 
         try:
-            has_place = any(earmark.size_bytes for earmark in earmarks)
+            has_place = any(earmark.has_room for earmark in earmarks)
             begun = self._reserve(
                 begin_on, places, [version], chunk_size_bytes, user, keeps_order=has_place
             )
@@ -533,7 +547,7 @@ class Cache:
     def begin_batch(
         self, versions: Sequence[FileVersion], chunk_size_bytes: int, user: str = ""
     ) -> list[FileBatch]:
-        """Reserve space for tiny files: one batch per target directory.
+        """Reserve space for tiny files or a group: one batch per target directory.
 
         See ``CacheDir.begin_batch``. A batch that does not fit on its disk is placed like one file.
         Raises NoSpace unless all fit, DiskFailed, LocalError.
@@ -541,27 +555,44 @@ class Cache:
         self._disks.probe_suspects()
         if not self._disks.in_use:
             raise self._disks.nothing_left()
+
+        earmarks = {version.version_id: self.trees.earmarks(version) for version in versions}
         batches: list[FileBatch] = []
         with ExitStack() as stack:
-            for directory, its_versions in self._placement.by_directory(versions).items():
-                batch = self._begin_batch(directory, its_versions, chunk_size_bytes, user)
+            for directory, files in self._placement.by_directory(versions, earmarks).items():
+                batch = self._begin_batch(directory, files, chunk_size_bytes, user, earmarks)
                 if batch is not None:
                     stack.callback(batch.close)
                     batches.append(batch)
             stack.pop_all()
-        self._note_fetching(version for batch in batches for version in batch.versions)
+
+        begun = [version for batch in batches for version in batch.versions]
+        for version in begun:
+            for earmark in earmarks[version.version_id]:
+                earmark.release()  # those on the disks that did not take the file
+        self._note_fetching(begun)
         return batches
 
     def _begin_batch(
-        self, target: CacheDir, versions: Sequence[FileVersion], chunk_size_bytes: int, user: str
+        self,
+        target: CacheDir,
+        versions: Sequence[FileVersion],
+        chunk_size_bytes: int,
+        user: str,
+        earmarks: Mapping[VersionId, Sequence[Earmark]],
     ) -> FileBatch | None:
         def begin_on(directory: CacheDir, may_evict: bool) -> FileBatch | None:
             # What the target has already must not be stored on a second disk.
             new = versions if directory is target else self.new_among(versions)
-            return directory.begin_batch(new, chunk_size_bytes, user, may_evict=may_evict)
+            return directory.begin_batch(
+                new, chunk_size_bytes, user, may_evict=may_evict, earmarks=earmarks
+            )
 
         places = sorted(self._disks.in_use, key=lambda disk: disk is not target)
-        return self._reserve(begin_on, places, versions, chunk_size_bytes, user)
+        has_place = any(each.has_room for file in versions for each in earmarks[file.version_id])
+        return self._reserve(
+            begin_on, places, versions, chunk_size_bytes, user, keeps_order=has_place
+        )
 
     def keep_together(self, tree: bytes, path: bytes) -> None:
         """Place a file on the same disk as the rest of the source directory ``tree``."""

@@ -32,7 +32,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from enum import Enum
 from itertools import chain
@@ -544,10 +544,12 @@ class CacheDir:
         user: str = "",
         *,
         may_evict: bool = True,
+        earmarks: Mapping[VersionId, Sequence[Earmark]] | None = None,
     ) -> FileBatch | None:
         """Reserve space for those files that are ``new_among`` these; None if none is.
 
-        The caller must not ``begin`` one of them meanwhile. Raises NoSpace, LocalError.
+        The caller must not ``begin`` one of them meanwhile. ``earmarks``: the room that builds have
+        reserved for each. Raises NoSpace, LocalError.
         """
         self.root.check_alive()
         new = self.new_among(versions)
@@ -560,9 +562,16 @@ class CacheDir:
         ]
         if not wanted:
             return None
+
+        own = [
+            (version.version_id, earmark)
+            for version, _ in wanted
+            for earmark in self.account.unreleased((earmarks or {}).get(version.version_id, ()))
+        ]
+        taken = [earmark for _, earmark in own]
         return FileBatch(
             wanted,
-            self.downloads.reserve_all(wanted, user, may_evict=may_evict),
+            self.downloads.reserve_all(wanted, user, may_evict=may_evict, earmarks=taken),
             self.partials,
             self.index,
             self._tree,
@@ -571,6 +580,7 @@ class CacheDir:
             partial_fd=self.root.partial_fd,
             check_mounted=self.root.check_mounted,
             drop=self.store.drop,
+            earmarks=dict(own),
         )
 
     def read_files(self, version_ids: Sequence[VersionId]) -> list[SmallFile]:

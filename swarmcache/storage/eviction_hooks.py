@@ -24,8 +24,8 @@ class EvictionHooks:
     notify: Callable[[Sequence[VersionId]], Future[None]] | None = None
     on_download_evicted: Callable[[Partial], None] = lambda partial: None
     count_elsewhere: CountElsewhere | None = None
-    # Versions whose recent requests all came from ``iter_files``, oldest first, with the monotonic
-    # time of the last one. See ``Cache.stream``.
+    # Versions whose recent requests all came from ``iter_files`` or an aborted build, oldest first,
+    # with the monotonic time of the last one. See ``Cache.stream``.
     streamed: dict[VersionId, float] = field(default_factory=dict)
     # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
     # until it ends, and what earlier jobs have left may go at once.

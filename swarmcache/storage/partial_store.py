@@ -125,7 +125,10 @@ class PartialStore:
         attempt: Callable[[], Result],
         earmarks: Sequence[Earmark] = (),
     ) -> Result:
-        """Call ``attempt``; if it raises NoSpace, evict for ``demand`` and retry once."""
+        """Call ``attempt``; if it raises NoSpace, evict for ``demand`` and retry once.
+
+        If that is refused too, the ``earmarks`` stay with their directories.
+        """
         try:
             return attempt()
         except NoSpace as error:
@@ -133,20 +136,22 @@ class PartialStore:
         self._evictor.recount()
         with self._eviction_lock:
             # Under the lock, or ``excess_bytes`` could count the demand as used space.
-            with self.account.taking_over(earmarks):
+            with self.account.taking_over(earmarks) as taken:
                 self.account.evicting_for = wanted = demand()
             try:
                 self._keep_user_limit(wanted)
                 self._free_space(wanted, refusal)
                 return attempt()
             except NoSpace as reason:
+                reserved_bytes = self.account.reserved_bytes()
+                for earmark in taken:
+                    earmark.restore()
                 if reason.reason_code == ReasonCode.USER_LIMIT:
                     raise
 
                 # Combine the first refusal with the reason why eviction did not help.
                 if refusal.reason_code == ReasonCode.USER_LIMIT:
                     refusal = NoSpace(f"not enough free space: {os.fsdecode(wanted.version.path)}")
-                reserved_bytes = self.account.reserved_bytes()
                 size = rounded_size(reserved_bytes)
                 fetched = f"{size} are reserved for files that are being fetched, "
                 why = f"{fetched if reserved_bytes else ''}{reason.problem}"
@@ -175,9 +180,14 @@ class PartialStore:
         self._with_eviction(lambda: demand, attempt)
 
     def reserve_all(
-        self, files: Sequence[tuple[FileVersion, ChunkLayout]], user: str, *, may_evict: bool
+        self,
+        files: Sequence[tuple[FileVersion, ChunkLayout]],
+        user: str,
+        *,
+        may_evict: bool,
+        earmarks: Sequence[Earmark] = (),
     ) -> Reservation:
-        """Reserve space, in the account only, for a batch of tiny files.
+        """Reserve space, in the account only, for the files of a batch or a group.
 
         ``PartialFiles.hand_over`` and ``give_back`` end the reservation. Raises NoSpace,
         LocalError.
@@ -186,15 +196,22 @@ class PartialStore:
         wanted_bytes = sum(sizes.values()) + (len(sizes) - 1) * OVERHEAD_BYTES
         inodes = inodes_needed([version.path for version, _ in files])
         demand = Demand(files[0][0], wanted_bytes, inodes, len(sizes), user)
-        return self.reserve(demand, sizes, may_evict=may_evict)
+        reservation = self.reserve(demand, sizes, may_evict=may_evict, earmarks=earmarks)
+        reservation.files = [version for version, _ in files]
+        return reservation
 
     def reserve(
-        self, demand: Demand, sizes: dict[VersionId, int], *, may_evict: bool
+        self,
+        demand: Demand,
+        sizes: dict[VersionId, int],
+        *,
+        may_evict: bool,
+        earmarks: Sequence[Earmark] = (),
     ) -> Reservation:
         """Reserve room in the account, without a file. Raises NoSpace, LocalError."""
 
         def attempt() -> Reservation:
-            with self.account.lock, disk_errors("query free space"):
+            with self.account.taking_over(earmarks), disk_errors("query free space"):
                 self._files.require_disk()
                 self.account.check(demand)
                 reservation = Reservation(sizes, demand.inodes, demand.user)
@@ -203,7 +220,7 @@ class PartialStore:
 
         if not may_evict:
             return attempt()
-        return self._with_eviction(lambda: demand, attempt)
+        return self._with_eviction(lambda: demand, attempt, earmarks)
 
     def _begin(
         self, version: FileVersion, layout: ChunkLayout, demand: Callable[[], Demand]

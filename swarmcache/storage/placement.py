@@ -10,14 +10,14 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.disk_set import DiskSet
-from swarmcache.storage.space import OVERHEAD_BYTES, Demand, inodes_needed
+from swarmcache.storage.space import OVERHEAD_BYTES, Demand, Earmark, inodes_needed
 
 # Source directories whose disk is remembered; more than are fetched concurrently. For the others
 # the index has the answer once they have files.
@@ -128,17 +128,28 @@ class Placement:
                 for version in versions:
                     self._of_trees.pop(version.path, None)
 
-    def by_directory(self, versions: Sequence[FileVersion]) -> dict[CacheDir, list[FileVersion]]:
-        """Group the files by target directory."""
+    def by_directory(
+        self, versions: Sequence[FileVersion], earmarks: Mapping[VersionId, Sequence[Earmark]]
+    ) -> dict[CacheDir, list[FileVersion]]:
+        """Group the files by target directory: the one with their earmark, or else the best."""
         if len(self._disks.in_use) == 1:
             return {self._disks.in_use[0]: list(versions)}
         placed: dict[CacheDir, list[FileVersion]] = {}
         planned: Counter[CacheDir] = Counter()
         for version in versions:
+            if (directory := self._earmarked(earmarks[version.version_id])) is not None:
+                placed.setdefault(directory, []).append(version)
+                continue
+
             for directory in self.candidates(version, planned=planned)[:1]:
                 placed.setdefault(directory, []).append(version)
                 planned[directory] += version.stored_bytes
         return placed
+
+    def _earmarked(self, earmarks: Sequence[Earmark]) -> CacheDir | None:
+        """The directory on which a build has set bytes aside for a file."""
+        accounts = [earmark.account for earmark in earmarks if earmark.has_room]
+        return next((disk for disk in self._disks.in_use if disk.account in accounts), None)
 
     def keep_together(self, tree: bytes, path: bytes) -> None:
         """Place ``path`` on the same disk as the rest of the source directory ``tree``.

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
@@ -123,11 +123,15 @@ class Demand:
 
 @dataclass(slots=True, eq=False)
 class Reservation:
-    """The space reserved for a batch of tiny files: bytes by version id, and inodes."""
+    """The space reserved for a batch of ``files``, or for a directory.
+
+    It has bytes by version id, and inodes.
+    """
 
     sizes_bytes: dict[VersionId, int]
     inodes: int
     user: str = ""
+    files: Sequence[FileVersion] = ()
 
 
 @dataclass(slots=True, eq=False)
@@ -142,6 +146,11 @@ class Earmark:
     spend: Callable[[int, int], None]
     is_released: bool = False
 
+    @property
+    def has_room(self) -> bool:
+        """Whether bytes are set aside. None are if the large files must find their own disks."""
+        return self.size_bytes > 0 and not self.is_released
+
     def release(self) -> None:
         """Make the room free, unless that has been done."""
         if not self.is_released:
@@ -149,9 +158,10 @@ class Earmark:
             self.spend(self.size_bytes, INODES_PER_COPY)
 
     def restore(self) -> None:
-        """Undo ``release``. The account must have been locked since then."""
-        self.is_released = False
-        self.spend(-self.size_bytes, -INODES_PER_COPY)
+        """Undo ``release``. No other request may have found the room free since then."""
+        if self.is_released:
+            self.is_released = False
+            self.spend(-self.size_bytes, -INODES_PER_COPY)
 
 
 class SpaceAccount:
@@ -178,21 +188,26 @@ class SpaceAccount:
         self.listed_replicas: Callable[[], set[VersionId]] = set  # those that the site list pins
 
     @contextmanager
-    def taking_over(self, earmarks: Collection[Earmark]) -> Iterator[None]:
+    def taking_over(self, earmarks: Collection[Earmark]) -> Iterator[list[Earmark]]:
         """Lock the account, and free its earmarked room for the block, which claims that room.
 
-        If the block is refused, the room stays earmarked. So no other request ever finds it free.
+        Yields the earmarks that it has released. If the block is refused, the room stays earmarked.
+        So no other request ever finds it free.
         """
-        own = [each for each in earmarks if each.account is self and not each.is_released]
         with self.lock:
+            own = self.unreleased(earmarks)
             for earmark in own:
                 earmark.release()
             try:
-                yield
+                yield own
             except NoSpace:
                 for earmark in own:
                     earmark.restore()
                 raise
+
+    def unreleased(self, earmarks: Collection[Earmark]) -> list[Earmark]:
+        """Those among the earmarks that a download on this disk can take over."""
+        return [each for each in earmarks if each.account is self and not each.is_released]
 
     def reserved_bytes(self) -> int:
         """The total of all reservations, used or not."""

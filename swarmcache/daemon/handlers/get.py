@@ -142,7 +142,7 @@ class GetHandler:
         source = self._source(connection, fd)
         if streamed:
             self._cache.stream(source.version.version_id)
-        path = self._look_up(source, user, streamed, call)[1] if get.hold is None else None
+        path = self._look_up(source, user, get, call)[1] if get.hold is None else None
 
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
         if not stored and not source_for(fd, source.version, connection.credentials).is_current():
@@ -150,7 +150,7 @@ class GetHandler:
             source = self._source(connection, fd)
             if streamed:
                 self._cache.stream(source.version.version_id)
-            path = self._look_up(source, user, streamed, call)[1] if get.hold is None else None
+            path = self._look_up(source, user, get, call)[1] if get.hold is None else None
         if path is not None:
             return Hit(path, source.version.size_bytes)
 
@@ -170,19 +170,19 @@ class GetHandler:
         return source
 
     def _look_up(
-        self, source: SourceFile, user: User, streamed: bool, call: CallHold | None
+        self, source: SourceFile, user: User, get: Get, call: CallHold | None
     ) -> tuple[FileVersion, str | None]:
         """The version under which the source is stored, and the user's copy. Runs in a thread."""
         cache, examiner = self._cache, self.context.examiner
         if call is not None:
             call.add([source.version.version_id])
-        path = cache.lookup(source.version, user, source.seen_s, streamed=streamed)
+        path = _copy_for(cache, get, source.version, user, source.seen_s)
         if path is None and (old := adopted_version(cache, examiner, source.version)):
-            if streamed:
+            if get.stream is True:
                 cache.stream(old.version_id)
             if call is not None:
                 call.add([old.version_id])
-            return old, cache.lookup(old, user, source.seen_s, streamed=streamed)
+            return old, _copy_for(cache, get, old, user, source.seen_s)
         return source.version, path
 
     def _examined(
@@ -222,7 +222,7 @@ class GetHandler:
         try:
             threads = self.context.threads.examine
             stored, path = await threads.run(
-                user.uid, None, self._look_up, miss.source, user, get.stream is True, miss.call
+                user.uid, None, self._look_up, miss.source, user, get, miss.call
             )
             if path is not None and get.hold is not None:
                 held = self.holds.add(connection, get.hold, stored.version_id)
@@ -245,6 +245,14 @@ class GetHandler:
             WaitingGet(self, connection, get, fd, miss).start()
         else:
             connection.close_files([fd])
+
+
+def _copy_for(
+    cache: Cache, get: Get, version: FileVersion, user: User, seen_s: float
+) -> str | None:
+    """The user's copy, with the protection that this kind of request gives it. Runs in a thread."""
+    streamed, for_directory = get.stream is True, get.tree is not None
+    return cache.lookup(version, user, seen_s, streamed=streamed, for_directory=for_directory)
 
 
 def _original(error: SwarmcacheError) -> Original:
@@ -413,9 +421,7 @@ class WaitingGet:
         seen_s, version = time.monotonic(), self._source.version
         if not source_for(self._file.fd, version, self._file.client).is_same():
             return None
-        return self._cache.lookup(
-            version, self._connection.user, seen_s, streamed=self._get.stream is True
-        )
+        return _copy_for(self._cache, self._get, version, self._connection.user, seen_s)
 
     # --- sources whose ctime keeps changing; see rereads.py ---------------------------------------
 

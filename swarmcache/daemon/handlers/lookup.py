@@ -179,7 +179,9 @@ class Lookup:
         """The user's copies of files whose sources were examined after ``seen_s``."""
         if self._call is not None:
             self._call.add([version.version_id for version in versions.values()])
-        paths = self._cache.lookup_many(list(versions.values()), self._connection.user, seen_s)
+        user, for_directory = self._connection.user, self._request.tree is not None
+        wanted = list(versions.values())
+        paths = self._cache.lookup_many(wanted, user, seen_s, for_directory=for_directory)
         found = zip(versions, paths, strict=True)
         return {index: os.fsencode(path) for index, path in found if path is not None}
 

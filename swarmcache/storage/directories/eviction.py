@@ -41,6 +41,7 @@ class Summary:
     pinned: bool = False
     held: bool = False
     own_bytes: int = 0  # without the replicas that it holds
+    aborted_s: float = 0.0  # when a build last ended unfinished; ``min_age`` ignores this time
 
     def may_go(self, newest_s: float) -> bool:
         """Whether the copy is unpinned, not held, and unused since ``newest_s``.
@@ -87,6 +88,7 @@ class DirectoryEviction:
                     pinned=key in pins,
                     held=key in held,
                     own_bytes=size.size_bytes,
+                    aborted_s=min(copies[key].aborted_s, now_s),
                 )
             )
         return summaries
@@ -126,19 +128,21 @@ class DirectoryEviction:
         """Remove a copy unless it is pinned, held or was used after ``newest_s``.
 
         Returns what that frees once the trash is empty, without the large files. ``take_large``
-        gets its user, their version ids and the time of its last use, and may evict them.
+        gets its user, the version ids of large files, and a time. It may evict those that have not
+        been used since then, even within ``min_age``.
         """
         cached = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
             return None
         record = cached.record
         try:
-            large_files = list(cached.kept)
+            now_s = time.time()  # first, so that a job that gets a file meanwhile keeps it
+            ungiven = cached.kept & self._registry.holds.ungiven
+            given = cached.kept - ungiven
             self._registry.withdraw(cached)
             if take_large is not None:
-                # The downloads of a build that never completed were not handed out, so min_age is
-                # void.
-                take_large(record.user.name, large_files, record.used_s or cached.aborted_s)
+                take_large(record.user.name, list(ungiven), now_s)
+                take_large(record.user.name, list(given), record.used_s)
             freed = self._registry.freed_by(cached)
             self._discard(cached, freed)
         finally:

@@ -58,10 +58,12 @@ class LargeFileHolds:
     """Protects the replicas that copies need from eviction.
 
     A hold applies on every disk, since a large file may be on another disk than its copy.
-    ``counts``: how many copies hold each version id.
+    ``counts``: how many copies hold each version id. ``ungiven``: those among them that a build
+    has downloaded, and whose path no job has got yet. ``min_age`` does not protect these.
     """
 
     counts: Counter[VersionId] = field(default_factory=Counter)
+    ungiven: set[VersionId] = field(default_factory=set)
     disks: list[Registry] = field(default_factory=list)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -93,6 +95,11 @@ class LargeFileHolds:
                     for disk in self.disks:
                         disk.replicas.uses.hold(version_id)
 
+    def note_given(self, version_ids: Iterable[VersionId]) -> None:
+        """Let ``min_age`` protect these replicas, because a job gets their paths."""
+        if self.ungiven:
+            self.ungiven.difference_update(list(version_ids))
+
     def keep_only(self, cached: CachedDirectory, version_ids: Collection[VersionId]) -> None:
         """Make a copy hold exactly these replicas."""
         self.add(cached, version_ids)
@@ -102,6 +109,7 @@ class LargeFileHolds:
                 self.counts[version_id] -= 1
                 if not self.counts[version_id]:
                     del self.counts[version_id]
+                    self.ungiven.discard(version_id)
                     for disk in self.disks:
                         disk.replicas.uses.release(version_id)
 

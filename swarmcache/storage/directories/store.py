@@ -457,7 +457,7 @@ class DirectoryStore:
                 single_files.hold_prefetched(disk, version, replica)
 
     def earmarks(self, version: FileVersion) -> list[Earmark]:
-        """The room that the waiting builds have reserved for a file. The caller must release it."""
+        """The room that the waiting builds have reserved for a file; see ``Build.earmark``."""
         for key, build in list(self._builds.items()):
             if build.ended and self._builds.get(key) is build:
                 self._builds.pop(key, None)

@@ -13,7 +13,7 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 
 from swarmcache.base.ids import VersionId
@@ -26,7 +26,7 @@ from swarmcache.storage.downloads.commit import commit
 from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.space import Reservation
+from swarmcache.storage.space import Earmark, Reservation
 
 log = logging.getLogger(__name__)
 
@@ -53,8 +53,12 @@ class FileBatch:
         partial_fd: int,
         check_mounted: Callable[[], None],
         drop: Callable[[Replica], None],
+        earmarks: Mapping[VersionId, Earmark] | None = None,
     ) -> None:
-        """``wanted``: files that are new here. ``drop`` rolls back a half-committed replica."""
+        """``wanted``: files that are new here. ``drop`` rolls back a half-committed replica.
+
+        ``earmarks``: the room that the reservation has taken over from directories.
+        """
         self._wanted = {version.version_id: (version, layout) for version, layout in wanted}
         self._reservation = reservation
         self._partials = partials
@@ -65,6 +69,7 @@ class FileBatch:
         self._partial_fd = partial_fd
         self._check_mounted = check_mounted
         self._drop = drop
+        self._earmarks = dict(earmarks or {})  # of the files that have not arrived
 
     @property
     def versions(self) -> list[FileVersion]:
@@ -72,7 +77,13 @@ class FileBatch:
         return [version for version, _ in self._wanted.values()]
 
     def close(self) -> None:
-        """Release the unused space."""
+        """Release the unused space.
+
+        What came from a directory returns there, since the files will be downloaded singly.
+        """
+        while self._earmarks:
+            version_id, earmark = self._earmarks.popitem()
+            self._partials.return_to(earmark, self._reservation, version_id)
         self._partials.give_back(self._reservation)
 
     def install(self, files: Sequence[SmallFile], users: Sequence[User]) -> list[VersionId]:
@@ -94,6 +105,8 @@ class FileBatch:
             try:
                 replicas = [self._write(file) for file in files]
                 packed = self._write_manifests(files)
+                for file in files:  # the commit uses up their room, even if it is rolled back
+                    self._earmarks.pop(file.version_id, None)
                 with self._lock:
                     self._check_mounted()
                     with commit(

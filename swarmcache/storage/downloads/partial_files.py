@@ -42,6 +42,7 @@ from swarmcache.storage.downloads.partial import (
 )
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.space import (
+    Earmark,
     Reservation,
     SpaceAccount,
     allocated_bytes,
@@ -100,6 +101,16 @@ class PartialFiles:
                 requester = self.account.requesters.get(version_id)
                 sizes = (layout.chunk_size_bytes, reserved_bytes)
                 found.append(ListedPartial(version, *sizes, requester, self.written_s(version_id)))
+        return found
+
+    def reserved(self) -> list[tuple[FileVersion, int]]:
+        """The files that have room as partial files or in open batches, each with its bytes.
+
+        Raises LocalError.
+        """
+        found = [(partial.version, partial.reserved_bytes) for partial in self.listed()]
+        for batch in list(self.account.batches):
+            found += [(version, batch.sizes_bytes[version.version_id]) for version in batch.files]
         return found
 
     def remove_if_closed(self, version_id: VersionId) -> bool:
@@ -223,6 +234,22 @@ class PartialFiles:
     def give_back(self, reservation: Reservation) -> None:
         """Release what is left of a batch's reservation."""
         self.account.batches.pop(reservation, None)
+
+    def return_to(self, earmark: Earmark, reservation: Reservation, version_id: VersionId) -> None:
+        """Move the room of a file that has not arrived from its batch back to its directory.
+
+        Takes no lock, since the event loop calls it. For a moment the room therefore counts twice,
+        but it is never free.
+        """
+        batches = self.account.batches
+        if (left := batches.get(reservation)) is None:  # it was cancelled because the disk hung
+            return
+
+        size_bytes = reservation.sizes_bytes[version_id]
+        earmark.size_bytes = min(earmark.size_bytes, size_bytes)
+        earmark.restore()
+        left_bytes, count = left
+        batches[reservation] = (left_bytes - size_bytes, count - 1)
 
     def remove_written(self, version_ids: Sequence[VersionId]) -> None:
         """Remove the staged files of a failed batch; ``tidy`` retries after a disk error."""

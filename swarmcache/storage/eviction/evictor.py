@@ -376,7 +376,8 @@ class Evictor:
             since_s = min(since_s, self.hooks.job_start_s)
         search = self._search(since_s)
         dropped = examined = 0
-        old = [DirectoryId(copy.copy_id) for copy in search.directories()]
+        expired = (copy for copy in search.directories() if copy.last_used_s <= since_s)
+        old = [DirectoryId(copy.copy_id) for copy in expired]
         dropped += len(self.take_directories_away(old, since_s))
         for partial in self._partials.oldest_first():
             if partial.last_used_s <= since_s:

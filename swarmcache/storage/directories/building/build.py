@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
@@ -36,6 +37,7 @@ from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs.disk_calls import clone
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.protocol.directories import Need
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import (
@@ -160,7 +162,7 @@ class Build:
 
         self._others_held = ExitStack()  # the copies whose files the admission counts on
         self._own = NOTHING  # the reserved room, without that of the large files
-        self._downloads: dict[bytes, int] = {}  # the reserved bytes, by real path
+        self._earmarks: dict[bytes, Earmark] = {}  # the room of each download, by real path
         self._reuses_room = False
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
         self._total = (record.stored_bytes, record.inodes)
@@ -266,7 +268,7 @@ class Build:
         if room is RoomSource.RECLAIMED and not self._reclaim():
             return False
 
-        self._downloads = {
+        downloads = {
             path: 0 if room is RoomSource.ON_ALL_DISKS else size_bytes - former * self._reuses_room
             for path, (size_bytes, former) in plan.downloads.items()
         }
@@ -278,10 +280,11 @@ class Build:
         self._allowance = Allowance(
             self.directory,
             self._record,
-            self._own.size_bytes + sum(self._downloads.values()),
+            self._own.size_bytes + sum(downloads.values()),
             self._own.inodes + INODES_PER_COPY * len(plan.downloads),
             may_evict=room is not RoomSource.FREE,
         )
+        self._earmarks = {path: self._allowance.earmark(size) for path, size in downloads.items()}
         return True
 
     def _reclaim(self) -> bool:
@@ -373,14 +376,18 @@ class Build:
     def earmark(self, version: FileVersion) -> Earmark | None:
         """The room that is reserved for a download; None if that is not for this build.
 
-        The copy holds the file from now on. The caller must release the room.
+        The copy holds the file from now on. The caller releases the room once the download has
+        room of its own.
         """
         with self._lock:
-            if self.ended or self._allowance is None or version.path not in self._downloads:
+            if self.ended or version.path not in self._earmarks:
                 return None
+
             self._disk.holds.add(self._cached, [version.version_id])
-            size_bytes, self._downloads[version.path] = self._downloads[version.path], 0
-            return self._allowance.earmark(size_bytes)
+            if version.path in self._plan.absent:
+                self._plan.absent.remove(version.path)  # by its next download, a job may have it
+                self._disk.holds.ungiven.add(version.version_id)
+            return self._earmarks[version.path]
 
     @property
     def files_to_unpack(self) -> int:
@@ -517,6 +524,7 @@ class Build:
 
         record.guests, record.leftovers = guests, []
         disk.holds.keep_only(self._cached, held_replicas(record))
+        disk.holds.note_given(held_replicas(record))
         large_bytes = self._large_bytes()
         with disk.lock:
             if len(record.checksums) < len(record.firsts):
@@ -630,14 +638,14 @@ class Build:
         self._disk.holds.keep_only(self._cached, held_replicas(record))
 
     def abort(self) -> None:
-        """Leave the copy incomplete. A later build reuses it; until then it is evicted first."""
+        """Leave the copy incomplete. A later build reuses it, unless it is evicted before."""
         if self.ended:
             return
         try:
             if self._cached.record is self._record:
                 self._cached.aborted_s = time.time()
                 if not self._record.staged:
-                    self._release_partial_files()
+                    self._release_unfinished_files()
                 with suppress(LocalError), self.directory.gate.visit():
                     self._record.large_bytes = self._large_bytes()
             else:
@@ -645,13 +653,20 @@ class Build:
         finally:
             self._end()
 
-    def _release_partial_files(self) -> None:
-        """Let the unfinished downloads of this build give way to other requests."""
-        disks = self._disks()
-        unfinished = {
-            key for disk in disks for key in list(disk.replicas.partials.account.partials)
-        }
-        kept = (self._cached.kept - unfinished).union(held_replicas(self._record))
+    def _release_unfinished_files(self) -> None:
+        """Hold only the files that have arrived, so that the others give way to other requests.
+
+        A file that arrives later is a single copy, because ``large_bytes`` would not count it. Like
+        a streamed file, it is exempt from ``min_age`` until a job asks for it.
+        """
+        kept = set(held_replicas(self._record))
+        for disk in self._disks():
+            with suppress(LocalError), disk.gate.visit():
+                for version_ids in batches(list(self._cached.kept), FILES_MAX):
+                    kept.update(disk.replicas.index.find_all(version_ids))
+
+        late = (self._cached.kept - kept) & self._disk.holds.ungiven
+        self._disk.replicas.hooks.streamed.update(dict.fromkeys(late, time.monotonic()))
         self._disk.holds.keep_only(self._cached, kept)
 
     def _end(self) -> None:

@@ -78,7 +78,9 @@ class Plan:
         self.downloads: dict[bytes, tuple[int, int]] = {}
         # The version ids of existing replicas that the client will get.
         self.present: list[VersionId] = []
-        # The partial files that its downloads resume, with the bytes that these have reserved.
+        # The real paths of the downloads of which no version is cached, so no job has their paths.
+        self.absent: set[bytes] = set()
+        # The downloads that have begun already, with the bytes that they have reserved.
         self.resumed: dict[VersionId, int] = {}
         # By segment: what is not on the disk yet, not even in a site copy.
         self.missing_bytes: Counter[int] = Counter()
@@ -328,10 +330,12 @@ class Plan:
         """Add a large file to ``present`` if a disk has it, and otherwise to ``downloads``."""
         path = entry.real_path(self._record.root)
         former_bytes = 0
+        self.absent.add(path)
         for disk in self._disks:
             index = disk.replicas.index
             with disk.gate.visit():
                 for replica in index.find_all(list(index.versions_of(path))).values():
+                    self.absent.discard(path)
                     if _is_current(disk, replica, entry):
                         self.present.append(replica.version_id)
                         return
@@ -341,23 +345,22 @@ class Plan:
         manifest_bytes = entry.size_bytes // DATA_PER_DIGEST_BYTE
         size_bytes = self._blocks(data_bytes) + self._blocks(manifest_bytes)
 
-        for version, reserved_bytes in self._partial_files.get(path, ()):
+        for version, reserved_bytes in self._begun.get(path, ()):
             if is_version(entry, version):
                 self.resumed[version.version_id] = min(reserved_bytes, size_bytes)
                 size_bytes -= self.resumed[version.version_id]
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
 
     @cached_property
-    def _partial_files(self) -> dict[bytes, list[tuple[FileVersion, int]]]:
-        """The version and the reserved bytes of the partial files on all disks, by real path."""
+    def _begun(self) -> dict[bytes, list[tuple[FileVersion, int]]]:
+        """The version and the reserved bytes of the downloads on all disks, by real path."""
         found: dict[bytes, list[tuple[FileVersion, int]]] = {}
         for disk in self._disks:
             with disk.gate.visit():
-                partials = disk.replicas.partials.listed()
+                reserved = disk.replicas.partials.reserved()
 
-            for partial in partials:
-                version = partial.version
-                found.setdefault(version.path, []).append((version, partial.reserved_bytes))
+            for version, reserved_bytes in reserved:
+                found.setdefault(version.path, []).append((version, reserved_bytes))
         return found
 
     def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:

@@ -12,8 +12,8 @@ from tests.unit.storage.directories.test_directories import MIB, Tree, content, 
 open_cache = test_directories.open_cache
 
 
-def shards(names, byte=b"x"):
-    return Tree("/nfs/data", dict.fromkeys(names, byte * (2 * MIB)))
+def shards(names, byte=b"x", **options):
+    return Tree("/nfs/data", dict.fromkeys(names, byte * (2 * MIB)), **options)
 
 
 def test_a_version_with_the_same_size_and_mtime_gets_the_room_of_the_former(open_cache):

@@ -1,0 +1,266 @@
+"""The room of a directory's groups, and what becomes of a copy whose build was aborted."""
+
+import os
+import time
+
+import pytest
+from blake3 import blake3
+
+from swarmcache.chunks import SmallFile
+from swarmcache.disk import User
+from swarmcache.errors import NoSpace
+from swarmcache.storage.space import Demand
+from tests.unit.storage.directories import test_directories
+from tests.unit.storage.directories.test_directories import ME, MIB, store, version_of
+from tests.unit.storage.directories.test_tight_updates import begin_shard, shards
+
+open_cache = test_directories.open_cache
+
+DATA = b"x" * (2 * MIB)
+HOUR_S = 3600
+OTHER = User(ME.uid, "other")
+
+
+def clip(name, data=DATA):
+    return version_of(b"/nfs/data/" + name.encode(), data)
+
+
+def begin_group(cache, names):
+    (batch,) = cache.begin_batch([clip(name) for name in names], len(DATA))
+    return batch
+
+
+def whole(name):
+    return SmallFile(clip(name).version_id, blake3(DATA).digest(), DATA)
+
+
+def arrive(cache, batch, names):
+    """Store files of a group, and look them up as the directory's client does."""
+    batch.install(list(map(whole, names)), [ME])
+    return cache.lookup_many([clip(name) for name in names], ME, for_directory=True)
+
+
+def cancelled(cache, names, meanwhile=lambda: None):
+    """Abort the build of a directory after its files have arrived. Returns their paths."""
+    build = shards(names).begin(cache)
+    batch = begin_group(cache, names)
+    paths = arrive(cache, batch, names)
+    batch.close()
+    meanwhile()
+    build.abort()
+    return paths
+
+
+def reserved_mib(cache):
+    return sum(disk.account.reserved_bytes() for disk in cache.all_directories) // MIB
+
+
+def test_a_group_takes_over_the_room_of_its_directory(open_cache):
+    cache = open_cache(room_mib=5)
+    build = shards("ab").begin(cache)
+
+    batch = begin_group(cache, "ab")
+    assert reserved_mib(cache) == 4
+    arrive(cache, batch, "ab")
+    batch.close()
+
+    assert reserved_mib(cache) == 0
+    assert sorted(os.listdir(build.commit().path)) == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("arrived", ["", "a", "b", "ac"])
+def test_a_failed_group_returns_the_room_that_it_has_not_used(open_cache, arrived):
+    cache = open_cache(room_mib=7)
+    build = shards("abc").begin(cache)
+    batch = begin_group(cache, "abc")
+    arrive(cache, batch, arrived)
+
+    batch.close()
+
+    assert reserved_mib(cache) == 2 * (3 - len(arrived))
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", DATA)
+    shards("abc").fill(cache, build)
+    assert reserved_mib(cache) == 0
+    assert len(os.listdir(build.commit().path)) == 3
+
+
+def test_a_refused_group_leaves_the_room_to_its_directory(open_cache):
+    cache = open_cache(room_mib=3)
+    build = shards("a").begin(cache)
+
+    with pytest.raises(NoSpace):
+        begin_group(cache, "ab")  # the second file is not of the directory
+
+    assert reserved_mib(cache) == 2
+    begin_shard(cache, b"a").discard()
+    assert reserved_mib(cache) == 0
+    build.abort()
+
+
+def test_a_group_waits_for_another_eviction_and_then_takes_its_room(open_cache):
+    cache = open_cache(room_mib=3)
+    (disk,) = cache.all_directories
+    build = shards("a").begin(cache)
+    disk.account.evicting_for = Demand(version_of(b"/nfs/other", b""), 2 * MIB)
+
+    batch = begin_group(cache, "a")
+
+    assert reserved_mib(cache) == 2
+    batch.close()
+    assert reserved_mib(cache) == 2
+    build.abort()
+
+
+def test_the_room_of_a_group_that_outlives_its_build_becomes_free(open_cache):
+    cache = open_cache(room_mib=5)
+    build = shards("ab").begin(cache)
+    batch = begin_group(cache, "ab")
+
+    build.abort()
+    assert reserved_mib(cache) == 4
+    batch.close()
+
+    assert reserved_mib(cache) == 0
+
+
+def test_the_next_build_counts_on_the_room_of_a_group_that_is_still_running(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    first = shards("ab").begin(cache)
+    batch = begin_group(cache, "ab")
+    first.abort()
+
+    second = shards("ab").begin(cache)
+    arrive(cache, batch, "ab")
+    batch.close()
+
+    assert len(os.listdir(second.commit().path)) == 2
+
+
+def test_a_directory_holds_the_files_of_its_groups_while_it_is_built(open_cache):
+    cache = open_cache(room_mib=5)
+
+    def another_request():
+        with pytest.raises(NoSpace):
+            store(cache, b"/nfs/other", DATA)
+
+    assert all(map(os.path.exists, cancelled(cache, "ab", another_request)))
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_min_age_does_not_protect_what_no_job_has_got(open_cache, attempts):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    cancelled(cache, "ab")
+    for _ in range(attempts - 1):
+        shards("ab").begin(cache).abort()
+
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+WAYS_TO_GET = {
+    "get": lambda cache: cache.lookup(clip("a"), OTHER),
+    "list": lambda cache: cache.lookup_many([clip("a")], OTHER),
+    "prefetch": lambda cache: cache.renew(clip("a").version_id),
+    "directory": lambda cache: shards("a", user=OTHER).get(cache),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_GET)
+@pytest.mark.parametrize("when", ["before", "during", "after"])
+def test_min_age_protects_a_file_that_a_job_has_got(open_cache, way, when):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    if when == "before":
+        store(cache, clip("a").path, DATA, OTHER)
+        build = shards("ab").begin(cache)
+        store(cache, clip("b").path, DATA)
+        build.abort()
+    else:
+        cancelled(cache, "ab", lambda: when == "during" and WAYS_TO_GET[way](cache))
+    if when == "after":
+        WAYS_TO_GET[way](cache)
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert cache.manifest(clip("a").version_id) is not None
+
+
+def test_min_age_protects_a_new_version_at_a_path_that_a_job_has_got(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    given = store(cache, clip("a").path, b"y" * (2 * MIB))
+    build = shards("a").begin(cache)
+    shards("a").fill(cache, build)
+    build.abort()
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert given.read_bytes() == DATA
+
+
+def arrive_late(cache):
+    """Abort the build of two files after the first. The second arrives when no client waits."""
+    build = shards("ab").begin(cache)
+    batch = begin_group(cache, "ab")
+    arrive(cache, batch, "a")
+    build.abort()
+    batch.install([whole("b")], [ME])
+    batch.close()
+
+
+def test_min_age_protects_a_late_file_once_a_job_has_got_it(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    arrive_late(cache)
+    given = cache.lookup(clip("b"), ME)
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert os.path.exists(given)
+
+
+@pytest.mark.parametrize("min_age_s", [0, HOUR_S])
+def test_a_file_that_arrives_after_the_abort_gives_way_as_a_single_copy(open_cache, min_age_s):
+    cache = open_cache(room_mib=5, min_age_s=min_age_s)
+
+    arrive_late(cache)
+
+    assert [cache.trees.holds.counts[clip(name).version_id] for name in "ab"] == [1, 0]
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_an_unfinished_copy_is_evicted_by_the_time_at_which_it_ended(open_cache, is_older):
+    cache = open_cache(room_mib=5)
+    steps = [lambda: cancelled(cache, "a")[0], lambda: store(cache, b"/nfs/single", DATA)]
+    older, newer = (step() for step in (steps if is_older else steps[::-1]))
+
+    store(cache, b"/nfs/other", DATA)
+
+    assert [os.path.exists(older), os.path.exists(newer)] == [False, True]
+
+
+def test_an_unfinished_copy_expires_by_the_time_at_which_it_ended(open_cache):
+    cache = open_cache()
+    (disk,) = cache.all_directories
+    before_s = time.time()
+    (path,) = cancelled(cache, "a")
+
+    disk.evictor.drop_unused(before_s, time.time(), 100)
+    assert os.path.exists(path)
+    disk.evictor.drop_unused(time.time(), time.time(), 100)
+    assert not os.path.exists(path)
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_given_file_and_the_limits_outlast_a_restart(open_cache, killed):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    cancelled(cache, "ab", lambda: cache.lookup(clip("a"), OTHER))
+
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S, killed=killed)
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    cache = open_cache(room_mib=5)
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+    assert cache.status().used_bytes <= 5 * MIB
