@@ -22,19 +22,22 @@ from dataclasses import replace
 
 from benchmarks.cases.round_trips.site import Sample, Site
 from benchmarks.cases.round_trips.ways import STATES, WAYS, Way
+from benchmarks.tools.datasets import MIB
 from benchmarks.tools.report import Figure, Options, Spread
 
 CASES = (*WAYS, *STATES)
 FEW_FILES, MANY_FILES, QUICK_FILES = 400, 4000, 8
+FILE_BYTES = 20_000
 LATENCY_MS = 10.0  # well above the CPU time per file, which would otherwise lengthen the chain
 
 
 def measure(options: Options) -> list[Figure]:
     """Round trips and operations per file, for each selected size, way and state."""
+    file_bytes = options.size_mib * MIB if options.size_mib else FILE_BYTES
     figures = []
     for files, names in _ways_by_size(options).items():
         with ExitStack() as stack:
-            site = Site(options.command, files, stack)
+            site = Site(options.command, files, file_bytes, stack)
             for name in names:
                 figures += _measure_way(site, f"{name} of {files}", WAYS[name], files, options)
     return figures

@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sysconfig
+import tarfile
 import tempfile
 import time
 import venv
@@ -19,7 +20,6 @@ from benchmarks.cases.round_trips.ways import CACHED, COLD, PEER, Way
 from benchmarks.tools.local_cluster import LocalCluster, Node
 from testbed.slow_server import ATTRIBUTE_CACHE_S, SlowServer
 
-FILE_BYTES = 20_000
 SETTLING_S = 2.0  # swarmcache does not trust the timestamps of a file that has just changed
 
 
@@ -43,14 +43,15 @@ class _Host:
 class Site:
     """The file server and its hosts, until ``stack`` is closed. ``command`` is ``swarmcache``."""
 
-    def __init__(self, command: Path, files: int, stack: ExitStack) -> None:
+    def __init__(self, command: Path, files: int, file_bytes: int, stack: ExitStack) -> None:
         self._command = command
         self._files = files
+        self._file_bytes = file_bytes
         self._top = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swarmcache-")))
         self._server = SlowServer(self._top, 0, stack, writable=True)
         self._executors = [self._server.add_host(), self._server.add_host()]
 
-        _make_files(self._server.backing, self._top / "local", files)
+        _make_files(self._server.backing, self._top / "local", files, file_bytes)
         _make_tools(self._top / "tools")
         time.sleep(SETTLING_S)
 
@@ -120,7 +121,7 @@ class Site:
 
     def _check(self, way: Way, state: str, read_bytes: int) -> None:
         """Raise ChildProcessError unless the command has done the work of its state."""
-        has_read_all = read_bytes >= self._files * FILE_BYTES
+        has_read_all = read_bytes >= self._files * self._file_bytes
         if way.reads_all and has_read_all != (state == COLD):
             raise ChildProcessError(f"{way.script}: read {read_bytes} bytes in the state {state}")
 
@@ -177,17 +178,19 @@ class Site:
         }
 
 
-def _make_files(export: Path, local: Path, count: int) -> None:
+def _make_files(export: Path, local: Path, count: int, file_bytes: int) -> None:
     """Make the files under all the names that ``ways.py`` describes."""
     for directory in (local, export / "shards-links", export / "out"):
         directory.mkdir()
 
     names = [f"{number}.tar" for number in range(count)]
     for name in names:
-        (local / name).write_bytes(os.urandom(FILE_BYTES))
+        (local / name).write_bytes(os.urandom(file_bytes))
         (export / "shards-links" / name).symlink_to(f"../shards/{name}")
     shutil.copytree(local, export / "shards")
     (export / "shards.bundle").write_text("".join(f"shards/{name}\n" for name in names))
+    with tarfile.open(export / "shards.tar", "w") as archive:
+        archive.add(local, "shards")
 
     venv.create(export / "shards-venv", symlinks=True)
     (packages,) = export.glob("shards-venv/lib/*/site-packages")

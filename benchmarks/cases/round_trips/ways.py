@@ -1,8 +1,9 @@
 """The ways in which a job can name the same files, each as a line of bash.
 
 On the file server, ``$D`` is the directory of the files, ``$D.bundle`` lists them, ``$D-links`` has
-a link to each, ``$D-venv`` has them as a package, and ``$OUT`` is empty. ``$LOCAL`` has them on the
-node's disk. ``$RUN`` is ``swarmcache run`` with its options for this machine.
+a link to each, ``$D-venv`` has them as a package, ``$D.tar`` is their archive, and ``$OUT`` is
+empty. ``$LOCAL`` has them on the node's disk. ``$RUN`` is ``swarmcache run`` with its options for
+this machine.
 """
 
 from __future__ import annotations
@@ -76,6 +77,8 @@ WAYS = {
     "data_one_file": Way("$RUN --data X=$D/0.tar -- true", reads_all=False),
     "prefetch_list": _run_with_list("--prefetch $D/*.tar"),
     "env": Way("$RUN --env $D-venv -- true"),
+    "get_directory": Way("swarmcache get --strict $D"),
+    "get_archive": Way("swarmcache get --strict --extract $D.tar"),
     "get_list": Way(_GET_LIST, round_trips_max=0.3, operations_max=5),
     "get_bundle": Way("swarmcache get --strict $D.bundle", round_trips_max=0.3, operations_max=5),
     "cf_bundle": Way("swarmcache cf $D.bundle"),
