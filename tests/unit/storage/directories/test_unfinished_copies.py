@@ -85,6 +85,21 @@ def test_a_failed_group_returns_the_room_that_it_has_not_used(open_cache, arrive
     assert len(os.listdir(build.commit().path)) == 3
 
 
+def test_the_room_that_a_group_returns_does_not_count_twice(open_cache, monkeypatch):
+    cache = open_cache(room_mib=5)
+    (disk,) = cache.all_directories
+    build = shards("ab").begin(cache)
+    batch = begin_group(cache, "ab")
+    room_bytes = disk.account.room_bytes()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(disk.partials, "give_back", lambda _: None)  # the moment before the end
+        batch.close()
+
+    assert disk.account.room_bytes() == room_bytes
+    build.abort()
+
+
 def test_a_refused_group_leaves_the_room_to_its_directory(open_cache):
     cache = open_cache(room_mib=3)
     build = shards("a").begin(cache)
@@ -183,6 +198,32 @@ def test_min_age_protects_a_file_that_a_job_has_got(open_cache, way, when):
         store(cache, b"/nfs/other", bytes(4 * MIB))
 
     assert cache.manifest(clip("a").version_id) is not None
+
+
+def test_min_age_protects_a_given_file_that_is_downloaded_again(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+
+    def give_and_download_again():
+        cache.lookup(clip("a"), ME)
+        cache.drop(clip("a").version_id)
+        batch = begin_group(cache, "a")
+        arrive(cache, batch, "a")
+        batch.close()
+
+    (given,) = cancelled(cache, "a", give_and_download_again)
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+    assert os.path.exists(given)
+
+
+def test_a_build_that_has_ended_takes_no_download(open_cache):
+    cache = open_cache()
+    build = shards("a").begin(cache)
+
+    build.abort()
+
+    assert build.earmark(clip("a")) is None
 
 
 def test_min_age_protects_a_new_version_at_a_path_that_a_job_has_got(open_cache):
