@@ -22,7 +22,6 @@ from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.grants import GRANT_S
 from swarmcache.core.directories.snapshot import (
-    PACK_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
     Kind,
     Snapshot,
@@ -94,7 +93,7 @@ def after_each_scan(monkeypatch, action):
 
 
 @pytest.mark.slow
-def test_a_directory_is_read_once_and_a_change_costs_one_pack(cluster, tree):
+def test_a_directory_is_read_once_and_a_change_costs_one_file(cluster, tree):
     for number in range(600):
         put(tree / f"d{number % 3}" / f"f{number}", 32 << 10)
     put(tree / "large", LARGE), put(tree / "empty", b"")
@@ -108,7 +107,7 @@ def test_a_directory_is_read_once_and_a_change_costs_one_pack(cluster, tree):
 
     put(tree / "d1" / "f1", 32 << 10)
     changed = cluster.b.get(tree, strict=True)
-    assert 0 < changed.from_file_server_bytes <= PACK_MAX_BYTES
+    assert changed.from_file_server_bytes == 32 << 10
     assert contents(changed) == contents(tree)
 
 
