@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from swarmcache.client.call_hold import CallHold
 
 REQUESTS_MAX = 16  # concurrent requests: enough to hide the round trips of tiny files
-ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes
+ATTEMPTS_MAX = 3  # one attempt, and two retries if the source changes or the daemon is lost
 LOOK_UP_FILES = 192  # the most that the daemon accepts in one request
 # Batch size before the first reply, so that the first answers come early, and while most tiny
 # files must be requested one by one.
@@ -605,6 +605,8 @@ class Exchanges:
                 self._ask(exchange)
             elif isinstance(error, DaemonBusy):
                 self._ask_when_free(exchange, error)
+            elif isinstance(exchange.asked, Relayed) and exchange.attempts < ATTEMPTS_MAX:
+                self._ask(exchange)  # it may have crashed the daemon, but there is no original
             elif not isinstance(error, RequestUnread):
                 self._fall_back(exchange, str(error), error.reason_code)
             elif exchange.attempts == 1:  # the daemon exited; a new one may be starting
