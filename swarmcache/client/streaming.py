@@ -3,7 +3,8 @@
 Each file is requested on a connection of its own, with a hold that ends when the file is consumed.
 The daemon downloads the next files while their requests wait, so no thread runs between two files,
 and the iterator survives a fork. A file is requested again when it is reached, which checks its
-source at that time.
+source at that time. So the daemon may end the early request for an object to make room; see
+``daemon/handlers/read_ahead.py``.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from swarmcache.client.connection.local_socket import (
 )
 from swarmcache.client.daemon_client import AnyPath, Client
 from swarmcache.client.files.messages import get_line
-from swarmcache.client.files.source import Source, open_source
+from swarmcache.client.files.source import Relayed, Source, open_source
 from swarmcache.client.holds import Hold, held_copy, silence_limit_s
 from swarmcache.client.request import originals
 from swarmcache.client.single_name import openable
@@ -37,6 +38,7 @@ from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, Sour
 
 AHEAD_MAX = 64  # each takes a connection and a file descriptor of the daemon
 BUSY_MAX_S = 10.0
+URL_BUSY_MAX_S = 60.0  # longer, because a URL has no original to fall back to
 BUSY_POLL_S = 0.1
 IDLE_ATTEMPTS_MAX = 3  # releases travel on other connections, and can arrive after a retry
 _HOLD = 1  # the number of a connection's only hold
@@ -206,7 +208,8 @@ class FileStream:
     def _retry_with_more_space(self, name: bytes, end_s: float | None) -> Answer | None:
         """Release the coming files, and wait for the transfers and syncs that keep their space."""
         self._release_coming()
-        give_up_s = min(time.monotonic() + BUSY_MAX_S, end_s or math.inf)
+        busy_max_s = URL_BUSY_MAX_S if isinstance(name, Relayed) else BUSY_MAX_S
+        give_up_s = min(time.monotonic() + busy_max_s, end_s or math.inf)
         idle_attempts = 0
         while True:
             idle_attempts = 0 if daemon_is_busy(self._client.connections) else idle_attempts + 1

@@ -93,6 +93,16 @@ class Get(Request, tag="get"):
         return self.hold is not None and self.wait_s == 0 and self.stream is not True
 
     @property
+    def is_read_ahead(self) -> bool:
+        """Whether ``iter_files`` has yet to reach the file, and will request it again then."""
+        return self.stream is True and self.hold is not None and not self.progress
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether ``iter_files`` has reached the file, and waits for this request."""
+        return self.stream is True and self.hold is not None and self.progress
+
+    @property
     def descriptor_count(self) -> int:
         return 1
 

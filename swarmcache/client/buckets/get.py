@@ -33,6 +33,12 @@ PREFIXES_IN_FLIGHT = 8
 # was killed or stopped, which can be this one.
 ATTEMPTS_MAX = 3
 _TRANSIENT = (ReasonCode.STALLED, ReasonCode.SOURCE_FAILED)
+_NO_ROOM = "; to read more objects than the cache holds, use swarmcache.iter_files in Python"
+_ADVICE = {
+    ReasonCode.NO_SPACE: _NO_ROOM,
+    ReasonCode.USER_LIMIT: _NO_ROOM,
+    ReasonCode.UNCACHEABLE: " (a daemon up to 0.12.0 cannot cache URLs)",
+}
 
 
 def get_with_urls(request: Request, stage: Stage) -> Iterator[Answer]:
@@ -167,9 +173,7 @@ def _settled(request: Request, answer: Answer, *, is_object: bool) -> Answer:
     if answer.cached:
         return answer
     if url.failure is not None:
-        return NoCopy.of(url, url.failure)
+        answer = NoCopy.of(url, url.failure)
 
-    reason = answer.reason
-    if answer.reason_code == ReasonCode.UNCACHEABLE:
-        reason += " (a daemon up to 0.12.0 cannot cache URLs)"
+    reason = answer.reason + _ADVICE.get(answer.reason_code, "")
     return NoCopy(url, url, usable=False, reason=reason, reason_code=answer.reason_code)

@@ -33,6 +33,7 @@ from swarmcache.core.node.events import (
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.directory import directory_around
+from swarmcache.daemon.handlers.read_ahead import ReadAhead
 from swarmcache.daemon.handlers.status import progress_of, waiting_for
 from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -42,6 +43,7 @@ from swarmcache.daemon.sources.examiner import SourceFile
 from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.rereads import REREADS_MAX, Histories, Reread
+from swarmcache.daemon.upkeep import shortages
 from swarmcache.disk import Cache, User
 from swarmcache.errors import (
     LocalError,
@@ -96,6 +98,7 @@ class GetHandler:
         self.context = context
         self.transfers = transfers
         self.holds = Holds(context.cache)
+        self.read_ahead = ReadAhead()
         self.histories = Histories()
         self._cache = context.cache
 
@@ -117,6 +120,15 @@ class GetHandler:
             else:
                 self.holds.release(connection, request.hold)
         connection.finish(answer)
+
+    def hold(self, connection: LocalConnection, get: Get, version: FileVersion) -> bool:
+        """Take the hold that a ``get`` asks for, if any. Returns whether the copy is held."""
+        if get.hold is None or not self.holds.add(connection, get.hold, version.version_id):
+            return False
+
+        release = partial(self.holds.release, connection, get.hold)
+        self.read_ahead.note(connection, get, version, release)
+        return True
 
     def handle(self, connection: LocalConnection, get: Get, fds: list[int]) -> None:
         """Start a ``get``: examine its descriptor in a thread, under a timeout."""
@@ -224,8 +236,7 @@ class GetHandler:
             stored, path = await threads.run(
                 user.uid, None, self._look_up, miss.source, user, get, miss.call
             )
-            if path is not None and get.hold is not None:
-                held = self.holds.add(connection, get.hold, stored.version_id)
+            held = path is not None and self.hold(connection, get, stored)
         except Exception as error:
             _fall_back(connection, fd, error)
             return
@@ -300,6 +311,9 @@ class WaitingGet:
         self._connection.on_closed[self] = self._disconnected
         if (wait_s := self._get.wait_s) is not None:
             self._timers["deadline"] = self._context.loop.call_later(wait_s, self._time_out, wait_s)
+        self._handler.read_ahead.note(
+            self._connection, self._get, self._source.version, self._give_way
+        )
         self._want()
         if self._get.progress:  # last, since a send may detect a disconnect and end the request
             self._send_progress()
@@ -357,6 +371,7 @@ class WaitingGet:
             return
         self._context.pending.remove(self._number)
         self._connection.on_closed.pop(self, None)
+        self._handler.read_ahead.forget(self._connection, self._give_way)
         for timer in self._timers.values():
             timer.cancel()
         self._file.release()
@@ -369,11 +384,17 @@ class WaitingGet:
         self._context.submit(RequestGone(self._number))
 
     def _disconnected(self) -> None:
-        if not self._connection.has_cancelled(self._get):
+        if self._connection.has_cancelled(self._get):
+            self._cancel()
+        else:
             self._abandon()
-            return
 
-        self._end()
+    def _give_way(self) -> None:
+        self._cancel(Original("another file needs its room", reason_code=ReasonCode.NO_SPACE))
+
+    def _cancel(self, *answer: Answer) -> None:
+        """End the request early, and its download too unless another request wants that."""
+        self._end(*answer)
         self._context.submit(RequestCancelled(self._number, self._connection.user.name))
         self._handler.transfers.release_if_unwanted(self._source.version.version_id)
 
@@ -386,8 +407,24 @@ class WaitingGet:
             transfer.replies.append(self._context.spawn(self._hand_out(transfer)))
         elif reply.source_changed and self._should_reread():
             self._context.spawn(self._reread())
+        elif self._get.is_reached and reply.reason_code in shortages.REASONS:
+            self._context.loop.call_soon(self._take_room_of_read_ahead, reply)
         else:
-            self._end(Original(reply.reason, reply.source_changed, reply.reason_code))
+            self._refuse(reply)
+
+    def _refuse(self, reply: AnswerOriginal) -> None:
+        self._end(Original(reply.reason, reply.source_changed, reply.reason_code))
+
+    def _take_room_of_read_ahead(self, refusal: AnswerOriginal) -> None:
+        """Try again if an object that is only read ahead can give way, and else refuse."""
+        if self._ended():
+            return
+
+        uid, size_bytes = self._connection.user.uid, self._source.version.size_bytes
+        if self._handler.read_ahead.give_way(uid, size_bytes, refusal.reason_code):
+            self._want()
+        else:
+            self._refuse(refusal)
 
     async def _hand_out(self, transfer: FileTransfer) -> None:
         """Answer with the finished copy, after checking that the source is still the same."""
@@ -409,8 +446,7 @@ class WaitingGet:
         if path is None:
             self._fail(SourceChanged("the source changed meanwhile"))
         elif not self._ended():
-            hold, holds = self._get.hold, self._handler.holds
-            held = hold is not None and holds.add(self._connection, hold, version.version_id)
+            held = self._handler.hold(self._connection, self._get, version)
             if self._call is not None:
                 self._call.add([version.version_id])  # after a reread, it is another version
             self._context.directory_downloads.count(version.path, *origins)

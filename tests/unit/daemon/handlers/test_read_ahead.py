@@ -1,0 +1,80 @@
+"""Which requests give way to the file that an iterator has reached."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from swarmcache.daemon.handlers.read_ahead import ReadAhead
+from swarmcache.errors import ReasonCode
+from swarmcache.protocol.local import Get
+from swarmcache.protocol.relay import bucket_path
+
+OBJECT = bucket_path("store", b"data", b"a")
+EARLY = Get(OBJECT, hold=1, stream=True)
+ANN, BOB = 71001, 71002
+
+
+class Request:
+    """A connection whose request keeps ten bytes."""
+
+    def __init__(self, read_ahead, uid=ANN, get=EARLY):
+        self.user = SimpleNamespace(uid=uid)
+        self.is_open, self.on_closed = True, {}
+        self.is_released = False
+        read_ahead.note(self, get, SimpleNamespace(path=get.path, size_bytes=10), self.release)
+
+    def release(self):
+        self.is_released = True
+
+
+def released(requests):
+    return [index for index, request in enumerate(requests) if request.is_released]
+
+
+def test_the_latest_requests_give_way_first_and_only_as_many_as_needed():
+    read_ahead = ReadAhead()
+    requests = [Request(read_ahead, uid) for uid in (ANN, ANN, BOB, ANN)]
+
+    assert read_ahead.give_way(ANN, 20, ReasonCode.NO_SPACE)
+    assert released(requests) == [2, 3]
+    assert read_ahead.give_way(ANN, 99, ReasonCode.NO_SPACE)
+    assert released(requests) == [0, 1, 2, 3]
+    assert not read_ahead.give_way(ANN, 1, ReasonCode.NO_SPACE)
+
+
+def test_a_user_at_the_limit_takes_nothing_from_others():
+    read_ahead = ReadAhead()
+    requests = [Request(read_ahead, uid) for uid in (ANN, BOB)]
+
+    assert read_ahead.give_way(ANN, 99, ReasonCode.USER_LIMIT)
+    assert not read_ahead.give_way(ANN, 99, ReasonCode.USER_LIMIT)
+    assert released(requests) == [0]
+
+
+@pytest.mark.parametrize(
+    "get",
+    [
+        Get(b"/data/file", hold=1, stream=True),
+        Get(OBJECT, hold=1, stream=True, progress=True),
+        Get(OBJECT, hold=1),
+        Get(OBJECT, stream=True),
+    ],
+)
+def test_other_requests_never_give_way(get):
+    read_ahead = ReadAhead()
+    request = Request(read_ahead, get=get)
+
+    assert not read_ahead.give_way(ANN, 1, ReasonCode.NO_SPACE)
+    assert not request.is_released
+
+
+def test_a_request_is_forgotten_when_it_fails_or_its_connection_closes():
+    read_ahead = ReadAhead()
+    failed, closed, holding = requests = [Request(read_ahead) for _ in range(3)]
+
+    read_ahead.forget(failed, failed.release)
+    closed.on_closed[read_ahead]()
+    read_ahead.forget(holding, lambda: None)  # its download has ended, and it holds the copy
+    read_ahead.give_way(ANN, 99, ReasonCode.NO_SPACE)
+
+    assert released(requests) == [2]
