@@ -95,6 +95,30 @@ def test_all_empty_objects_are_asked_if_one_has_data(server, listed_as, monkeypa
     assert scan() == truth
 
 
+def test_each_of_many_segmented_objects_is_asked_under_the_slot(server, listed_as):
+    files = {f"{number}.tar": b"archive" for number in range(12)}
+    store(server, files)
+    listed_as |= {f"set/{name}": {"Size": 0} for name in files}
+    task = Scan(0, 1, False, False, [], False, False)
+    asked_before_gate = []
+
+    def gate():
+        asked_before_gate.append(len(asked(server)))
+        return 0.0
+
+    work = Work(Workers(0), gate, lambda: None, lambda: None)
+    entries = Snapshot(Prefix(BucketUrl(b"s3://data/set")).scan(task, work)).entries()
+
+    assert [entry.size_bytes for entry in entries] == [7] * 12
+    assert set(asked_before_gate) == set(range(12))
+
+
+def test_a_prefix_with_only_its_marker_is_an_empty_directory(server):
+    store(server, {"": b""})
+
+    assert scan() == {}
+
+
 def test_a_segmented_object_is_not_taken_for_the_marker_of_its_segments(server, listed_as):
     store(server, {"big": b"ab", "big/1": b"a", "big/2": b"b"})
     listed_as["set/big"] = {"Size": 0}

@@ -94,6 +94,14 @@ def test_a_selection_needs_no_right_to_its_literal_key(server, text):
     assert url.version is None
 
 
+def test_an_outage_does_not_show_that_the_literal_key_is_missing(server, monkeypatch):
+    monkeypatch.setattr("swarmcache.client.buckets.bucket.OUTAGE_MAX_S", 0)
+    server.hook = lambda request: Refuse(503, "SlowDown") if "?" in request.key else None
+
+    with pytest.raises(SourceUnreadable, match="is down"):
+        looked_up("s3://data/set?include=a")
+
+
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
