@@ -74,3 +74,12 @@ def test_a_directory_bucket_is_asked_with_the_keys_of_a_session(sent, monkeypatc
     signature = sent[-1].headers["Authorization"].decode()
     assert "Credential=of-the-session/" in signature
     assert "/s3express/" in signature
+
+
+def test_a_profile_does_not_bring_back_an_old_signature(sent, monkeypatch, tmp_path):
+    (tmp_path / "config").write_text("[default]\ns3 =\n  signature_version = s3\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+
+    Connection("data").client.head_object(Bucket="data", Key="a")
+
+    assert sent[-1].headers["Authorization"].startswith(b"AWS4-HMAC-SHA256 ")

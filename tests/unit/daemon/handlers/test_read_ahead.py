@@ -17,9 +17,9 @@ ANN, BOB = 71001, 71002
 class Request:
     """A connection whose request keeps ten bytes."""
 
-    def __init__(self, read_ahead, uid=ANN, get=EARLY):
+    def __init__(self, read_ahead, uid=ANN, get=EARLY, is_open=True):
         self.user = SimpleNamespace(uid=uid)
-        self.is_open, self.on_closed = True, {}
+        self.is_open, self.on_closed = is_open, {}
         self.is_released = False
         read_ahead.note(self, get, SimpleNamespace(path=get.path, size_bytes=10), self.release)
 
@@ -44,11 +44,28 @@ def test_the_latest_requests_give_way_first_and_only_as_many_as_needed():
 
 def test_a_user_at_the_limit_takes_nothing_from_others():
     read_ahead = ReadAhead()
-    requests = [Request(read_ahead, uid) for uid in (ANN, BOB)]
+    requests = [Request(read_ahead, uid) for uid in (ANN, BOB, ANN)]
 
     assert read_ahead.give_way(ANN, 99, ReasonCode.USER_LIMIT)
     assert not read_ahead.give_way(ANN, 99, ReasonCode.USER_LIMIT)
-    assert released(requests) == [0]
+    assert released(requests) == [0, 2]
+
+
+def test_a_single_missing_byte_takes_a_further_request():
+    read_ahead = ReadAhead()
+    requests = [Request(read_ahead) for _ in range(3)]
+
+    read_ahead.give_way(ANN, 11, ReasonCode.NO_SPACE)
+
+    assert released(requests) == [1, 2]
+
+
+def test_a_connection_that_has_closed_gets_no_entry():
+    read_ahead = ReadAhead()
+    request = Request(read_ahead, is_open=False)
+
+    assert not read_ahead.give_way(ANN, 1, ReasonCode.NO_SPACE)
+    read_ahead.forget(request, request.release)  # as the end of its request does
 
 
 @pytest.mark.parametrize(
