@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from operator import itemgetter
 from typing import Any
 
 from swarmcache.base.patterns import Patterns
@@ -59,17 +60,19 @@ class Inventory:
             )
 
     def empty_keys(self) -> list[str]:
-        """The keys that are listed as empty and have an ETag, those with the rarest suffixes first.
+        """The keys that are listed as empty and have an ETag, in the order in which to ask.
 
-        An object that only seems empty rarely has the suffix of the many empty files beside it.
+        The suffixes take turns, the rarest first, because an object that only seems empty rarely
+        has the suffix of the empty files beside it.
         """
-        suffixes = {
-            key: os.path.splitext(key)[1]
-            for key, version in self._empty.items()
-            if version is not None
-        }
-        counts = Counter(suffixes.values())
-        return sorted(suffixes, key=lambda key: counts[suffixes[key]])
+        by_suffix: defaultdict[str, list[str]] = defaultdict(list)
+        for key, version in self._empty.items():
+            if version is not None:
+                by_suffix[os.path.splitext(key)[1]].append(key)
+
+        groups = sorted(by_suffix.values(), key=len)
+        turns = [(turn, key) for keys in groups for turn, key in enumerate(keys)]
+        return [key for _, key in sorted(turns, key=itemgetter(0))]
 
     def objects(self, corrected: Mapping[str, ObjectVersion]) -> Iterator[Listed]:
         """Yield the objects, without folder markers. Raises SourceUnreadable.

@@ -85,6 +85,15 @@ def test_only_a_sample_of_empty_objects_is_asked_for_its_size(server, monkeypatc
     assert asked(server) == ["set/z.tar", "set/0.txt", "set/1.txt"]
 
 
+def test_a_rare_suffix_does_not_use_up_the_sample(server, listed_as, monkeypatch):
+    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 2)
+    shards = {f"{number}.tar": b"archive" for number in range(4)}
+    store(server, shards | {f"{number}.txt": b"" for number in range(3)})
+    listed_as |= {f"set/{name}": {"Size": 0} for name in shards}
+
+    assert sum(sizes().values()) == 4 * len(b"archive")
+
+
 def test_all_empty_objects_are_asked_if_one_has_data(server, listed_as, monkeypatch):
     monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 1)
     files = {"0.txt": b"", "1.txt": b"", "2.txt": b"text", "z.tar": b"archive"}
