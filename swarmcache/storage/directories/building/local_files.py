@@ -82,13 +82,19 @@ class _Places:
     in_replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
     segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
 
-    def found_in_copy(self, offset: int, copy: OtherCopy, theirs: Entry) -> None:
-        """Note that a copy's entry ``theirs`` supplies the file at ``offset``, if it is written."""
+    def found_in_copy(
+        self, offset: int, copy: OtherCopy, theirs: Entry, *, is_former: bool = False
+    ) -> None:
+        """Note that a copy's entry ``theirs`` supplies the file at ``offset``, if it is written.
+
+        ``is_former``: it is the copy that is being updated. That is always worth verifying, or the
+        node would stop serving a directory that has lost most of its files.
+        """
         index = copy.listing.index_of(theirs.name)
         if index not in copy.record.checksums:  # an interrupted build did not come to it
             return
 
-        if (copy, index) not in self.in_copies:
+        if (copy, index) not in self.in_copies and not is_former:
             entries = len(copy.listing.segment(index))
             self.segment_sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
         self.in_copies.setdefault((copy, index), {}).setdefault(theirs, []).append(offset)
@@ -229,6 +235,7 @@ class LocalFiles:
         offsets |= {prefix + entry.name: offset for offset, entry in wanted.items()}
         paths = sorted(offsets)
         for copy in self._copies:
+            is_former = copy in self._former
             if not places.not_found:
                 break
             with suppress(LocalError), copy.disk.gate.visit():
@@ -238,7 +245,7 @@ class LocalFiles:
                         continue
                     # A link may now lead to another file, whose marks can be the same.
                     if ours.real_path(self._source.root) == (theirs.source or path):
-                        places.found_in_copy(offsets[path], copy, theirs)
+                        places.found_in_copy(offsets[path], copy, theirs, is_former=is_former)
         for disk in self._disks_with_replicas:
             with suppress(LocalError), disk.gate.visit():
                 self._locate_replicas(disk, places)

@@ -106,6 +106,16 @@ def test_an_update_verifies_a_former_segment_once_for_all_parts_of_a_pack(open_c
     assert reads == ["abcd", "cd"]
 
 
+def test_an_update_verifies_however_few_files_it_keeps(open_cache, monkeypatch):
+    monkeypatch.setattr("swarmcache.core.directories.reuse.VERIFIED_SEGMENTS_MAX", 0)
+    cache, new = open_cache(), Tree(ROOT, only("c"))
+    Tree(ROOT, FILES).get(cache)
+
+    with updating(cache, new) as local:
+        assert local.whole(new.snapshot.segments[0], lambda _: False).verified
+        assert taken(local, new, "c") == only("c")
+
+
 @pytest.mark.parametrize("name", "abcd")
 def test_an_update_takes_nothing_from_a_segment_with_an_edit(open_cache, name):
     cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
