@@ -58,8 +58,8 @@ class LargeFileHolds:
     """Protects the replicas that copies need from eviction.
 
     A hold applies on every disk, since a large file may be on another disk than its copy.
-    ``counts``: how many copies hold each version id. ``ungiven``: those among them that a build
-    has downloaded, and whose path no job has got yet. ``min_age`` does not protect these.
+    ``counts``: how many copies hold each version id. ``ungiven``: those among them that only builds
+    have used within ``min_age``, which does not protect them; see ``building/unfinished.py``.
     """
 
     counts: Counter[VersionId] = field(default_factory=Counter)

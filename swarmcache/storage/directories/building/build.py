@@ -28,7 +28,6 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from swarmcache.base.batches import batches
 from swarmcache.base.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
@@ -37,7 +36,6 @@ from swarmcache.core.directories.site import SITE_UID
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs.disk_calls import clone
-from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.protocol.directories import Need
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import (
@@ -50,6 +48,7 @@ from swarmcache.records.record import (
 from swarmcache.storage.directories.building.admission import Allowance, NoRoom, demand_for
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.site_files import SiteFiles
+from swarmcache.storage.directories.building.unfinished import mark_ungiven, release_after_abort
 from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
@@ -349,6 +348,7 @@ class Build:
         if old.snapshot_name != record.snapshot_name:
             disk.records.remove(old.snapshot_name)
         disk.holds.keep_only(cached, [*held_replicas(record), *plan.present, *plan.resumed])
+        mark_ungiven(disk, self._disks(), plan.present, plan.resumed)
 
         with self._writing() as (_, writer):
             writer.make_root()
@@ -645,29 +645,13 @@ class Build:
             if self._cached.record is self._record:
                 self._cached.aborted_s = time.time()
                 if not self._record.staged:
-                    self._release_unfinished_files()
+                    release_after_abort(self._disk, self._disks(), self._cached)
                 with suppress(LocalError), self.directory.gate.visit():
                     self._record.large_bytes = self._large_bytes()
             else:
                 self._disk.holds.keep_only(self._cached, held_replicas(self._old))
         finally:
             self._end()
-
-    def _release_unfinished_files(self) -> None:
-        """Hold only the files that have arrived, so that the others give way to other requests.
-
-        A file that arrives later is a single copy, because ``large_bytes`` would not count it. Like
-        a streamed file, it is exempt from ``min_age`` until a job asks for it.
-        """
-        kept = set(held_replicas(self._record))
-        for disk in self._disks():
-            with suppress(LocalError), disk.gate.visit():
-                for version_ids in batches(list(self._cached.kept), FILES_MAX):
-                    kept.update(disk.replicas.index.find_all(version_ids))
-
-        late = (self._cached.kept - kept) & self._disk.holds.ungiven
-        self._disk.replicas.hooks.streamed.update(dict.fromkeys(late, time.monotonic()))
-        self._disk.holds.keep_only(self._cached, kept)
 
     def _end(self) -> None:
         """Release the reservation, the holds on other copies, and the busy copy itself."""

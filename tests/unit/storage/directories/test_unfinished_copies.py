@@ -1,14 +1,17 @@
 """The room of a directory's groups, and what becomes of a copy whose build was aborted."""
 
+import itertools
 import os
 import time
+from contextlib import closing, suppress
 
 import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import SmallFile
-from swarmcache.disk import User
+from swarmcache.disk import Cache, User
 from swarmcache.errors import NoSpace
+from swarmcache.storage.directories.building import unfinished
 from swarmcache.storage.space import Demand
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, MIB, store, version_of
@@ -224,6 +227,114 @@ def test_a_build_that_has_ended_takes_no_download(open_cache):
     build.abort()
 
     assert build.earmark(clip("a")) is None
+
+
+def cancelled_again(cache, names):
+    """Abort a build whose files are all cached already."""
+    build = shards(names).begin(cache)
+    assert all(cache.lookup_many([clip(name) for name in names], ME, for_directory=True))
+    build.abort()
+
+
+def test_a_build_does_not_make_young_what_has_arrived_late(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    arrive_late(cache)
+
+    cancelled_again(cache, "ab")
+
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+def test_a_build_does_not_make_young_what_arrives_from_the_one_before(open_cache):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    first = shards("ab").begin(cache)
+    batch = begin_group(cache, "ab")
+    first.abort()
+
+    second = shards("ab").begin(cache)
+    arrive(cache, batch, "ab")
+    batch.close()
+    second.abort()
+
+    assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
+
+
+@pytest.mark.parametrize("age_s", [0, 2 * HOUR_S])
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_build_leaves_the_protection_of_a_cached_file_as_it_was(
+    open_cache, monkeypatch, age_s, is_flushed
+):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    now_s = time.time()
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: now_s - 3 * HOUR_S)
+        given = store(cache, clip("a").path, DATA)
+        patch.setattr(time, "time", lambda: now_s - age_s)
+        cache.lookup(clip("a"), ME)
+    if is_flushed:
+        cache.all_directories[0].flush()
+
+    cancelled_again(cache, "a")
+    with suppress(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert given.exists() == (age_s == 0)
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_an_unfinished_copy_holds_just_the_old_files_of_all_disks(
+    tmp_path, monkeypatch, is_flushed
+):
+    monkeypatch.setattr("swarmcache.disk.check_places", lambda _: None)  # they share one disk
+    monkeypatch.setattr(unfinished, "FILES_MAX", 1)
+    roots = [tmp_path / "0", tmp_path / "1"]
+    for root in roots:
+        root.mkdir()
+    limits = {"min_free": lambda _: 0, "max_usage": lambda _: 64 * MIB, "min_age_s": HOUR_S}
+    old, young, now_s = "abcd", "efgh", time.time()
+
+    with closing(Cache.open(roots, **limits)) as cache:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: now_s - 2 * HOUR_S)
+            for name, disk in zip(old + young, itertools.cycle(cache.all_directories)):
+                store(disk, clip(name).path, DATA)
+        cache.pin(clip("a").version_id, ME.uid)  # which is a use
+        cache.lookup_many([clip(name) for name in young], ME)
+        for disk in cache.all_directories if is_flushed else ():
+            disk.flush()
+
+        cancelled_again(cache, old + young)
+
+        held = [name for name in old + young if cache.trees.holds.counts[clip(name).version_id]]
+        assert held == list("bcd")
+        assert not cache.all_directories[0].store.hooks.streamed
+
+
+def test_nothing_is_evicted_in_vain_beside_files_that_jobs_have_got(open_cache):
+    cache = open_cache(room_mib=7, min_age_s=HOUR_S)
+    for name in "ab":
+        store(cache, clip(name).path, DATA, OTHER)
+    build = shards("abc").begin(cache)
+    batch = begin_group(cache, "c")
+    (arrived,) = arrive(cache, batch, "c")
+    batch.close()
+    build.abort()
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert os.path.exists(arrived)
+
+
+def test_an_aborted_update_holds_the_new_files_of_a_copy_that_a_job_has(open_cache):
+    cache = open_cache()
+    shards("a").get(cache)
+    build = shards("a", b"y").begin(cache)
+    shards("a", b"y").fill(cache, build)
+
+    build.abort()
+
+    assert cache.trees.holds.counts[clip("a", b"y" * len(DATA)).version_id] == 1
 
 
 def test_min_age_protects_a_new_version_at_a_path_that_a_job_has_got(open_cache):
