@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from swarmcache.base.globs import Globs, has_wildcard, literal_start
 from swarmcache.base.paths import with_ancestors
+from swarmcache.client.calls.names import SELECTION_ADVICE
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.run import Options
 
@@ -34,6 +35,7 @@ class Exclusions:
         self._arguments = arguments("--exclude", options.exclude) + self._writable
         self._all = Globs(text for argument in self._arguments for text in argument.spellings.globs)
         self._logs = set(options.logs)
+        self._has_url = any(each.is_url for each in options.inputs)
 
     @property
     def globs(self) -> list[bytes]:
@@ -107,11 +109,14 @@ class Exclusions:
 
     def unmatched(self) -> list[str]:
         """A warning for each argument that has matched nothing."""
-        return [
-            f"{argument.option}: {os.fsdecode(argument.text)!r} matches nothing in the job's inputs"
-            for argument in self._arguments
-            if not argument.has_matched
-        ]
+        return [self._warning(argument) for argument in self._arguments if not argument.has_matched]
+
+    def _warning(self, argument: _Argument) -> str:
+        text = os.fsdecode(argument.text)
+        warning = f"{argument.option}: {text!r} matches nothing in the job's inputs"
+        if argument.option == "--exclude" and self._has_url:
+            return f"{warning}; {SELECTION_ADVICE}"
+        return warning
 
 
 def _spellings(text: bytes, working_directory: bytes) -> set[bytes]:

@@ -54,7 +54,8 @@ def extract_archive(request: Request, limit_bytes: int | None, variant: Variant)
 def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant) -> Answer:
     """Ask the daemon for the extraction, and make it if it is missing.
 
-    The attempt is repeated if the archive changes, or if another job's daemon takes over.
+    The attempt is repeated if the archive changes, if another job's daemon takes over, or if a
+    restarted daemon has removed the unfinished directory.
     """
     (asked,) = request.paths
 
@@ -95,7 +96,8 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
             reason = str(error)
         except (SwarmcacheError, OSError) as error:
             reason = reason_of(error) if isinstance(error, OSError) else str(error)
-            if not request.connections.has_new_daemon(began_s):
+            is_removed = isinstance(error, FileNotFoundError)
+            if not (is_removed or request.connections.has_new_daemon(began_s)):
                 break
     raise NotCached(f"cannot extract it: {reason}")
 

@@ -32,9 +32,9 @@ CACHE_LINK = b".swarmcache-cache"
 
 def path_for_job(directory: bytes, each: Input) -> bytes:
     """The path of an input, given a node's directory of links."""
-    is_directory = each.kind is Kind.DATA and each.path.endswith((b"/", b"/.", b"/.."))
-    has_patterns = each.is_url and bool(split_patterns(each.path)[1])  # the slash is then a glob's
-    slash = (is_directory and not has_patterns) or each.kind is Kind.ARCHIVE
+    location = split_patterns(each.path)[0] if each.is_url else each.path
+    is_directory = each.kind is Kind.DATA and location.endswith((b"/", b"/.", b"/.."))
+    slash = is_directory or each.kind is Kind.ARCHIVE
     return os.path.join(directory, _link_name(each), _last_part(each)) + b"/" * slash
 
 

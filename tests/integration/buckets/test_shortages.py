@@ -1,6 +1,8 @@
 """URLs when the cache is short of room, or its daemon crashes. They have no original."""
 
+import io
 import itertools
+import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -161,18 +163,34 @@ def test_the_error_for_lack_of_room_names_iter_files(bucket, local, key):
         assert raised.value.reason_code == ReasonCode.NO_SPACE
 
 
-def test_a_request_for_an_object_is_repeated_after_a_crash_of_the_daemon(bucket, local):
-    (url,) = store(bucket, "set", 1)
+def across_a_crash(bucket, local, method, url):
+    """The result of a client's method, whose daemon is killed and started again during a read."""
     has_crashed = threading.Event()
     bucket.hook = lambda request: Pause(has_crashed) if request.method == "GET" else None
     held = local.hold_socket()
 
     with ThreadPoolExecutor() as jobs, Client(held.getsockname()) as client:
         former = local.start_daemon(held=held)
-        asked = jobs.submit(client.get, url, PATIENCE_S)
+        asked = jobs.submit(method, client, url, timeout_s=PATIENCE_S)
         wait_until(lambda: bucket.requests[1:], PATIENCE_S, "a read")
         former.kill()
         has_crashed.set()
         local.start_daemon(held=held)
+        return Path(asked.result())
 
-        assert Path(asked.result()).read_bytes() == content_of(url)
+
+def test_a_request_for_an_object_is_repeated_after_a_crash_of_the_daemon(bucket, local):
+    (url,) = store(bucket, "set", 1)
+
+    assert across_a_crash(bucket, local, Client.get, url).read_bytes() == content_of(url)
+
+
+def test_an_extraction_is_repeated_after_a_crash_of_the_daemon(bucket, local):
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as tar:
+        tar.addfile(tarfile.TarInfo("f"))
+    bucket.put("a.tar", packed.getvalue(), modified_s=1000)
+
+    copy = across_a_crash(bucket, local, Client.extract, bucket.url("a.tar"))
+
+    assert [each.name for each in copy.iterdir()] == ["f"]

@@ -7,7 +7,8 @@ import pytest
 
 from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.errors import SourceUnreadable
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.protocol.run import Input, Kind, Options
+from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.workspace.links import path_for_job
 from tests.support.mock_bucket import MockBucket, Refuse
 
@@ -127,7 +128,7 @@ def test_invalid_patterns_never_name_the_copy_of_the_whole_prefix(server):
 @pytest.mark.parametrize(
     ("path", "end"),
     [
-        (b"s3://data/ckpt/?include=*.json&include=d/*", b"ckpt"),
+        (b"s3://data/ckpt/?include=*.json&include=d/*", b"ckpt/"),
         (b"s3://data/ckpt?exclude=logs/", b"ckpt"),
         (b"s3://data/ckpt/", b"ckpt/"),
         (b"s3://tenant:data?include=*", b"tenant+data"),
@@ -137,3 +138,13 @@ def test_invalid_patterns_never_name_the_copy_of_the_whole_prefix(server):
 )
 def test_the_path_for_a_job_has_no_patterns(path, end):
     assert path_for_job(b"/links", Input(Kind.DATA, path, "D")).split(b"/", 3)[3] == end
+
+
+@pytest.mark.parametrize("path", [b"s3://data/ckpt/", b"/nfs/ckpt"])
+def test_an_exclusion_that_matches_nothing_beside_a_url_shows_a_selection(path):
+    inputs = [Input(Kind.DATA, path, "D")]
+    options = Options(inputs, None, False, None, exclude=[b"log"], writable=[b"db"])
+
+    warnings = Exclusions(options).unmatched()
+
+    assert ["?include=" in each for each in warnings] == [path.startswith(b"s3:"), False]
