@@ -324,7 +324,8 @@ class Daemon:
         """Start answering peers and clients, then the gossip, tracker session and maintenance."""
         context = self._context
         snapshots = SnapshotTransfers(context, self._files)
-        directories = Directories(context, snapshots, self._packs, self._pack_groups)
+        transfers = (snapshots, self._packs, self._pack_groups)
+        directories = Directories(context, *transfers, self._io.reader.further_requests)
         dispatcher = build_dispatcher(
             context, self._files, self._maintenance, self._status, directories, self._groups
         )

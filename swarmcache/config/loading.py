@@ -93,6 +93,7 @@ def _load_all(reader: _Reader) -> Loaded:
         **{name: _section(name, values) for name in SECTIONS if name != "file_servers"},
         file_servers=_file_servers(values),
         file=reader.file,
+        streams_given=frozenset(key[1] for key in values if key[-1] == "streams_max"),
     )
     _check(config, reader.given)
     return Loaded(config, reader.given, reader.warnings)

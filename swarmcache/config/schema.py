@@ -195,6 +195,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """All settings.
 
     ``file`` is the file that was read, or None. ``file_servers`` always has the entry "default".
+    ``streams_given`` has those of its names for which ``streams_max`` was set, to whatever value.
     """
 
     cluster: ClusterSettings
@@ -209,6 +210,7 @@ class Config(Struct, frozen=True, kw_only=True):
     run: RunSettings = RunSettings()
     site: SiteSettings = SiteSettings()
     file: Path | None = None
+    streams_given: frozenset[str] = frozenset()
 
     @property
     def advertised(self) -> HostPort:
@@ -252,6 +254,13 @@ class Config(Struct, frozen=True, kw_only=True):
         """The settings for a file server's name or a mount source."""
         name = file_server_of(source, self.file_servers)
         return self.file_servers.get(name, self.file_servers["default"])
+
+    def sets_streams_max(self, source: str) -> bool:
+        """Whether ``streams_max`` is set for a file server, or for all of them."""
+        if self.file_server_settings(source).streams_max != FileServerSettings().streams_max:
+            return True
+        name = file_server_of(source, self.file_servers)
+        return not self.streams_given.isdisjoint([name, "default"])
 
     def slots_max(self, file_server: str) -> int:
         """Return how many nodes may transfer with this file server concurrently."""

@@ -162,10 +162,13 @@ class ReadPack(Task):
     """Read the pack of the segment in the payload, while the lease lasts.
 
     ``inbox_offset``: the place in the shared memory that is this task's until its reply.
+    ``further_threads``: the packs of a prefix that have this field may together have so many more
+    requests in flight than ``threads``. Each pack still has at most ``threads``.
     """
 
     until_s: float
     inbox_offset: int | None = None
+    further_threads: Count = 0
 
 
 class GetFiles(Task):

@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from swarmcache.base.locations import BUCKETS_ROOT
 
@@ -48,11 +48,13 @@ class ObjectVersion(Struct, frozen=True):
 class Claim(Struct, frozen=True):
     """What a client says that its relay leads to: an object, or without a ``version`` a prefix.
 
-    ``path``: see ``bucket_path``.
+    ``path``: see ``bucket_path``. ``has_room``: the client's limits allow further requests; see
+    ``core/further_requests.py``.
     """
 
     path: bytes
     version: ObjectVersion | None = None
+    has_room: bool | UnsetType = UNSET
 
 
 def bucket_path(endpoint: str, bucket: bytes, key: bytes, selection: str = "") -> bytes:

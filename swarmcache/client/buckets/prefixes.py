@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections import deque
 
+from swarmcache.base.lazy_imports import is_own_process
 from swarmcache.client.buckets.inventory import Inventory
+from swarmcache.client.buckets.limits import affordable_requests
 from swarmcache.client.buckets.listing import pages, start_of_keys, version_with_data
 from swarmcache.client.buckets.objects import entries_of, prefix_of, version_in
 from swarmcache.client.buckets.relays import open_relay
@@ -12,7 +15,9 @@ from swarmcache.client.buckets.urls import BucketUrl, ListedUrl
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.client.directories.workers import TaskGroup
+from swarmcache.core.directories.scan_limits import THREADS_REMOTE
 from swarmcache.core.directories.snapshot import Entry, encode_snapshot
+from swarmcache.core.further_requests import SMALL_PER_REQUEST
 from swarmcache.errors import (
     NotCached,
     SourceChanged,
@@ -40,6 +45,9 @@ class Prefix:
         self._url = url
         self._prefix = prefix_of(url.key)
         self.path = url.source_path
+        # Without obstore, CPU time is the limit even for the usual number of threads.
+        further_requests = affordable_requests() if is_own_process() else 0
+        self.further_threads_max = SMALL_PER_REQUEST * further_requests
         self.fd = open_relay(Claim(self.path))
 
     def __del__(self) -> None:
@@ -64,9 +72,19 @@ class Prefix:
             self.listed_count = 0
 
     def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
+        """Read the rest of a pack. It has one slot, and so at most ``THREADS_REMOTE`` requests."""
+        offsets = deque(pack.unread)
+
+        def read_files() -> None:
+            try:
+                while (offset := _take(offsets)) is not None:
+                    self._read_file(pack, offset, work)
+            finally:
+                offsets.clear()  # a failure ends the other threads too
+
         group = TaskGroup(work.workers)
-        for offset in list(pack.unread):
-            group.submit(self._read_file, pack, offset, work)
+        for _ in range(min(len(offsets), THREADS_REMOTE)):
+            group.submit(read_files)
         group.wait()
         return pack.data
 
@@ -150,3 +168,11 @@ class Prefix:
         reason = f"the key {self._prefix + entry.name.decode()!r}: {cause}"
         self._url.failure = SourceUnreadable(reason)
         return EntryUnreadable(reason)
+
+
+def _take(offsets: deque[int]) -> int | None:
+    """The next offset, or None if all are taken. Thread-safe."""
+    try:
+        return offsets.popleft()
+    except IndexError:
+        return None

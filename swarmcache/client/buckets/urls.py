@@ -14,6 +14,7 @@ from blake3 import blake3
 from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.patterns import Patterns, parse_patterns
+from swarmcache.client.buckets.limits import affordable_requests
 from swarmcache.client.buckets.objects import is_file_name, prefix_of
 from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.calls.names import BUCKET_SCHEME, split_patterns
@@ -121,7 +122,8 @@ class BucketUrl(Relayed):
             raise SourceUnreadable("is a prefix, not an object")
 
         path = self.source_path
-        fd = open_relay(Claim(path, version), partial(self._read, version))
+        claim = Claim(path, version, has_room=affordable_requests() > 0)
+        fd = open_relay(claim, partial(self._read, version))
         return Source(open_files.track(fd), path, _status_of(version), b"")
 
     def is_same(self, source: Source) -> bool:

@@ -37,11 +37,13 @@ class Tree(Protocol):
     """An open directory or prefix. The daemon gets its ``fd``, and knows it by its ``path``.
 
     ``listed_count``: the objects that a running listing of a prefix has seen; otherwise 0.
+    ``further_threads_max``: the most ``ReadPack.further_threads`` that it can use.
     """
 
     fd: int
     path: bytes
     listed_count: int
+    further_threads_max: int
 
     def is_at(self, asked: bytes) -> bool:
         """Whether the requested name still leads to it."""
@@ -63,6 +65,7 @@ class FileTree:
     """The ``Tree`` of a directory, or of the files of a ``selection`` below it."""
 
     listed_count = 0
+    further_threads_max = 0
 
     def __init__(self, root: Root, selection: Sequence[bytes]) -> None:
         self.fd, self.path = root.fd, root.path

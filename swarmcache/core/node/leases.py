@@ -68,6 +68,11 @@ class Leases:
         """Whether this file version has a reader, hung or not."""
         return any(lease.version_id == version_id for lease in self._leases.values())
 
+    def version_of(self, lease_id: int) -> VersionId | None:
+        """The file version that a lease is for; None if the lease has ended."""
+        lease = self._leases.get(lease_id)
+        return None if lease is None else lease.version_id
+
     def hung(self) -> Iterator[NodeLease]:
         """The leases whose readers are hung."""
         return (lease for lease in self._leases.values() if lease.hung)

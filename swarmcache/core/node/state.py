@@ -198,6 +198,13 @@ class NodeState:
         """The state of one wanted file version, for progress displays."""
         return self._fetching.get(version_id)
 
+    def reads_alone(self, lease_id: int) -> bool:
+        """Whether a lease is for a download in which this node has no partner."""
+        version_id = self.leases.version_of(lease_id)
+        fetching = None if version_id is None else self._fetching.get(version_id)
+        download = None if fetching is None else fetching.download
+        return download is not None and not download.peers
+
     def downloads(self) -> Collection[Fetching]:
         """All file versions that are wanted and not complete."""
         return self._fetching.values()

@@ -63,6 +63,7 @@ class _Pending:
     ended: asyncio.Future[Exception | None]
     segment: bytes | None = None
     place: Place | None = None
+    further_threads: int = 0
     receivers: asyncio.Semaphore | None = None
     result: tuple[Reply, memoryview] | None = None
 
@@ -77,12 +78,14 @@ class Channel:
     Call ``open``, run ``serve`` beside the request, and ``close`` in the end.
 
     The request sets ``threads``, the number of threads for the client's tasks, and ``progress``,
-    which makes each tick. When the client reports further steps of work, ``advanced_s`` is set and
-    ``on_advance`` is called.
+    which makes each tick. It may set ``further_threads`` for the packs that this node reads alone;
+    a crowd gets none, since a bucket throttles many requests. When the client reports further steps
+    of work, ``advanced_s`` is set and ``on_advance`` is called.
     """
 
     def __init__(self, sock: socket.socket, state: NodeState) -> None:
         self.threads = 1
+        self.further_threads = 0
         self.progress: Callable[[], Tick] = lambda: Tick({}, "")
         self.on_advance: Callable[[], object] = lambda: None
         self.advanced_s = -math.inf
@@ -181,6 +184,7 @@ class Channel:
         task, ended = self.next_task(), self._loop.create_future()
         pending = self._pending[task] = _Pending(segment.pack_bytes, ended, segment.data)
         pending.place = None if self._inbox is None else self._inbox.take()
+        pending.further_threads = self.further_threads if self._state.reads_alone(lease_id) else 0
         self._submit(grants.ReadWanted(task, lease_id))
 
         reply, payload = await _result(pending)
@@ -195,7 +199,7 @@ class Channel:
             case grants.StartRead(task=task):
                 pending = self._pending[task]
                 offset = None if pending.place is None else pending.place.offset
-                read = ReadPack(task, self.threads, effect.until_s, offset)
+                read = ReadPack(task, self.threads, effect.until_s, offset, pending.further_threads)
                 self._send(read, pending.segment or b"")
             case grants.SendTick():
                 tick = self.progress()

@@ -83,8 +83,11 @@ class Directories:
         snapshots: SnapshotTransfers,
         packs: PackTransfers,
         pack_groups: PackGroupTransfers,
+        further_requests: Callable[[str], int],
     ) -> None:
+        """``further_requests``: how many a bucket gets, given its name as a file server."""
         self.context = context
+        self.further_requests = further_requests
         self.snapshots = snapshots
         self.packs = packs
         self.pack_groups = pack_groups

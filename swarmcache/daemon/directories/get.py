@@ -11,6 +11,7 @@ from swarmcache.base.clock import now_s
 from swarmcache.core.directories.request import Goal, Phase, ScanHangs, TimedOut
 from swarmcache.core.directories.revision import OverQuota, Ration
 from swarmcache.core.directories.scan_limits import THREADS_LOCAL, THREADS_REMOTE
+from swarmcache.core.further_requests import SMALL_PER_REQUEST
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
@@ -82,6 +83,9 @@ class DirectoryGet:
 
         self._driver = RequestDriver(shared, subject, goal, channel)
         channel.threads = THREADS_LOCAL if directory.local else THREADS_REMOTE
+        if is_bucket_path(directory.source.root):
+            further_requests = shared.further_requests(directory.file_server)
+            channel.further_threads = SMALL_PER_REQUEST * further_requests
         channel.progress = self._progress
 
     async def run(self) -> tuple[Done | Fallback, bytes]:

@@ -52,6 +52,14 @@ def claimed_prefix(fd: int, uid: int) -> DirectorySource:
     return DirectorySource(claim.path, uid, _home_of(uid), _IDENTITY)
 
 
+def client_has_room(fd: int, path: bytes) -> bool:
+    """Whether a source is an object whose client can afford further requests. Never blocks."""
+    try:
+        return is_bucket_path(path) and _claim_of(fd).has_room is True
+    except SourceUnreadable:  # the read reports it
+        return False
+
+
 def bucket_server(path: bytes) -> str:
     """The name under which the tracker counts the slots of a claimed path's endpoint."""
     return BUCKET_SERVER_PREFIX + endpoint_in(path)

@@ -25,6 +25,7 @@ from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile
+from swarmcache.daemon.sources.claims import client_has_room
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.daemon.sources.reader import SourceAccess
 from swarmcache.daemon.sources.relayed import source_for
@@ -261,9 +262,9 @@ class GroupTransfers:
                 lambda: state.leases.may_read(lease_id, now_s()),
                 lambda: state.leases.progressed(lease_id, now_s()),
             )
-            window = self._reader.window(
-                fetching.file_server, group.version_id, group.members[0].path
-            )
+            path = group.members[0].path
+            has_room = client_has_room(next(iter(fragments)).source.fd, path)
+            window = self._reader.window(fetching.file_server, group.version_id, path, has_room)
             GroupReading(access, window, self._buffers, store).run(list(fragments), direct=direct)
             return layout.run_bytes(effect.first, effect.count), time.monotonic() - began_s
         except SourceFailed as error:

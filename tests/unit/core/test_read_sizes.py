@@ -4,6 +4,11 @@ from random import Random
 
 import pytest
 
+from swarmcache.core.further_requests import (
+    REQUEST_BYTES,
+    FurtherRequests,
+    further_request_count,
+)
 from swarmcache.core.read_sizes import (
     PIECE_MIN_BYTES,
     BucketWindow,
@@ -135,3 +140,70 @@ def test_an_object_gets_long_pieces_at_any_delay_within_the_nodes_memory(
 
     assert [piece.size_bytes >> 20 for piece in iter(plan.begin, None)] == pieces_mib
     plan.check()
+
+
+@pytest.mark.parametrize(("limit_gib", "count"), [(1, 0), (3.9, 0), (4, 8), (24, 48), (512, 48)])
+def test_further_requests_take_a_32nd_of_the_memory_at_most(limit_gib, count):
+    limit_bytes = int(limit_gib * 1024 * MIB)
+
+    assert further_request_count(limit_bytes) == count
+    assert count * REQUEST_BYTES <= limit_bytes / 32
+
+
+@pytest.mark.parametrize(
+    ("kind", "call_s", "size_bytes", "is_taken"),
+    [
+        (BucketWindow, 0.13, 8 * MIB, True),
+        (BucketWindow, None, 8 * MIB, False),
+        (BucketWindow, 1.5, 8 * MIB, False),
+        (BucketWindow, 0.13, MIB, False),
+        (ReadWindow, 0.13, 8 * MIB, False),
+    ],
+)
+def test_only_long_pieces_of_a_quick_bucket_get_further_requests(
+    kind, call_s, size_bytes, is_taken
+):
+    further = [FurtherRequests(1)] if kind is BucketWindow else []
+    window = kind(32, ServerReads(), *further)
+    if call_s is not None:
+        window.note_call(8 * MIB, call_s, 0.0)
+
+    assert window.take_further(size_bytes) == is_taken
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_ranges_of_a_node_share_its_further_requests_and_return_them(seed):
+    rng, server, further = Random(seed), ServerReads(), FurtherRequests(10)
+    ends = [rng.randrange(400, 800) * MIB for _ in range(rng.randint(1, 4))]
+    windows = [BucketWindow(32, server, further) for _ in ends]
+    plans = [RangePlan(0, *each, SpareMemory(0)) for each in zip(ends, windows, strict=True)]
+    begun_bytes = dict.fromkeys(plans, 0)
+    at_server, arrived, most = [], [], 0
+
+    while not all(plan.is_finished for plan in plans):
+        for plan in plans:
+            for piece in iter(plan.begin, None):
+                assert piece.offset == begun_bytes[plan]
+                begun_bytes[plan] += piece.size_bytes
+                at_server.append((plan, piece))
+            plan.check()
+        beyond_windows = sum(not piece.own_bytes for _, piece in at_server + arrived)
+        most = max(most, beyond_windows)
+
+        if at_server and (not arrived or rng.random() < 0.5):
+            plan, piece = at_server.pop(rng.randrange(len(at_server)))
+            plan.read(piece, 0.1, 0.0)
+            arrived.append((plan, piece))
+        else:
+            plan, piece = arrived.pop(rng.randrange(len(arrived)))
+            plan.finish(piece)
+        if rng.random() < 0.002:  # its lease ends
+            plan.close()
+            ends[plans.index(plan)] = begun_bytes[plan]
+            at_server, arrived = (
+                [e for e in it if e[0] is not plan] for it in (at_server, arrived)
+            )
+
+    assert list(begun_bytes.values()) == ends
+    assert most == 10
+    assert sum(further.take() for _ in range(11)) == 10

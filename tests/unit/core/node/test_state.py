@@ -263,6 +263,17 @@ def test_every_request_gets_one_reply_when_the_file_is_published() -> None:
     assert sent(Replicas, bench.seen) == [Replicas([file.version_id])]
 
 
+def test_a_node_reads_alone_until_it_has_a_partner() -> None:
+    bench, file = Bench(), version()
+    bench.begin(file)
+    bench.lease(file, 1, 0, 1)
+    assert [bench.state.reads_alone(lease_id) for lease_id in (1, 2)] == [True, False]
+
+    bench.meet(HIGHER, file)
+
+    assert not bench.state.reads_alone(1)
+
+
 def test_an_empty_file_needs_no_tracker() -> None:
     bench = Bench(connected=False)
     file = version(chunks=0)

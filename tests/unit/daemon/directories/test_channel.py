@@ -4,8 +4,37 @@ import asyncio
 import socket
 from types import SimpleNamespace
 
+import msgspec
+import pytest
+
+from swarmcache.core.directories.snapshot import Entry, Kind, Segment
 from swarmcache.daemon.directories.channel import Channel
-from swarmcache.protocol.directories import GetFiles, Open, Reply, encode_frame
+from swarmcache.errors import SourceFailed
+from swarmcache.protocol.directories import HEADER, GetFiles, Open, ReadPack, Reply, encode_frame
+
+
+@pytest.mark.parametrize(("is_alone", "further_threads"), [(True, 96), (False, 0)])
+async def test_only_a_node_that_reads_alone_gets_further_threads(is_alone, further_threads):
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    leases = SimpleNamespace(may_read=lambda *_: True)
+    channel = Channel(ours, SimpleNamespace(leases=leases, reads_alone=lambda _: is_alone))
+    channel.further_threads = 96
+
+    with theirs:
+        theirs.sendall(encode_frame(Open(0.0, 0.0), 0))
+        await channel.open()
+        serving = asyncio.create_task(channel.serve())
+        reading = asyncio.create_task(channel.read_pack(Segment.of([Entry(b"a", Kind.FILE, 1)]), 1))
+        await asyncio.sleep(0)
+        message_bytes, _ = HEADER.unpack(theirs.recv(HEADER.size))
+        task = msgspec.msgpack.decode(theirs.recv(message_bytes), type=ReadPack)
+
+    assert task.further_threads == further_threads
+    await asyncio.gather(serving, return_exceptions=True)
+    with pytest.raises(SourceFailed):
+        await reading
+    channel.close()
 
 
 async def test_a_reply_is_received_only_within_the_limit_on_receivers():

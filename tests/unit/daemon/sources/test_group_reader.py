@@ -1,12 +1,14 @@
 """What the reader of a group stores when it fails or hangs."""
 
 import os
+import threading
 from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.read_sizes import PIECE_MIN_BYTES, ReadWindow
+from swarmcache.core.further_requests import FurtherRequests
+from swarmcache.core.read_sizes import PIECE_MIN_BYTES, BucketWindow, ReadWindow, ServerReads
 from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.daemon.sources.reader import (
     Source,
@@ -85,3 +87,27 @@ def test_a_file_of_several_pieces_is_checked_after_its_last(tmp_path, monkeypatc
         reading.run([ReadFile(Source(file.fileno(), version, None), 0)], direct=False)
 
     assert stored == ([] if is_changed else [data])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_group_at_a_bucket_takes_further_requests_and_returns_them(tmp_path, monkeypatch, fails):
+    path, size_bytes, stored = tmp_path / "file", 2 << 20, []
+    path.write_bytes(bytes(size_bytes))
+    version = FileVersion(os.fsencode(path), size_bytes, path.stat().st_mtime_ns + fails)
+    further = FurtherRequests(3)
+    window = BucketWindow(2, ServerReads(), further)  # it has room for one file
+    window.note_call(size_bytes, 0.1, 0.0)
+    all_in_flight, read = threading.Barrier(4, timeout=30), SourceAccess.read
+
+    def read_together(*arguments):
+        all_in_flight.wait()
+        return read(*arguments)
+
+    monkeypatch.setattr(SourceAccess, "read", read_together)
+    with path.open() as file, closing(stream_threads()) as threads, suppress(SourceChanged):
+        access = SourceAccess(threads, lambda: True, lambda: True)
+        files = [ReadFile(Source(file.fileno(), version, None), chunk) for chunk in range(4)]
+        GroupReading(access, window, BufferPool(1 << 30), stored.extend).run(files, direct=False)
+
+    assert len(stored) == (0 if fails else 4)
+    assert sum(further.take() for _ in range(4)) == 3

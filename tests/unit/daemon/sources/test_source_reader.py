@@ -16,6 +16,7 @@ from swarmcache.daemon.credentials import Credentials, is_acting_as
 from swarmcache.daemon.sources import reader
 from swarmcache.daemon.sources.mounts import Mount
 from swarmcache.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.protocol.relay import bucket_path
 from tests.support.users import ANN
 
 DATA = os.urandom(300_000)
@@ -140,3 +141,30 @@ def test_rclone_gets_one_stream_by_default(monkeypatch, fs_type, setting, stream
 
     with closing(reader.SourceReader(load(options, {}, Path(os.devnull)))) as sources:
         assert sources.window("server", b"version", b"/file").streams_max == streams_max
+
+
+@pytest.mark.parametrize(
+    ("settings", "client_has_room", "count"),
+    [
+        ("", True, 16),
+        ("", False, 0),
+        ("[file_servers.default]\nstreams_max = 32", True, 0),
+        ('[file_servers."s3://store"]\nstreams_max = 32', True, 0),
+        ('[file_servers."s3://store"]\nstreams_max = 64', True, 0),
+        ('[file_servers."s3://store"]\nslots_max = 2', True, 16),
+        ("[file_servers.nfs]\nstreams_max = 4", True, 16),
+    ],
+)
+def test_a_bucket_gets_further_requests_unless_its_streams_are_set(
+    tmp_path, monkeypatch, settings, client_has_room, count
+):
+    monkeypatch.setattr(reader, "memory_limit_bytes", lambda: 8 << 30)
+    (tmp_path / "config.toml").write_text(settings)
+    config = load({}, {}, tmp_path / "config.toml")
+    path = bucket_path("store", b"data", b"a")
+
+    with closing(reader.SourceReader(config)) as sources:
+        window = sources.window("s3://store", b"id", path, client_has_room)
+        of_a_file = sources.window("nfs", b"id", bytes(tmp_path), client_has_room)
+
+    assert (window.further.count, of_a_file.further.count) == (count, 0)

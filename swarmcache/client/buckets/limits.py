@@ -1,0 +1,31 @@
+"""How many further requests (``core/further_requests.py``) this process's limits allow."""
+
+from __future__ import annotations
+
+import resource
+from functools import cache
+
+from swarmcache.base.procfs import memory_limit_bytes
+from swarmcache.core.further_requests import further_request_count
+
+# Each request takes a thread and up to two descriptors, which must leave most to the rest.
+DESCRIPTORS_MIN = 1024
+PROCESSES_MIN = 1024
+
+_memory_bytes = cache(memory_limit_bytes)  # it is in several files
+
+
+def affordable_requests() -> int:
+    """The further requests for long pieces. ``ulimit -v`` allows none, since it counts stacks."""
+    if not _allows(resource.RLIMIT_NOFILE, DESCRIPTORS_MIN):
+        return 0
+    if not _allows(resource.RLIMIT_NPROC, PROCESSES_MIN):
+        return 0
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        return 0
+    return further_request_count(_memory_bytes())
+
+
+def _allows(kind: int, count: int) -> bool:
+    limit, _ = resource.getrlimit(kind)
+    return limit == resource.RLIM_INFINITY or limit >= count

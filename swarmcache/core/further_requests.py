@@ -1,0 +1,50 @@
+"""The *further requests* that a node keeps in flight at a bucket, beyond its windows. Pure logic.
+
+One connection to an object store is much slower than a node's link, and the store takes hundreds.
+So a node with ample memory sends more requests than it would to a file server.
+
+Invariant: the further requests take at most ``MEMORY_SHARE`` of a process's memory limit.
+"""
+
+from __future__ import annotations
+
+MEMORY_SHARE = 1 / 32
+# With the window's 16, one object gets 64 requests. At 85 MB/s each, they fill 25 Gbit/s.
+REQUESTS_MAX = 48
+# Each also allows so many for small objects, so that a node has up to 128 of those. At 30 ms each,
+# that stays below the 5,500 per second and prefix at which S3 throttles.
+SMALL_PER_REQUEST = 2
+# A piece of 8 MiB in the daemon, and the client's buffers for it and for the small objects.
+REQUEST_BYTES = 16 << 20
+# A permanent daemon may have more memory than its client, and send it all further requests. From
+# this limit on, the client's buffers for those fit into its own share.
+MEMORY_MIN_BYTES = 4 << 30
+
+
+def further_request_count(memory_limit_bytes: int) -> int:
+    """How many further requests for long pieces a process with this limit can afford."""
+    if memory_limit_bytes < MEMORY_MIN_BYTES:
+        return 0
+    return min(int(memory_limit_bytes * MEMORY_SHARE) // REQUEST_BYTES, REQUESTS_MAX)
+
+
+class FurtherRequests:
+    """The further requests for long pieces, which all ranges of a node share.
+
+    Thread-safe without a lock, like ``SpareMemory``.
+    """
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self._free = [None] * count  # a token for each
+
+    def take(self) -> bool:
+        """Take one, until its piece's buffer is free again; False if none is left."""
+        try:
+            self._free.pop()
+        except IndexError:
+            return False
+        return True
+
+    def give_back(self) -> None:
+        self._free.append(None)

@@ -1,0 +1,28 @@
+"""Which limits of a process rule out further requests."""
+
+import resource
+
+import pytest
+
+from swarmcache.client.buckets import limits
+
+
+@pytest.mark.parametrize(
+    ("memory_gib", "limited", "count"),
+    [
+        (8, {}, 16),
+        (2, {}, 0),
+        (8, {resource.RLIMIT_NOFILE: 1024, resource.RLIMIT_NPROC: 1024}, 16),
+        (8, {resource.RLIMIT_NOFILE: 256}, 0),
+        (8, {resource.RLIMIT_NPROC: 256}, 0),
+        (8, {resource.RLIMIT_AS: 8 << 30}, 0),
+    ],
+)
+def test_a_process_with_tight_limits_affords_none(monkeypatch, memory_gib, limited, count):
+    unlimited = resource.RLIM_INFINITY
+    monkeypatch.setattr(limits, "_memory_bytes", lambda: memory_gib << 30)
+    monkeypatch.setattr(
+        resource, "getrlimit", lambda kind: (limited.get(kind, unlimited), unlimited)
+    )
+
+    assert limits.affordable_requests() == count
