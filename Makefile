@@ -36,7 +36,7 @@ APT_INSTALL = DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install
 .NOTPARALLEL:
 .PHONY: help demo test test-long test-cluster test-jobs check lint docs docs-serve bench simulate \
     test-guards test-large test-lowest test-benchmarks coverage constraints bytecode dist \
-    cluster-setup cluster-programs box-packages bench-packages clean
+    cluster-setup cluster-programs box-packages bench-packages bench-programs clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' Makefile
@@ -63,7 +63,7 @@ test-guards: .venv/.mutation bytecode ## mutation testing of the guards; ARGS="i
 test-large: .venv/.ready box-packages bytecode ## real daemons with modelled bytes, at real size (as root)
 	.venv/bin/python -m pytest tests/large $(ARGS)
 
-test-benchmarks: cluster-setup bytecode ## the smallest variant of each benchmark (as root)
+test-benchmarks: cluster-setup bench-programs bytecode ## the smallest variant of each benchmark (as root)
 	$(PYTEST) -m benchmarks $(ARGS)
 
 test-lowest: .venv/.ready ## the main jobs with the lowest allowed versions of the dependencies
@@ -85,7 +85,8 @@ constraints: ## renew the pinned versions in constraints.txt
 	$(PYTHON) -m venv .venv/uv
 	.venv/uv/bin/pip install --quiet --disable-pip-version-check --upgrade uv
 	.venv/uv/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
-	    --all-extras --group coverage --group docs --group lint --group mutation --group packaging \
+	    --all-extras --group coverage --group crt --group docs --group lint --group mutation \
+	    --group packaging \
 	    --custom-compile-command "make constraints" --output-file constraints.txt pyproject.toml
 
 check: lint docs dist test test-lowest test-long test-cluster test-benchmarks ## everything that a change must pass
@@ -109,7 +110,7 @@ dist: .venv/dist/.ready ## build the sdist and the wheel into dist/, and check t
 	.venv/dist/bin/python -m hatchling build
 	.venv/dist/bin/python -m twine check --strict dist/*
 
-bench: .venv/.ready bench-packages bytecode ## the benchmarks (as root); ARGS="NAME ..." for some
+bench: .venv/.ready bench-packages bench-programs bytecode ## the benchmarks (as root); ARGS="NAME ..." for some
 	.venv/bin/python -m benchmarks $(ARGS)
 
 simulate: .venv/.product ## a flash crowd of 1,000 simulated nodes; ARGS="SCENARIO ..." for another
@@ -126,7 +127,9 @@ cluster-setup: .venv/.cluster box-packages cluster-programs
 cluster-programs: $(CONDA_PYTHONS:%=.venv/conda-%/.ready) .venv/apptainer .venv/minio \
     .venv/mpich .venv/openmpi
 
-.venv/apptainer .venv/mpich .venv/openmpi: | .venv/.pip
+bench-programs: .venv/s5cmd .venv/crt/.ready
+
+.venv/apptainer .venv/mpich .venv/openmpi .venv/s5cmd: | .venv/.pip
 	@! command -v micromamba >/dev/null || micromamba create --quiet --yes --prefix "$$PWD/$@" \
 	    --override-channels --channel conda-forge $(@F) >/dev/null
 
@@ -200,6 +203,12 @@ bench-packages: box-packages
 	$(PYTHON) -m venv --without-pip $(@D)
 	.venv/bin/python -m pip --python $(@D) install $(PIP_OPTIONS) --no-compile --group docs
 	touch $@
+
+# An environment of its own, because botocore behaves differently if awscrt is installed.
+.venv/crt/.ready: pyproject.toml constraints.txt | .venv/.pip
+	$(PYTHON) -m venv --without-pip $(@D)
+	.venv/bin/python -m pip --python $(@D) install $(PIP_OPTIONS) --group crt && touch $@ \
+	    || { rm -rf $(@D); echo "could not install awscrt; the benchmarks will skip it"; }
 
 # With the oldest hatchling that pyproject.toml allows. The tests build the wheel with the pinned one.
 .venv/dist/.ready: pyproject.toml constraints.txt | .venv/.pip

@@ -13,6 +13,7 @@ from typing import Any
 
 from benchmarks.cases import (
     api,
+    bucket_rate,
     buckets,
     compare,
     cp_cephfs,
@@ -70,6 +71,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "round_trips": round_trips.measure,
     "cp_cephfs": cp_cephfs.measure,
     "buckets": buckets.measure,
+    "bucket_rate": bucket_rate.measure,
     "memory": memory.measure,
     "tracker_scale": tracker_scale.measure,
     "soak": soak.measure,
@@ -88,6 +90,7 @@ FOR_ANY_INSTALLATION = (
     "round_trips",
     "cp_cephfs",
     "buckets",
+    "bucket_rate",
     "run_few",
     "run_images",
     "run_million",
@@ -103,6 +106,7 @@ CASES = (
     *whole_job.JOBS,
     *round_trips.CASES,
     *buckets.CASES,
+    *bucket_rate.CASES,
 )
 
 
@@ -203,8 +207,9 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         "--dilation",
         type=int,
         metavar="FACTOR",
-        help="how much buckets, compare, real_size, serial_cost and whole_job slow time;"
-        " default: 1 (real time) for buckets and serial_cost, else enough for a core per node",
+        help="how much bucket_rate, buckets, compare, real_size, serial_cost and whole_job slow"
+        " time; default: per case for bucket_rate, 1 (real time) for buckets and serial_cost,"
+        " else enough for a core per node",
     )
     parser.add_argument("--size-mib", type=int, help="file size; default: per benchmark")
     parser.add_argument(
@@ -220,7 +225,7 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         choices=TOOLS,
         default=(),
         help=f"of compare (default: {' '.join(compare.USUAL_TOOLS)}); without cp, real_size"
-        " skips the job with no cache",
+        " skips the job with no cache; with only swarmcache, bucket_rate skips its rivals",
     )
     parser.add_argument("--nodes", type=int, nargs="+", default=(), help="numbers of nodes")
     parser.add_argument(
@@ -229,7 +234,8 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         choices=CASES,
         default=(),
         help="datasets of serial_cost; jobs of whole_job; ways and states of round_trips;"
-        " cases of buckets, disk_cost, update, prediction, real_size and dilation_error",
+        " cases of bucket_rate, buckets, disk_cost, update, prediction, real_size and"
+        " dilation_error",
     )
 
 

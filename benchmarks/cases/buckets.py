@@ -183,7 +183,7 @@ def _node_figures(
     ours = get_mib("swarmcache")
     gets = Figure(f"{case.label}: mean GET", ours, "MiB", "rclone", get_mib("rclone"))
     if case.objects == 1:
-        gets = replace(gets, target=f">= {GET_MIN_MIB} MiB", met=ours.median >= GET_MIN_MIB)
+        gets = gets.with_value_min(GET_MIN_MIB)
     return [time, _time(case, runs, "tuned rclone"), gets]
 
 

@@ -115,6 +115,11 @@ class Figure:
         target = f"<= {value_max} {self.unit}".rstrip()
         return replace(self, target=target, met=self.value.median <= value_max)
 
+    def with_value_min(self, value_min: float) -> Figure:
+        """This figure, with the target that its median is at least ``value_min``."""
+        target = f">= {value_min} {self.unit}".rstrip()
+        return replace(self, target=target, met=self.value.median >= value_min)
+
     def with_loads(self, cores_busy_percents: Iterable[float]) -> Figure:
         """This figure, marked as no result if one of its runs has overloaded the cores."""
         busiest_percent = max(cores_busy_percents, default=0)

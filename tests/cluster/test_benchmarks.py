@@ -60,6 +60,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
             6,
             marks=pytest.mark.box,
         ),
+        pytest.param("bucket_rate --cases paced_object cpu_small", 10, marks=pytest.mark.box),
         pytest.param("site_users", 3, marks=pytest.mark.box),
         pytest.param("second_job listed_venv", 10, marks=pytest.mark.box),
         pytest.param("mounted_shards", 4, marks=pytest.mark.box),
