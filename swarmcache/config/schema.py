@@ -181,6 +181,7 @@ class RunSettings(Settings, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     cache_dir: Annotated[str | None, or_none(parse_job_path, "auto")] = None
     interface: Annotated[str | None, or_none(parse_interface, "auto")] = None
+    launcher_hooks: Annotated[bool, parse_truth] = True
     neighbour_links: Annotated[bool, parse_truth] = True
     observe: Annotated[bool, parse_truth] = True
 

@@ -106,7 +106,8 @@ def _lines_of_bypass(outcome: Outcome) -> list[str]:
         return []
     return [
         f"{_listed(outcome.bypassing, _NODES_NAMED_MAX)}: the originals of mounted files were"
-        " opened, and no copy: start the job's tasks there with 'swarmcache exec --'"
+        " opened, and no copy: unless another job was the reader, start this job's tasks there"
+        " with 'swarmcache exec --'"
     ]
 
 

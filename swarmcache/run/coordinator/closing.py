@@ -8,22 +8,18 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 from swarmcache.core.run import handover
 from swarmcache.core.run.closing_report import closing_report
-from swarmcache.errors import ConfigError
 from swarmcache.protocol.run import Plan
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.job import Ending
-from swarmcache.run.workspace.settings import run_setting
+from swarmcache.run.workspace.settings import is_turned_on
 
 
 def is_observed() -> bool:
     """The setting ``run.observe``."""
-    with suppress(ConfigError):  # the agents report it
-        return run_setting("observe", os.environ) is not False
-    return True
+    return is_turned_on("observe", os.environ)
 
 
 class Closing:

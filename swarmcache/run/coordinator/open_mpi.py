@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.core.run.changed_variables import callers_variables
+from swarmcache.run.task.wrappers import hook_command
 
 # The variables of versions 5 and 4, and the part that all names of their parameter have.
 _VARIABLES = {
@@ -49,12 +50,18 @@ def as_agent(script: str) -> str:
     """The value of an agent that runs a line of bash, with the rank's command as its arguments.
 
     Open MPI splits the value at spaces, cuts it at "=", and passes it through a login shell in
-    double quotes. So words are separated by tabs, and the line is written with octal escapes.
+    double quotes. An ssh script that does not quote its arguments also turns tabs into spaces.
+    So brace expansion separates the words, and the line is written with octal escapes.
     printf decodes it into an alias, which unlike a variable can be run without a "$".
     """
     escaped = _UNSAFE.sub(lambda found: b"\\%03o" % found[0][0], os.fsencode(script)).decode()
-    decoder = f"shopt -s expand_aliases;printf -v 'BASH_ALIASES[rank]' '{escaped}';eval rank"
-    return " ".join(["/bin/bash", "-pc", decoder.replace(" ", "\t"), "swarmcache"])
+    commands = [
+        ["shopt", "-s", "expand_aliases"],
+        ["printf", "-v", "'BASH_ALIASES[rank]'", f"'{escaped}'"],
+        ["eval", "rank"],
+    ]
+    decoder = ";".join("{" + ",".join(words) + "}" for words in commands)
+    return " ".join(hook_command(decoder))
 
 
 def _parameters_set(environ: Mapping[str, str]) -> Iterator[str]:

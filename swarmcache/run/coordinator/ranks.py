@@ -21,13 +21,17 @@ from swarmcache.base.locations import SWARMS_DIRS
 from swarmcache.run.coordinator import flux, open_mpi
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.task.interpreter import STARTER, main_command
-from swarmcache.run.task.wrappers import ENTER_VARIABLE
+from swarmcache.run.task.wrappers import ENTER_VARIABLE, hook_command
+from swarmcache.run.workspace.settings import is_turned_on
 
 
 def rank_variables(
     swarm: str, launchers: Sequence[Launcher], environ: Mapping[str, str]
 ) -> dict[str, str]:
     """The variables with which the launchers of a job with mounts bring their tasks there."""
+    if not is_turned_on("launcher_hooks", environ):
+        return {}
+
     script = entering_script(swarm)
     variables = flux.plugin_variables(environ)
 
@@ -38,7 +42,7 @@ def rank_variables(
         variables |= open_mpi.agent_variables(script, environ)
 
     if other_nodes or variables:
-        variables[ENTER_VARIABLE] = shlex.join(["/bin/bash", "-pc", script, "swarmcache"])
+        variables[ENTER_VARIABLE] = shlex.join(hook_command(script))
     return variables
 
 

@@ -35,6 +35,15 @@ def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {**variables, "PATH": search_path}
 
 
+def hook_command(script: str) -> list[str]:
+    """The words that run a line of bash, with the words after them as its arguments.
+
+    Bash reads no start-up file: ``-p`` ignores ``BASH_ENV``, and ``--norc`` ignores ``~/.bashrc``,
+    which ``bash -c`` otherwise reads under sshd.
+    """
+    return ["/bin/bash", "--norc", "-pc", script, "swarmcache"]
+
+
 def _with_first(subdirectory: str, search_path: str) -> str:
     """``search_path`` with a subdirectory of this package moved or added to its front."""
     first = os.path.join(os.path.dirname(__file__), subdirectory)

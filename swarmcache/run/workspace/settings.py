@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from swarmcache.base.locations import find_config_file
+from swarmcache.errors import ConfigError
 
 
 def run_setting(name: str, environ: Mapping[str, str]) -> Any:
@@ -18,3 +20,10 @@ def run_setting(name: str, environ: Mapping[str, str]) -> Any:
     from swarmcache.config.loading import load_setting  # it costs each task memory
 
     return load_setting(("run", name), environ)
+
+
+def is_turned_on(name: str, environ: Mapping[str, str]) -> bool:
+    """Return the switch ``run.NAME``, which is on unless the settings are valid and turn it off."""
+    with suppress(ConfigError):  # the agents report it
+        return run_setting(name, environ) is not False
+    return True

@@ -252,4 +252,4 @@ def test_the_nodes_that_bypass_their_mounts_are_named_unless_they_have_lost_copi
     (line,) = closing_report(plan, observers.outcome(), 1.0, succeeded=True)
 
     assert line.startswith("node2, node3, node4, node5 and 2 more: the originals of mounted files")
-    assert "'swarmcache exec --'" in line
+    assert "'swarmcache exec --'" in line and "another job" in line

@@ -122,9 +122,34 @@ def test_an_agent_of_the_user_or_the_site_stays(tmp_path, variable, file, text, 
     assert rank_variables(SWARM, TWO_NODES, environ).keys() == {ENTER_VARIABLE, *expected}
 
 
-def test_an_agent_survives_open_mpi_and_a_login_shell():
+@pytest.mark.parametrize(("value", "has_hooks"), [("true", True), ("false", False)])
+def test_a_setting_turns_all_hooks_off(tmp_path, value, has_hooks):
+    environ = flux_script(tmp_path) | {"SWARMCACHE_RUN__LAUNCHER_HOOKS": value}
+    hooks = {ENTER_VARIABLE, AGENT_4, AGENT_5, "FLUX_CLI_PLUGINPATH"}
+
+    assert rank_variables(SWARM, TWO_NODES, environ).keys() == (hooks if has_hooks else set())
+
+
+@pytest.mark.parametrize("variable", [ENTER_VARIABLE, AGENT_4])
+def test_a_hook_reads_no_start_up_file(tmp_path, variable):
+    start_up = program(tmp_path / ".bashrc", "echo read")
+    hook = rank_variables(SWARM, TWO_NODES, {})[variable]
+    words = shlex.split(hook) if variable == ENTER_VARIABLE else hook.split(" ")
+
+    # Bash takes a socket as its input for a sign that a remote shell's server has started it.
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        environ = {"HOME": str(tmp_path), "BASH_ENV": start_up, "SSH_CLIENT": "node1"}
+        output = subprocess.check_output([*words, "/bin/echo", "rank"], env=environ, stdin=theirs)
+
+    assert output == b"rank\n"
+
+
+@pytest.mark.parametrize("arguments", ['"$@"', "$@"])
+def test_an_agent_survives_open_mpi_an_ssh_script_and_a_login_shell(arguments):
     agent = open_mpi.as_agent("""x='a b=é%\\!`"'; printf '%s|' "$x" "$@" """)
-    received = run(["/bin/sh", "-c", f'printf %s "{agent}"']).stdout
+    ssh_script = f'set -- {arguments}; exec /bin/sh -c "$*"'
+    received = run(["/bin/sh", "-c", ssh_script, "ssh", "printf", "%s", f'"{agent}"']).stdout
 
     assert "=" not in agent and "!" not in agent
     assert run([*received.split(" "), "c d", ""]).stdout == 'a b=é%\\!`"|c d||'
