@@ -54,14 +54,17 @@ class WatcherProcess:
             self._watcher.relay(0.0)
 
     def close(self, *, compare_originals: bool) -> None:
-        """Stop the watcher. If asked, report the mounted files whose originals have changed."""
+        """Stop the watcher. If asked, report the mounted files whose originals have changed.
+
+        With ``--max-stale`` the user accepts earlier content, so the file server is spared that.
+        """
         with self._resources:
             self._report_removals()
             if self._watcher is None:
                 return
             self._watcher.end(0.0)
 
-        if compare_originals:
+        if compare_originals and not self._order.options.max_stale_s:
             with suppress(OSError):
                 Child(self._compare, _PURPOSE, _relay_problem).end(_COMPARISON_MAX_S)
 

@@ -53,6 +53,18 @@ def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_rep
     assert f"{nfs}/edited, {nfs}/hidden changed on the file server while the job ran" in said
 
 
+@pytest.mark.parametrize(("max_stale", "is_checked"), [("0", True), ("1h", False)])
+def test_max_stale_skips_the_check_of_the_originals_at_the_end(tmp_path, max_stale, is_checked):
+    put(tmp_path / "nfs", "edited")
+
+    with started(tmp_path, "--mount=nfs", f"--max-stale={max_stale}") as job:
+        assert job.ask("mountpoint -q nfs/edited; echo $?") == "0"
+        put(tmp_path / "nfs", "edited", size=11)
+        said = job.end()
+
+    assert ("changed on the file server while the job ran" in said) == is_checked
+
+
 def test_a_job_that_removes_its_cache_gets_the_mounted_originals_and_is_told_once(tmp_path):
     put(tmp_path / "nfs", "image/.singularity.d/a", "data/b")
     venv.create(tmp_path / "nfs/env", symlinks=True)
