@@ -1,5 +1,6 @@
 """``cp`` of links to cached copies, and of the links in them."""
 
+import errno
 import os
 import shutil
 import stat
@@ -361,6 +362,31 @@ def test_a_file_on_another_disk_arrives_although_its_original_is_gone(work, data
     assert errors(cp(f"{spread}/.", work)) == {}
 
     assert ((work / "a").is_symlink(), (work / "a").read_text()) == (False, "first")
+
+
+@pytest.mark.parametrize("remove", [shutil.rmtree, lambda data: (data / "a").unlink()])
+def test_a_file_on_another_disk_restores_its_original(data, spread, remove):
+    remove(data)
+
+    assert errors(cp(f"{spread}/.", data)) == {}
+
+    assert ((data / "a").is_symlink(), (data / "a").read_text()) == (False, "first")
+
+
+def test_an_original_that_cannot_be_examined_is_not_restored(data, spread, monkeypatch):
+    (data / "a").write_text("user")
+    lstat = os.lstat
+
+    def failing(path, **keywords):
+        if path == bytes(data / "a"):
+            raise OSError(errno.EIO, "Input/output error")
+        return lstat(path, **keywords)
+
+    monkeypatch.setattr(os, "lstat", failing)
+
+    notes = [note for outcome in cp(f"{spread}/.", data) for note in outcome.notes]
+
+    assert UNEDITED in notes and (data / "a").read_text() == "user"
 
 
 @pytest.mark.parametrize("is_edited", [False, True])

@@ -189,10 +189,13 @@ def _examine_stored(modes: Modes, entry: Entry) -> Entry:
     """Examine a file that a cache stores as a link. Only an edit of it replaces its original.
 
     A second hard link never does, since the job may have replaced the file under its first name.
+    An original that is gone is restored, like that of any other file.
     """
     entry = _examine(modes, entry)
     real_target = entry.paths.real_target
     if entry.status is None or modes.real_original_of(entry.paths.real_source) != real_target:
+        return entry
+    if _is_gone(real_target):
         return entry
 
     if not modes.is_of_job(entry.stored_file, entry.status):
@@ -200,6 +203,15 @@ def _examine_stored(modes: Modes, entry: Entry) -> Entry:
     if modes.real_original_of(entry.stored_file) != real_target:
         return entry._replace(status=None, skip_note=SECOND_NAME)
     return entry
+
+
+def _is_gone(path: bytes) -> bool:
+    """Whether a path is known not to exist. After any other error it may still hold newer data."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def _walk(top: Entry) -> Iterator[Entry]:
