@@ -38,6 +38,7 @@ from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.run.fetcher.mount_arguments import meant_by
 from swarmcache.run.fetcher.public_modes import public_mode_warning
 from swarmcache.run.fetcher.requests import Query
+from swarmcache.run.mounts.base_python import left_out_of
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
@@ -112,7 +113,8 @@ class Mounting:
 
     def query_for(self, directory: bytes) -> Query:
         if self._is_library(directory):
-            return Query(Kind.MOUNT, [directory], unneeded=self._sources.libraries[directory])
+            unneeded = left_out_of(directory, self._sources.libraries[directory])
+            return Query(Kind.MOUNT, [directory], unneeded=unneeded)
         return Query(Kind.MOUNT, [directory], excluded={directory: self._not_to_copy(directory)})
 
     def _is_library(self, root: bytes) -> bool:

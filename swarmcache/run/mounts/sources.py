@@ -13,7 +13,8 @@ from msgspec import Struct
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.client.bundles import read_if_bundle
 from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.environments.venvs import base_python, is_environment
+from swarmcache.client.environments.venvs import is_environment
+from swarmcache.run.mounts.base_python import parts_to_copy
 
 
 class Examined(Struct, frozen=True):
@@ -92,7 +93,7 @@ class Sources:
 
     def _add_base_python(self, venv: bytes) -> None:
         """Add the interpreter and the standard library that a venv is based on."""
-        programs, libraries = base_python(venv)
+        programs, libraries = parts_to_copy(venv)
         self.interpreters.update(programs)
         for program in programs:
             self._add(examine(program), set_name=program)
