@@ -10,9 +10,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
+from swarmcache.base.console import EXIT_NOT_FOUND
 from swarmcache.core.run.programs import shell_candidates
 from swarmcache.run.processes import JOB_SIGNALS, die_with
-from swarmcache.run.task.program import report_failure, start_first
+from swarmcache.run.task.program import explain_missing_command, report_failure, start_first
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
 _SI_KERNEL = 0x80
@@ -77,7 +78,11 @@ def run_job(
     try:
         child = start_first(command, candidates, start)
     except OSError as error:
-        return Ending(report_failure(command[0], error))
+        status = report_failure(command[0], error)
+        if status == EXIT_NOT_FOUND:
+            explain_missing_command(command)
+        return Ending(status)
+
     with meanwhile():
         return _wait_for(child)
 

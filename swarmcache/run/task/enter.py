@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.console import report
+from swarmcache.base.console import EXIT_NOT_FOUND, report
 from swarmcache.base.job_mounts import find_record, namespace_of
 from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import MOUNTS_VARIABLE, is_of_another_job
 from swarmcache.core.run.programs import shell_candidates, task_candidates
 from swarmcache.run import system_calls
 from swarmcache.run.task.given import take_given
-from swarmcache.run.task.program import become
+from swarmcache.run.task.program import become, explain_missing_command
 from swarmcache.run.task.swarms import only_swarm_on_node, swarm_named_in
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -61,7 +61,11 @@ def _run_command(swarm: str, command: list[str]) -> int:
     given = take_given()
     _enter(swarm, command[0], given.variables)
     candidates = shell_candidates(command[0], given.variables.get("PATH", os.defpath) + ":.")
-    return become(command, candidates, given)
+
+    status = become(command, candidates, given)
+    if status == EXIT_NOT_FOUND:
+        explain_missing_command(command)
+    return status
 
 
 def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:

@@ -72,6 +72,18 @@ def report_failure(name: str, error: OSError) -> int:
     return EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_CANNOT_EXECUTE
 
 
+def explain_missing_command(command: Sequence[str]) -> None:
+    """Name a likely cause if the command of ``run`` was not found.
+
+    In ``--exclude A B -- C``, the command begins at B unless that is clearly a path.
+    """
+    if "--" in command[1:]:
+        report(
+            f"if {command[0]} is a path and not the command, repeat the option before each path,"
+            " as in --exclude A --exclude B"
+        )
+
+
 def _is_text(path: str) -> bool:
     with open(path, "rb") as file:
         return b"\0" not in file.readline(_FIRST_LINE_MAX_BYTES)

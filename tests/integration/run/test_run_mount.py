@@ -8,6 +8,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import venv
 from contextlib import closing
 from pathlib import Path
 
@@ -162,6 +163,38 @@ def test_a_venv_brings_its_base_python_and_lack_of_bytecode_is_reported(tmp_path
     assert originals == {f"base/{packages}/unused.py"}
     assert "--mount" not in said  # the package takes the job's bytecode
     assert "has no bytecode" in relocated.stderr and "--env: the command names" in relocated.stderr
+
+
+def test_rarely_read_parts_of_a_base_python_stay_originals_unless_they_are_named(tmp_path):
+    nfs, library = tmp_path / "nfs", "base/lib/python3.11"
+    rarely_read = {f"{library}/{name}/a" for name in ("test", "idlelib", "config-3.11-linux")}
+    put(nfs, "base/bin/python3", f"{library}/os.py", f"{library}/unittest/test/a", *rarely_read)
+    (nfs / "venv/bin").mkdir(parents=True)
+    (nfs / "venv/pyvenv.cfg").write_text(f"home = {nfs}/base/bin")
+    (nfs / "venv/bin/python").symlink_to(nfs / "base/bin/python3")
+
+    assert originals_under(tmp_path, "--mount=nfs/venv")[0] == rarely_read
+    assert originals_under(tmp_path, "--mount=nfs/venv", "--mount=nfs/base")[0] == set()
+
+
+@pytest.mark.parametrize("options", ["", "--mount=nfs", "--env=venv", "--env=venv --mount=nfs"])
+def test_a_second_path_that_is_taken_for_the_command_is_explained(tmp_path, options):
+    put(tmp_path, "nfs/a")
+    venv.create(tmp_path / "venv", symlinks=True)
+
+    done = run(tmp_path, *options.split(), "--prefetch", "nfs/a", "OUTCAR", "--", "true")
+
+    assert (done.returncode, done.stderr.count("cannot run OUTCAR")) == (127, 1)
+    assert done.stderr.count("repeat the option before each path") == 1
+
+
+@pytest.mark.parametrize("command", [["missing"], ["sh", "-c", "exit 127", "--"], ["./a", "--"]])
+def test_other_failures_of_a_command_get_no_advice_on_paths(tmp_path, command):
+    put(tmp_path, "a")
+
+    done = run(tmp_path, "--mount=a", "--", *command)
+
+    assert done.returncode in (126, 127) and "repeat the option" not in done.stderr
 
 
 def test_a_job_can_replace_what_a_compiler_has_cached_in_a_package(tmp_path):
