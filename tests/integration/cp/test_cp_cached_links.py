@@ -373,6 +373,14 @@ def test_a_file_on_another_disk_restores_its_original(data, spread, remove):
     assert ((data / "a").is_symlink(), (data / "a").read_text()) == (False, "first")
 
 
+def test_a_file_on_another_disk_replaces_a_file_that_is_not_its_original(work, spread):
+    (work / "a").write_text("other")
+
+    assert errors(cp(f"{spread}/.", work)) == {}
+
+    assert (work / "a").read_text() == "first"
+
+
 def test_an_original_that_cannot_be_examined_is_not_restored(data, spread, monkeypatch):
     (data / "a").write_text("user")
     lstat = os.lstat
