@@ -29,3 +29,13 @@ def test_an_overloaded_turn_of_the_other_installation_is_no_result() -> None:
     (figure,) = versions.compare(measure, Options(), Path("/other"))
 
     assert figure.overloaded
+
+
+def test_a_figure_with_several_baselines_keeps_each_and_meets_the_other_version_once():
+    def measure(_):
+        value = Spread.of([1.0])
+        return [Figure("rate", value, "", "cp", value), Figure("rate", value, "", "rsync: skipped")]
+
+    figures = versions.compare(measure, Options(), Path("old"))
+
+    assert [each.compared_with for each in figures] == ["cp", "old", "rsync: skipped"]

@@ -28,15 +28,18 @@ def compare(
         overloaded = any(turn[index].overloaded for turn in (*ours, *theirs))
         figure = Figure(first.what, value, first.unit, overloaded=overloaded)
 
-        if first.compared_value is not None:
-            baseline = _joined([each for turn in ours if (each := turn[index].compared_value)])
+        if first.compared_with:
+            baselines = [each for turn in ours if (each := turn[index].compared_value)]
+            baseline = _joined(baselines) if baselines else None
             figures.append(
                 replace(figure, compared_with=first.compared_with, compared_value=baseline)
             )
 
         other_value = _joined([turn[index].value for turn in theirs])
         figures.append(replace(figure, compared_with=str(other), compared_value=other_value))
-    return figures
+
+    # A figure with several baselines is compared with ``other`` only once.
+    return list(dict.fromkeys(figures))
 
 
 def _joined(spreads: Sequence[Spread]) -> Spread:
