@@ -104,6 +104,7 @@ class CallHolds:
 
     def _renew(self, copies: set[CopyId]) -> None:
         """Count these copies as used now: the job gets them only now, and ``min_age`` is for it."""
+        self._cache.trees.holds.note_given(as_version_ids(copies))
         used_s = time.time()
         for disk in self._cache.trees.disks():
             directories = {cached.record.directory_id: cached for cached in disk.all()}

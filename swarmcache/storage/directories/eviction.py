@@ -137,7 +137,7 @@ class DirectoryEviction:
         record = cached.record
         try:
             now_s = time.time()  # first, so that a job that gets a file meanwhile keeps it
-            ungiven = cached.kept & self._registry.holds.ungiven
+            ungiven = self._ungiven_files(cached)
             given = cached.kept - ungiven
             self._registry.withdraw(cached)
             if take_large is not None:
@@ -150,6 +150,12 @@ class DirectoryEviction:
 
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
         return freed
+
+    def _ungiven_files(self, cached: CachedDirectory) -> set[VersionId]:
+        """The large files of a copy that no job has got, or has read since the copy's build."""
+        objects = self._registry.replicas.objects
+        ungiven = cached.kept & self._registry.holds.ungiven
+        return {key for key in ungiven if objects.read_s(key) <= cached.aborted_s}
 
     def _discard(self, cached: CachedDirectory, freed: Size) -> None:
         """Remove the files of a withdrawn copy, by way of the trash if they are many."""

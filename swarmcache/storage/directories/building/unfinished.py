@@ -56,12 +56,12 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
 
 
 def _young_among(disk: Registry, version_ids: Collection[VersionId]) -> set[VersionId]:
-    """The replicas of a disk that were used within ``min_age``. Raises LocalError."""
+    """The replicas of a disk that were served or read within ``min_age``. Raises LocalError."""
     store = disk.replicas
     newest_s = store.newest_evictable_s()
-    young = {key for key in version_ids if store.uses.used_s(key) > newest_s}
 
     with disk.gate.visit():
+        young = {key for key in version_ids if store.last_used_s(key) > newest_s}
         for some in batches(version_ids, FILES_MAX):
             young |= store.index.wanted(some, newest_s, pins=False)
     return young

@@ -132,3 +132,14 @@ def test_a_daemon_that_refuses_the_call_is_asked_without_it_from_then_on(tmp_pat
 
     assert 0 < refusals == len(refused)
     assert all(each.request.cancellable is True for each in daemon.asked)
+
+
+def test_the_files_of_a_long_call_count_as_given_at_its_end(holds, whole, monkeypatch):
+    monkeypatch.setattr(call_holds, "RENEW_AFTER_S", 0.0)
+    connection = Connection()
+    holds.join(connection, CALL).add([FIRST])
+    whole.trees.holds.ungiven.update([FIRST, SECOND])  # as a build does meanwhile
+
+    holds.release(connection, CALL)
+
+    assert whole.trees.holds.ungiven == {SECOND}

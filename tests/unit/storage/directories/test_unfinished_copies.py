@@ -11,6 +11,7 @@ from blake3 import blake3
 from swarmcache.chunks import SmallFile
 from swarmcache.disk import Cache, User
 from swarmcache.errors import NoSpace
+from swarmcache.records.object_files import ObjectFiles
 from swarmcache.storage.directories.building import unfinished
 from swarmcache.storage.space import Demand
 from tests.unit.storage.directories import test_directories
@@ -271,6 +272,7 @@ def test_a_build_leaves_the_protection_of_a_cached_file_as_it_was(
         given = store(cache, clip("a").path, DATA)
         patch.setattr(time, "time", lambda: now_s - age_s)
         cache.lookup(clip("a"), ME)
+    monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     if is_flushed:
         cache.all_directories[0].flush()
 
@@ -281,12 +283,31 @@ def test_a_build_leaves_the_protection_of_a_cached_file_as_it_was(
     assert given.exists() == (age_s == 0)
 
 
+@pytest.mark.parametrize("is_read_first", [False, True])
+def test_min_age_protects_an_old_file_that_a_job_reads(open_cache, monkeypatch, is_read_first):
+    cache, now_s = open_cache(room_mib=5, min_age_s=HOUR_S), time.time()
+    (disk,) = cache.all_directories
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: now_s - 2 * HOUR_S)
+        given = store(cache, clip("a").path, DATA)
+    read_s = now_s if is_read_first else 0.0
+    monkeypatch.setattr(disk.store.objects, "read_s", lambda _: read_s)  # the atime
+
+    cancelled_again(cache, "a")
+    read_s = read_s or time.time()
+
+    with pytest.raises(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+    assert given.exists()
+
+
 @pytest.mark.parametrize("is_flushed", [False, True])
 def test_an_unfinished_copy_holds_just_the_old_files_of_all_disks(
     tmp_path, monkeypatch, is_flushed
 ):
     monkeypatch.setattr("swarmcache.disk.check_places", lambda _: None)  # they share one disk
     monkeypatch.setattr(unfinished, "FILES_MAX", 1)
+    monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     roots = [tmp_path / "0", tmp_path / "1"]
     for root in roots:
         root.mkdir()
