@@ -175,3 +175,32 @@ def test_a_file_that_grows_out_of_its_pack_costs_only_itself(cluster, tree):
     put(files[3], PACKED_FILE_MAX_BYTES + 1), put(files[4], SIZE + 1)
 
     assert sent_for(client, tree) == PACKED_FILE_MAX_BYTES + 1 + SIZE + 1
+
+
+@pytest.mark.slow
+def test_a_pack_with_a_former_single_file_is_served_after_an_update(cluster, tree):
+    holder, new, _ = cluster.clients
+    files = [put(tree / f"{number:02}", SIZE) for number in range(10)]
+    holder.get(files[3], strict=True)
+    holder.get(tree, strict=True)
+
+    put(files[3], SIZE + 1)
+
+    assert sent_for(holder, tree) <= 2 * (SIZE + 1)  # for its pack, and as a single file
+    assert sent_for(new, tree) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("order", "only_in_second"), [(("a", ""), 10), (("", "a"), 0)])
+def test_an_update_takes_what_that_of_an_overlapping_copy_has_brought(
+    cluster, tree, order, only_in_second
+):
+    client = cluster.clients[0]
+    files = [put(tree / part / f"{number:02}", SIZE) for part in "ab" for number in range(10)]
+    for part in order:
+        client.get(tree / part, strict=True)
+
+    put(files[3], SIZE + 1)
+
+    # The first update has spoiled the checksum of the second copy's segment.
+    assert [sent_for(client, tree / part) for part in order] == [SIZE + 1, only_in_second * SIZE]

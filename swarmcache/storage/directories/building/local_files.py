@@ -81,19 +81,32 @@ class _Places:
     in_copies: dict[tuple[OtherCopy, int], dict[Entry, list[int]]] = field(default_factory=dict)
     in_replicas: dict[int, tuple[Registry, Manifest]] = field(default_factory=dict)
     segment_sizes: list[tuple[int, int]] = field(default_factory=list)  # entries and bytes of each
+    uses_former: bool = False
+
+    @property
+    def has_spoiled_segment(self) -> bool:
+        """Whether a read has failed to verify one, whose files another copy may have too."""
+        return any(copy.is_spoiled(index) for copy, index in self.in_copies)
+
+    def can_do_without(self, entries: Iterable[Entry], may_lack: Callable[[Entry], bool]) -> bool:
+        """Whether the pack may have gaps for these files. In an update it must stay servable."""
+        return all(may_lack(entry) and not self.uses_former for entry in entries)
 
     def found_in_copy(
         self, offset: int, copy: OtherCopy, theirs: Entry, *, is_former: bool = False
     ) -> None:
         """Note that a copy's entry ``theirs`` supplies the file at ``offset``, if it is written.
 
-        ``is_former``: it is the copy that is being updated. That is always worth verifying, or the
-        node would stop serving a directory that has lost most of its files.
+        ``is_former``: it is the copy that is being updated. Its files are taken only if they can be
+        verified, whatever that costs, or the node would stop serving the directory.
         """
         index = copy.listing.index_of(theirs.name)
         if index not in copy.record.checksums:  # an interrupted build did not come to it
             return
+        if copy.is_spoiled(index) or (is_former and not copy.record.pack_digest(index)):
+            return
 
+        self.uses_former |= is_former
         if (copy, index) not in self.in_copies and not is_former:
             entries = len(copy.listing.segment(index))
             self.segment_sizes.append((entries, copy.record.pack_sizes.get(index, 0)))
@@ -171,7 +184,7 @@ class LocalFiles:
             return Coverage.NONE
 
         places = self._locate(segment)
-        if all(map(may_lack, places.not_found.values())):
+        if places.can_do_without(places.not_found.values(), may_lack):
             return Coverage.ALL
         return Coverage.SOME if places.in_copies or places.in_replicas else Coverage.NONE
 
@@ -181,11 +194,15 @@ class LocalFiles:
         ``may_lack`` tells which files the build does not need. If missing, they become zeros.
         """
         places = self._locate(segment)
-        if not all(map(may_lack, places.not_found.values())):
+        if not places.can_do_without(places.not_found.values(), may_lack):
             return None
+
         assembly = self._read(segment, places)
-        if not all(map(may_lack, assembly.missing.values())):
+        if places.has_spoiled_segment:
+            return self.whole(segment, may_lack)
+        if not places.can_do_without(assembly.missing.values(), may_lack):
             return None
+
         for offset, entry in assembly.missing.items():
             assembly.data[offset : offset + entry.size_bytes] = bytes(entry.size_bytes)
             assembly.verified = False
@@ -196,7 +213,11 @@ class LocalFiles:
         places = self._locate(segment)
         if not is_worth_verifying(places.segment_sizes):
             places.in_copies.clear()
-        return self._read(segment, places) if places.in_copies or places.in_replicas else None
+        if not places.in_copies and not places.in_replicas:
+            return None
+
+        assembly = self._read(segment, places)
+        return self.part(segment) if places.has_spoiled_segment else assembly
 
     def verify_before_writing(self, entries: Iterable[Entry]) -> None:
         """Verify the former segments that these entries would spoil for other packs.

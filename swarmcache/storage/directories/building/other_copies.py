@@ -57,6 +57,10 @@ class OtherCopy:
         """The plain files of a segment, in order."""
         return list(filter(self.record.is_plain, self.listing.segment(index).values()))
 
+    def is_spoiled(self, index: int) -> bool:
+        """Whether a segment has failed its verification."""
+        return self._digests.get(index) == b""
+
     def read_verified(
         self, files: UserFiles, index: int, wanted: Collection[Entry]
     ) -> Iterator[tuple[Entry, memoryview]]:
