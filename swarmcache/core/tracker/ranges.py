@@ -50,6 +50,10 @@ def choose_range(
     return first, up_to_a_pack_end or count
 
 
+def _is_at_bucket(torrent: Torrent) -> bool:
+    return torrent.file_server.startswith(BUCKET_SERVER_PREFIX)
+
+
 def _count_of_files(
     torrent: Torrent, unread_count: int, bytes_per_s: float, slots: int, downloads: int
 ) -> int:
@@ -69,8 +73,7 @@ def _count_of_files(
     A range has 50 chunks at first, 20 when 320 are unread, and 10 near the end.
     """
     layout = torrent.layout
-    is_bucket = torrent.file_server.startswith(BUCKET_SERVER_PREFIX)
-    range_s = RANGE_MAX_S if is_bucket and len(torrent.members) == 1 else RANGE_S
+    range_s = RANGE_MAX_S if _is_at_bucket(torrent) and len(torrent.members) == 1 else RANGE_S
     wanted_bytes = min(bytes_per_s * range_s or RANGE_FIRST_BYTES, layout.size_bytes)
     wanted = max(int(wanted_bytes / layout.chunk_size_bytes), 1)
 
@@ -97,8 +100,10 @@ def _count_of_packs(
     """
     is_alone = len(torrent.members) == 1
     range_s = RANGE_S if is_alone else RANGE_MIN_S
-    # It is read into memory. Only with file workers is the cost per lease what bounds a node.
-    range_max_bytes = READ_MAX_BYTES if reader.file_workers else PACK_MAX_BYTES
+    # It is read into memory. Only with file workers is the cost per lease what bounds a node. At a
+    # bucket, each lease has its own requests, so more leases in that memory are faster.
+    is_long = reader.file_workers and not _is_at_bucket(torrent)
+    range_max_bytes = READ_MAX_BYTES if is_long else PACK_MAX_BYTES
     wanted_bytes = min(bytes_per_s * range_s, range_max_bytes)
     wanted = max(int(wanted_bytes / torrent.layout.chunk_size_bytes), 1)
 

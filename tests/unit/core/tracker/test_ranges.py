@@ -23,3 +23,18 @@ def test_only_a_lone_reader_of_a_bucket_gets_long_ranges(file_server, members, e
     chosen = choose_range(torrent, None, full_mask(4096), 100 * MIB, slots=8, downloads=1)
 
     assert chosen == (0, expected_mib)
+
+
+@pytest.mark.parametrize(
+    ("file_server", "expected_mib"), [("s3://store", 8), ("nfs01:/export", 16)]
+)
+def test_a_range_of_packs_is_shorter_at_a_bucket(file_server, expected_mib):
+    layout, ends = ChunkLayout(1024 * MIB, MIB), full_mask(1024)
+    torrent = SimpleNamespace(
+        file_server=file_server, members="a", layout=layout, pack_ends=ends, span_bytes=0
+    )
+    reader = SimpleNamespace(file_workers=2)
+
+    chosen = choose_range(torrent, reader, full_mask(512) << 512, 100 * MIB, slots=8, downloads=1)
+
+    assert chosen == (512, expected_mib)
