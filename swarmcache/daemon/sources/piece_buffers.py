@@ -24,12 +24,15 @@ def take_buffer(size_bytes: int) -> memoryview:
         return memoryview(mmap.mmap(-1, capacity, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
 
 
-def give_back_buffer(buffer: memoryview) -> None:
-    """Keep a buffer for a later piece, unless enough are idle."""
+def give_back_buffer(buffer: memoryview, further_requests: int = 0) -> None:
+    """Keep a buffer for a later piece, unless enough are idle.
+
+    The pieces of a bucket end in waves, so each of its ``further_requests`` keeps a buffer too.
+    """
     capacity = len(buffer)
-    if (idle := _idle.get(capacity)) is None:
-        idle = _idle[capacity] = deque(maxlen=IDLE_MAX_BYTES // capacity)
-    idle.append(buffer)
+    idle = _idle.setdefault(capacity, deque())
+    if len(idle) < IDLE_MAX_BYTES // capacity + further_requests:
+        idle.append(buffer)
 
 
 def drop_idle_buffers() -> None:

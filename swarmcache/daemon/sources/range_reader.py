@@ -198,7 +198,7 @@ class _RangeReading:
         with self._lock:
             self._uncommitted |= hashed.digests
             for finished, its_buffer in hashed.owners:
-                give_back_buffer(its_buffer)
+                give_back_buffer(its_buffer, self._window.further.count)
                 self._plan.finish(finished)
             is_finished = self._plan.is_finished
 
