@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from swarmcache.base.common_start import common_start
 from swarmcache.base.globs import literal_start
 from swarmcache.errors import SourceUnreadable
 
@@ -27,7 +28,7 @@ class Patterns(NamedTuple):
     def common_start(self) -> str:
         """A text with which each selected name begins."""
         starts = [os.fsdecode(literal_start(os.fsencode(glob))) for glob in self.include]
-        return os.path.commonprefix(starts)  # noqa: RUF071 (it may end within a name)
+        return common_start(starts) if starts else ""
 
 
 def parse_patterns(query: str) -> Patterns:
