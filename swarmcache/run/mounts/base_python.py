@@ -39,8 +39,12 @@ def left_out_of(library: bytes, unneeded: list[bytes]) -> list[bytes]:
     """The subdirectories that the copy of a library leaves out: ``unneeded``, and rarely read ones.
 
     A request can name only ``UNNEEDED_MAX``. So of a library with many versions of Python, the
-    smallest are copied after all.
+    smallest are copied after all. A library without anything ``unneeded`` stays whole, because
+    it then takes one mount, and otherwise one for each entry.
     """
+    if not unneeded:
+        return []
+
     versions = sorted(map(os.path.dirname, glob.glob(b"py*/os.py", root_dir=library)))
     patterns = [glob.escape(version) + b"/" + name for name in _RARELY_READ for version in versions]
     rarely_read = [name for each in patterns for name in sorted(glob.glob(each, root_dir=library))]

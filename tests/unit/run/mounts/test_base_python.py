@@ -63,8 +63,17 @@ def test_the_library_of_a_local_interpreter_is_copied_if_it_lies_beside_the_venv
 def test_only_parts_of_a_standard_library_are_left_out(tmp_path):
     touch(tmp_path / "python3.11", "os.py", "test/a", "config-3.11/a", "json/a", "unittest/test/a")
     touch(tmp_path, "pytools/test/a")
+    packages = b"python3.11/site-packages"
 
-    assert left_out_of(bytes(tmp_path), []) == [b"python3.11/test", b"python3.11/config-3.11"]
+    left_out = left_out_of(bytes(tmp_path), [packages])
+
+    assert left_out == [packages, b"python3.11/test", b"python3.11/config-3.11"]
+
+
+def test_a_library_whose_packages_are_needed_stays_whole(tmp_path):
+    touch(tmp_path / "python3.11", "os.py", "test/a")
+
+    assert left_out_of(bytes(tmp_path), []) == []
 
 
 def test_of_many_versions_the_packages_and_the_largest_parts_are_left_out(tmp_path):
