@@ -19,6 +19,11 @@ REQUEST_BYTES = 16 << 20
 # A permanent daemon may have more memory than its client, and send it all further requests. From
 # this limit on, the client's buffers for those fit into its own share.
 MEMORY_MIN_BYTES = 4 << 30
+# A request that takes longer has queued: at the link, or at a store that limits its connections.
+SLOW_S = 1.0
+SLOW_KEPT_S = 30.0
+# With so many slow ones, small objects get no further requests. Fewer are a store's usual outliers.
+SLOW_SMALL_MAX = 16
 
 
 def further_request_count(memory_limit_bytes: int) -> int:
@@ -26,6 +31,27 @@ def further_request_count(memory_limit_bytes: int) -> int:
     if memory_limit_bytes < MEMORY_MIN_BYTES:
         return 0
     return min(int(memory_limit_bytes * MEMORY_SHARE) // REQUEST_BYTES, REQUESTS_MAX)
+
+
+class SlowRequests:
+    """Counts the recent slow requests to one store, which show that it takes no more.
+
+    Threads may share it: a lost update only delays the effect.
+    """
+
+    def __init__(self) -> None:
+        self._ended_s: list[float] = []
+
+    @property
+    def count(self) -> int:
+        return len(self._ended_s)
+
+    def note(self, elapsed_s: float, now_s: float) -> None:
+        """Account for a request that has ended."""
+        recent_s = [ended_s for ended_s in self._ended_s if ended_s > now_s - SLOW_KEPT_S]
+        if elapsed_s > SLOW_S:
+            recent_s.append(now_s)
+        self._ended_s = recent_s[-REQUESTS_MAX:]
 
 
 class FurtherRequests:
@@ -38,8 +64,10 @@ class FurtherRequests:
         self.count = count
         self._free = [None] * count  # a token for each
 
-    def take(self) -> bool:
-        """Take one, until its piece's buffer is free again; False if none is left."""
+    def take(self, spared: int = 0) -> bool:
+        """Take one, until its piece's buffer is free again; False if only ``spared`` are left."""
+        if len(self._free) <= spared:
+            return False
         try:
             self._free.pop()
         except IndexError:

@@ -22,7 +22,7 @@ from swarmcache.client.buckets.route import Route, RouteFinder
 
 CONNECT_MAX_S = 10
 SILENCE_MAX_S = 30
-POOLED_MAX = 192  # the requests for small objects and for long pieces together
+POOLED_MAX = 64
 _TRUE = ("1", "on", "true", "y", "yes")
 
 

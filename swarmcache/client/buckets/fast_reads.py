@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 PART_BYTES = 256 << 10  # so that even a slow GET shows progress
 LONE_FAILURES_MAX = 3  # a single one may be throttling, or a connection that broke by chance
+# At a store that limits its connections, idle ones would keep out the requests that wait for one.
+IDLE_MAX = timedelta(seconds=1)
 _NO_LIMIT = timedelta(days=1)
 _ALL_HOSTS = "*,0.0.0.0/0,::/0"  # the star matches only names
 
@@ -143,6 +145,7 @@ def _new_store(access: Access) -> S3Store:
         "connect_timeout": timedelta(seconds=access.connect_max_s),
         "read_timeout": timedelta(seconds=access.silence_max_s),
         "timeout": _NO_LIMIT,
+        "pool_idle_timeout": IDLE_MAX,
         # obstore detects a proxy by its own rules unless it is given one. So a direct route
         # names a proxy too, and excludes all hosts from it.
         "proxy_url": route.proxy or route.bucket_url,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 from functools import cache
 
+from swarmcache.base.lazy_imports import is_own_process
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.core.further_requests import further_request_count
 
@@ -16,7 +17,13 @@ _memory_bytes = cache(memory_limit_bytes)  # it is in several files
 
 
 def affordable_requests() -> int:
-    """The further requests for long pieces. ``ulimit -v`` allows none, since it counts stacks."""
+    """The further requests for long pieces.
+
+    A user's program gets none, because botocore never closes its idle connections. ``ulimit -v``
+    allows none either, since it counts the stacks of threads.
+    """
+    if not is_own_process():
+        return 0
     if not _allows(resource.RLIMIT_NOFILE, DESCRIPTORS_MIN):
         return 0
     if not _allows(resource.RLIMIT_NPROC, PROCESSES_MIN):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections import deque
 
-from swarmcache.base.lazy_imports import is_own_process
+from swarmcache.base.clock import now_s
 from swarmcache.client.buckets.inventory import Inventory
 from swarmcache.client.buckets.limits import affordable_requests
 from swarmcache.client.buckets.listing import pages, start_of_keys, version_with_data
@@ -17,7 +17,7 @@ from swarmcache.client.directories.trees import Work
 from swarmcache.client.directories.workers import TaskGroup
 from swarmcache.core.directories.scan_limits import THREADS_REMOTE
 from swarmcache.core.directories.snapshot import Entry, encode_snapshot
-from swarmcache.core.further_requests import SMALL_PER_REQUEST
+from swarmcache.core.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests
 from swarmcache.errors import (
     NotCached,
     SourceChanged,
@@ -45,14 +45,18 @@ class Prefix:
         self._url = url
         self._prefix = prefix_of(url.key)
         self.path = url.source_path
-        # Without obstore, CPU time is the limit even for the usual number of threads.
-        further_requests = affordable_requests() if is_own_process() else 0
-        self.further_threads_max = SMALL_PER_REQUEST * further_requests
+        self._slow_reads = SlowRequests()
         self.fd = open_relay(Claim(self.path))
 
     def __del__(self) -> None:
         if self.fd >= 0:
             os.close(self.fd)
+
+    @property
+    def further_threads_max(self) -> int:
+        if self._slow_reads.count >= SLOW_SMALL_MAX:
+            return 0
+        return SMALL_PER_REQUEST * affordable_requests()
 
     def is_at(self, asked: bytes) -> bool:
         return True
@@ -148,6 +152,7 @@ class Prefix:
         key = self._prefix + entry.name.decode()
         work.gate()
 
+        began_s = now_s()
         parts = self._url.bucket.read(
             key, version_in(entry), 0, entry.size_bytes, lambda _: work.require_open()
         )
@@ -161,7 +166,9 @@ class Prefix:
             raise SourceChanged(f"{key!r} in it changed after the listing") from error
         except SourceUnreadable as error:
             raise self._unreadable(entry, error) from error
+
         del pack.unread[offset]
+        self._slow_reads.note(now_s() - began_s, now_s())
 
     def _unreadable(self, entry: Entry, cause: SwarmcacheError) -> EntryUnreadable:
         """Note that a key cannot be read. The daemon then asks for a new scan, which fails."""

@@ -37,13 +37,15 @@ class Tree(Protocol):
     """An open directory or prefix. The daemon gets its ``fd``, and knows it by its ``path``.
 
     ``listed_count``: the objects that a running listing of a prefix has seen; otherwise 0.
-    ``further_threads_max``: the most ``ReadPack.further_threads`` that it can use.
     """
 
     fd: int
     path: bytes
     listed_count: int
-    further_threads_max: int
+
+    @property
+    def further_threads_max(self) -> int:
+        """The most ``ReadPack.further_threads`` that it can use now."""
 
     def is_at(self, asked: bytes) -> bool:
         """Whether the requested name still leads to it."""

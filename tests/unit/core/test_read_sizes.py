@@ -6,6 +6,7 @@ import pytest
 
 from swarmcache.core.further_requests import (
     REQUEST_BYTES,
+    SLOW_KEPT_S,
     FurtherRequests,
     further_request_count,
 )
@@ -169,6 +170,17 @@ def test_only_long_pieces_of_a_quick_bucket_get_further_requests(
         window.note_call(8 * MIB, call_s, 0.0)
 
     assert window.take_further(size_bytes) == is_taken
+
+
+@pytest.mark.parametrize(("later_s", "count"), [(SLOW_KEPT_S - 1, 7), (SLOW_KEPT_S + 1, 10)])
+def test_each_recent_slow_call_takes_a_further_request_away(later_s, count):
+    window = BucketWindow(32, ServerReads(), FurtherRequests(10))
+    for _ in range(3):
+        window.note_call(8 * MIB, 2.0, 100.0)
+
+    window.note_call(8 * MIB, 0.1, 100.0 + later_s)
+
+    assert sum(window.take_further(8 * MIB) for _ in range(11)) == count
 
 
 @pytest.mark.parametrize("seed", range(20))

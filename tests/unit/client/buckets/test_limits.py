@@ -20,9 +20,12 @@ from swarmcache.client.buckets import limits
 )
 def test_a_process_with_tight_limits_affords_none(monkeypatch, memory_gib, limited, count):
     unlimited = resource.RLIM_INFINITY
+    monkeypatch.setattr(limits, "is_own_process", lambda: True)
     monkeypatch.setattr(limits, "_memory_bytes", lambda: memory_gib << 30)
     monkeypatch.setattr(
         resource, "getrlimit", lambda kind: (limited.get(kind, unlimited), unlimited)
     )
 
     assert limits.affordable_requests() == count
+    monkeypatch.setattr(limits, "is_own_process", lambda: False)
+    assert limits.affordable_requests() == 0

@@ -1,5 +1,6 @@
 """The scan of a prefix: which objects it takes, with which sizes, and where it stops."""
 
+import itertools
 import random
 
 import pytest
@@ -8,10 +9,12 @@ from swarmcache.client.buckets import inventory, prefixes
 from swarmcache.client.buckets.inventory import Inventory
 from swarmcache.client.buckets.prefixes import Prefix
 from swarmcache.client.buckets.urls import BucketUrl
+from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.client.directories.workers import Workers
 from swarmcache.client.hub.name import parse
 from swarmcache.core.directories.snapshot import Kind, Snapshot
+from swarmcache.core.further_requests import SLOW_SMALL_MAX
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.protocol.directories import Scan
 from tests.support import mock_bucket
@@ -156,6 +159,19 @@ def test_what_a_selection_leaves_out_cannot_fail_it(server, listed_as, monkeypat
 
     assert sizes("s3://data/set/?include=*odel", 1) == {"model": 1}
     assert not asked(server)
+
+
+@pytest.mark.parametrize(("step_s", "further_threads"), [(0.1, 96), (1.01, 0)])
+def test_slow_reads_end_the_further_threads(server, monkeypatch, step_s, further_threads):
+    store(server, {f"{number:02}": b"x" for number in range(SLOW_SMALL_MAX)})
+    pack, prefix = Pack(list(scan().values())), Prefix(BucketUrl(b"s3://data/set"))
+    clock = itertools.cycle([0.0, step_s, step_s])
+    monkeypatch.setattr(prefixes, "now_s", lambda: next(clock))
+    monkeypatch.setattr(prefixes, "affordable_requests", lambda: 48)
+
+    prefix.read_pack(pack, 1, Work(Workers(0), lambda: 0.0, lambda: None, lambda: None))
+
+    assert prefix.further_threads_max == further_threads
 
 
 def test_a_selection_of_nothing_is_an_error(server):
