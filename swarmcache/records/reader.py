@@ -38,7 +38,7 @@ class RecordReader:
         self._top = user_directory
         self._user = User(os.geteuid(), name)
         self._daemon_uid = os.lstat(user_directory).st_uid
-        self._copies = self._new_table()
+        self._copies = CopyTable(self._daemon_uid)
         self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
         self._objects: ObjectFiles | None = None
         self._resources = ExitStack()
@@ -48,9 +48,6 @@ class RecordReader:
             files = RecordFiles(self._open(cache))
             for record in read_records(cache):
                 self._copies.add(CachedDirectory(record, files.listing(record)))
-
-    def _new_table(self) -> CopyTable:
-        return CopyTable(self._daemon_uid, lambda _: self._top)
 
     def _open(self, directory: str) -> int:
         fd = os.open(directory, OPEN_DIRECTORY)
@@ -74,7 +71,7 @@ class RecordReader:
             link_text = os.readlink(path)
 
         # Snapshots describe the shared paths, and not what a view has in their place.
-        copies = self._new_table() if view_of(path) else self._copies
+        copies = CopyTable(self._daemon_uid) if view_of(path) else self._copies
         with suppress(LocalError):
             found = copies.provenance(
                 self._user, source, status, link_text, self._replica_at(source, status)

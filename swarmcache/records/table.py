@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any
 
@@ -24,9 +24,7 @@ class CopyTable:
     Paths are those of the sources.
     """
 
-    def __init__(self, daemon_uid: int, top_of: Callable[[User], bytes]) -> None:
-        """``top_of`` gives a user's directory on this disk."""
-        self._top_of = top_of
+    def __init__(self, daemon_uid: int) -> None:
         self._daemon_uid = daemon_uid
         self.by_id: dict[DirectoryId, CachedDirectory] = {}
         self._by_root: dict[tuple[User, bytes], list[CachedDirectory]] = {}
@@ -91,11 +89,11 @@ class CopyTable:
         """Yield all that the user's copies may have put at a path."""
         for cached in self.covering(user, path):
             for record, listing in [(cached.record, cached.listing), *cached.superseded]:
-                yield from _states_in(record, listing, path, self._top_of(user))
+                yield from _states_in(record, listing, path)
 
 
-def _states_in(record: Record, listing: Listing, path: bytes, top: bytes) -> Iterator[State]:
-    """Yield the forms that a snapshot's entry can have in the user's directory ``top``."""
+def _states_in(record: Record, listing: Listing, path: bytes) -> Iterator[State]:
+    """Yield the forms that a snapshot's entry can have in the copy."""
     entry = listing.get(record.name_of(path) or b"")
     if entry is None:
         return
@@ -110,7 +108,5 @@ def _states_in(record: Record, listing: Listing, path: bytes, top: bytes) -> Ite
         yield State(link_text=entry.target)
     elif entry.kind is Kind.HARD_LINK:  # the further name of a replica
         yield State(link_text=os.path.relpath(record.path_of(entry.target), parent_of(path)))
-        if (large := record.large_files.get(entry.target)) is not None:  # maybe on another disk
-            yield State(link_text=os.path.relpath(large.copy, parent_of(top + path)))
 
     yield State(link_text=entry.real_path(record.root))  # it stands in during an update

@@ -119,7 +119,7 @@ class CacheDir:
         with ExitStack() as stack:
             self.root = CacheRoot(stack, os.fspath(root), make=make, durability=durability)
             self.path = os.fsdecode(self.root.path)
-            copies = CopyTable(os.geteuid(), self._directory_of)
+            copies = CopyTable(os.geteuid())
             with disk_errors(f"open {self.path}"):
                 self._tree = UserTree(self.root.path, self.root.fd, copies)
             self.index = CacheIndex(f"{self.root.own}/{INDEX_NAME}", durability)
@@ -325,9 +325,6 @@ class CacheDir:
                 found = self._objects.manifest(version_id)
                 return None if found is None else found[0]
         return None
-
-    def _directory_of(self, user: User) -> bytes:
-        return self._tree.directory(user)
 
     def user_path(self, version: FileVersion, user: User) -> str:
         """Where the user's copy is or would be. Raises CacheDirUnusable."""

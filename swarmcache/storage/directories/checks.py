@@ -69,6 +69,20 @@ class CopyCheck:
             return None
         return os.path.relpath(large.copy, os.path.dirname(place))
 
+    def link_mtime_ns(self, entry: Entry) -> int:
+        """The mtime of the symbolic link that stands for an entry; 0 if any will do.
+
+        A link to another disk is known as the cache's only by its file's mtime
+        (``core/provenance.py``), so the further name of such a file has that too.
+        """
+        if entry.kind is not Kind.HARD_LINK:
+            return entry.mtime_ns if entry.kind in TIMED_LINKS else 0
+
+        large, file = self._record.large_files.get(entry.target), self._listing.get(entry.target)
+        if large is None or file is None or large.copy == self._copy + b"/" + entry.target:
+            return 0
+        return file.mtime_ns
+
     def is_intact(self, index: int, entry: Entry, status: os.stat_result | None) -> bool:
         """Whether an entry of a segment is in place; ``status`` is that of its path.
 
@@ -85,8 +99,8 @@ class CopyCheck:
         if text is not None:
             if files.link_text(path) != text:
                 return False
-            needs_mtime = entry.kind in TIMED_LINKS and entry.mtime_ns
-            return not needs_mtime or has_mtime(status.st_mtime_ns, entry.mtime_ns)
+            mtime_ns = self.link_mtime_ns(entry)
+            return not mtime_ns or has_mtime(status.st_mtime_ns, mtime_ns)
 
         if entry.kind is Kind.HARD_LINK:
             target = files.status(record.path_of(entry.target))

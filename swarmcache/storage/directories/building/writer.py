@@ -24,7 +24,7 @@ from swarmcache.errors import LocalError
 from swarmcache.fs.disk_calls import write_all
 from swarmcache.records.record import Listing, Record, Scope
 from swarmcache.storage.directories.building.site_files import SiteFile
-from swarmcache.storage.directories.checks import TIMED_LINKS, CopyCheck
+from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import make_parents
@@ -313,8 +313,7 @@ class Writer:
             self._link_from_within(entry)
             return
 
-        mtime_ns = entry.mtime_ns if entry.kind in TIMED_LINKS else 0
-        with self._files.new_symlink(text, mtime_ns) as scratch:
+        with self._files.new_symlink(text, self._check.link_mtime_ns(entry)) as scratch:
             self._put(entry, scratch, current=entry.kind in (Kind.ORIGINAL, Kind.FILE))
 
     def _put_hard_link(self, entry: Entry) -> None:

@@ -3,13 +3,18 @@
 import os
 from contextlib import closing
 
+import pytest
+
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import Cache
 from swarmcache.records.reader import RecordReader
 from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store
 
 
-def test_the_second_name_of_a_file_on_another_disk_is_no_link_of_a_job(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_other_mtime", [False, True])
+def test_the_second_name_of_a_file_on_another_disk_is_no_link_of_a_job(
+    tmp_path, monkeypatch, has_other_mtime
+):
     monkeypatch.setattr("swarmcache.disk.check_places", lambda _: None)  # they share one disk
     roots = [tmp_path / "0", tmp_path / "1"]
     for root in roots:
@@ -20,10 +25,13 @@ def test_the_second_name_of_a_file_on_another_disk_is_no_link_of_a_job(tmp_path,
         copy = Tree("/data", {"small": b"x"}).get(cache)
         (other,) = (disk for disk in cache.all_directories if not copy.is_relative_to(disk.path))
         elsewhere = store(other, b"/data/a", files["a"])
-        Tree("/data", files, extra=[Entry(b"b", Kind.HARD_LINK, target=b"a")]).get(cache)
-        cache.look_after()
+        tree = Tree("/data", files, extra=[Entry(b"b", Kind.HARD_LINK, target=b"a")])
+        tree.get(cache)
+        if has_other_mtime:  # as after a change of the file, or in the copy of an earlier release
+            os.utime(copy / "b", (1, 1), follow_symlinks=False)
+            tree.get(cache)
 
-    assert (copy / "b").resolve() == elsewhere
-    assert copy.parent.name == ME.name
-    with closing(RecordReader(bytes(copy.parent))) as records:
-        assert not records.is_of_job(bytes(copy / "b"), os.lstat(copy / "b"))
+        assert (copy / "b").resolve() == elsewhere
+        assert copy.parent.name == ME.name
+        with closing(RecordReader(bytes(copy.parent))) as records:
+            assert not records.is_of_job(bytes(copy / "b"), os.lstat(copy / "b"))
