@@ -64,15 +64,18 @@ class FurtherRequests:
         self.count = count
         self._free = [None] * count  # a token for each
 
-    def take(self, spared: int = 0) -> bool:
-        """Take one, until its piece's buffer is free again; False if only ``spared`` are left."""
-        if len(self._free) <= spared:
+    def take(self, count: int = 1, spared: int = 0) -> bool:
+        """Take some until their pieces' buffer is free again, unless ``spared`` would not stay."""
+        if len(self._free) < count + spared:
             return False
-        try:
-            self._free.pop()
-        except IndexError:
-            return False
+
+        for taken in range(count):
+            try:
+                self._free.pop()
+            except IndexError:  # another thread was faster
+                self.give_back(taken)
+                return False
         return True
 
-    def give_back(self) -> None:
-        self._free.append(None)
+    def give_back(self, count: int = 1) -> None:
+        self._free.extend([None] * count)

@@ -111,3 +111,23 @@ def test_a_group_at_a_bucket_takes_further_requests_and_returns_them(tmp_path, m
 
     assert len(stored) == (0 if fails else 4)
     assert sum(further.take() for _ in range(4)) == 3
+
+
+def test_a_file_takes_a_further_request_for_each_piece_of_its_buffer(tmp_path):
+    path, size_bytes = tmp_path / "file", 4 << 20
+    path.write_bytes(bytes(size_bytes))
+    version = FileVersion(os.fsencode(path), size_bytes, path.stat().st_mtime_ns)
+    window = BucketWindow(2, ServerReads(), FurtherRequests(3))  # it has room for one piece
+    window.note_call(size_bytes, 0.1, 0.0)
+    free_at_store = []
+
+    def store(_files):
+        free_at_store.append(sum(window.further.take() for _ in range(3)))
+
+    with path.open() as file, closing(stream_threads()) as threads:
+        access = SourceAccess(threads, lambda: True, lambda: True)
+        files = [ReadFile(Source(file.fileno(), version, None), 0)]
+        GroupReading(access, window, BufferPool(1 << 30), store).run(files, direct=False)
+
+    assert free_at_store == [1]
+    assert sum(window.further.take() for _ in range(3)) == 2
