@@ -59,7 +59,8 @@ def entries(loaded: Loaded) -> Iterator[Entry]:
 def toml_lines(loaded: Loaded) -> Iterator[str]:
     """Yield a settings file with the origin of each value in a comment.
 
-    Defaults that depend on the user are commented out, so that the file suits any user.
+    Defaults that depend on the user are commented out, so that the file suits any user. So
+    is the default of ``streams_max``, because setting it ends the further requests to a bucket.
     """
     file = loaded.config.file
     yield f"# Settings file: {toml_value(file) if file else 'none'}"
@@ -71,6 +72,8 @@ def toml_lines(loaded: Loaded) -> Iterator[str]:
             origin = "file" if entry.origin == "file" else toml_value(entry.place)[1:-1]
             if entry.per_user:
                 line, origin = f"# {line}", "default for this user"
+            elif entry.key[-1] == "streams_max" and entry.origin == "default":
+                line = f"# {line}"
             yield f"{line:{_ORIGIN_COLUMN - 2}}  # {origin}"
 
 

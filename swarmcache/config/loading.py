@@ -89,11 +89,13 @@ def _load_all(reader: _Reader) -> Loaded:
     advertise, listen = ("daemon", "advertise"), values.get(("daemon", "listen"))
     if values.get(advertise) and listen:  # without a port, it has that of ``listen``
         values[advertise] = parse_address(reader.given[advertise].value, listen.port)
+
+    servers = _file_servers(values)
     config = Config(
         **{name: _section(name, values) for name in SECTIONS if name != "file_servers"},
-        file_servers=_file_servers(values),
+        file_servers={name: FileServerSettings(**table) for name, table in servers.items()},
         file=reader.file,
-        streams_given=frozenset(key[1] for key in values if key[-1] == "streams_max"),
+        streams_given=frozenset(name for name in servers if "streams_max" in servers[name]),
     )
     _check(config, reader.given)
     return Loaded(config, reader.given, reader.warnings)
@@ -208,15 +210,13 @@ def _section(name: str, values: Mapping[Key, object]) -> Any:
     return SECTIONS[name](**{field: values[key] for field, key in keys.items() if key in values})
 
 
-def _file_servers(values: Mapping[Key, object]) -> dict[str, FileServerSettings]:
-    """Build the settings of each file server. Unset values come from "default"."""
+def _file_servers(values: Mapping[Key, object]) -> dict[str, dict[str, Any]]:
+    """The values that are set for each file server, or else for "default"."""
     tables: dict[str, dict[str, Any]] = {"default": {}}
     for key, value in values.items():
         if key[0] == "file_servers":
             tables.setdefault(key[1], {})[key[2]] = value
-    return {
-        name: FileServerSettings(**(tables["default"] | given)) for name, given in tables.items()
-    }
+    return {name: tables["default"] | given for name, given in tables.items()}
 
 
 def _check(config: Config, given: Mapping[Key, Given]) -> None:

@@ -261,7 +261,7 @@ class Config(Struct, frozen=True, kw_only=True):
         if self.file_server_settings(source).streams_max != FileServerSettings().streams_max:
             return True
         name = file_server_of(source, self.file_servers)
-        return not self.streams_given.isdisjoint([name, "default"])
+        return (name if name in self.file_servers else "default") in self.streams_given
 
     def slots_max(self, file_server: str) -> int:
         """Return how many nodes may transfer with this file server concurrently."""
