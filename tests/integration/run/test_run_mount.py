@@ -170,11 +170,14 @@ def test_rarely_read_parts_of_a_base_python_stay_originals_unless_they_are_named
     rarely_read = {f"{library}/{name}/a" for name in ("test", "idlelib", "config-3.11-linux")}
     put(nfs, "base/bin/python3", f"{library}/os.py", f"{library}/unittest/test/a", *rarely_read)
     (nfs / "venv/bin").mkdir(parents=True)
-    (nfs / "venv/pyvenv.cfg").write_text(f"home = {nfs}/base/bin")
+    settings = f"home = {nfs}/base/bin\ninclude-system-site-packages = "
+    (nfs / "venv/pyvenv.cfg").write_text(settings + "false")
     (nfs / "venv/bin/python").symlink_to(nfs / "base/bin/python3")
 
     assert originals_under(tmp_path, "--mount=nfs/venv")[0] == rarely_read
     assert originals_under(tmp_path, "--mount=nfs/venv", "--mount=nfs/base")[0] == set()
+    (nfs / "venv/pyvenv.cfg").write_text(settings + "true")
+    assert originals_under(tmp_path, "--mount=nfs/venv")[0] == set()
 
 
 @pytest.mark.parametrize("options", ["", "--mount=nfs", "--env=venv", "--env=venv --mount=nfs"])
