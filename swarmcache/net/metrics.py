@@ -4,6 +4,9 @@ It is unauthenticated, so it has its own address and is off by default. It expos
 process, file server and disk, and names no source, user or job, unless the admin allows the paths
 of the site list.
 
+The help texts are also those of ``docs/reference/metrics.md``, which
+``python -m tests.support.reference`` writes.
+
 Import this module only when metrics are enabled: the library doubles a daemon's start-up time.
 """
 
@@ -101,19 +104,24 @@ def daemon_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
     gossip = status["gossip"]
     yield _gauge(
         "tracker_connected",
-        "Whether the daemon is connected to the real tracker, not an acting one.",
+        "1 while the daemon is connected to the configured tracker. Otherwise 0, even if "
+        "some daemon has taken over the tracker's role.",
         status["tracker_connected"],
     )
-    yield _counter("requests", "Files requested by local clients.", totals["requests"])
-    yield _counter("hits", "Requested files that were already cached.", totals["hits"])
-    yield _counter("hit_bytes", "Size of the files that were already cached.", status["hit_bytes"])
+    text = "Files requested by local clients. The checks of the site list do not count."
+    yield _counter("requests", text, totals["requests"])
+    text = "Requests that were cache hits. A directory counts once, and a prefetch not at all."
+    yield _counter("hits", text, totals["hits"])
+    text = "Size of the cache hits, and of the cached large files in directories that were no hit."
+    yield _counter("hit_bytes", text, status["hit_bytes"])
     yield _by_reason("fallbacks", "Original paths that jobs got.", status["fallbacks"])
     yield _get_durations(status["get_durations"])
     yield from _evictions("", status["evictions"])
     yield _counter(
         "peer_received_bytes", "Bytes received from peers.", sum(status["received_bytes"].values())
     )
-    yield _counter("peer_sent_bytes", "Bytes sent to peers.", status["uploaded_bytes"])
+    text = "Bytes sent to peers, without those of a request that was broken off."
+    yield _counter("peer_sent_bytes", text, status["uploaded_bytes"])
     yield _counter("file_server_read_bytes", "Bytes read from file servers.", status["read_bytes"])
     yield _connections("connections", status["connections"])
     yield _gauge("downloads", "Files being downloaded.", len(status["downloads"]))
@@ -124,15 +132,18 @@ def daemon_metrics(document: Mapping[str, Any]) -> Iterator[Metric]:
         sum(peer["distrusted"] for peer in status["peers"]),
     )
     if gossip is not None:
-        yield _gauge("live_nodes", "Other nodes that are alive.", gossip["others"])
-        yield _by_reason(
-            "gossip_datagrams_refused", "Gossip datagrams rejected.", gossip["refused"]
-        )
+        text = "Other nodes that are alive. Absent if gossip is turned off."
+        yield _gauge("live_nodes", text, gossip["others"])
+        text = "Gossip datagrams rejected. Absent if gossip is turned off."
+        yield _by_reason("gossip_datagrams_refused", text, gossip["refused"])
     yield from _disks(status["directories"])
 
 
 def _get_durations(durations: Mapping[str, Histogram]) -> Metric:
-    text = "Time from the request for a file or directory to the daemon's answer."
+    text = (
+        "Time from the request for a file or directory to the daemon's answer. The outcome "
+        "is hit, miss or fallback."
+    )
     family = HistogramMetricFamily("swarmcache_get_duration_seconds", text, labels=["outcome"])
     for outcome, each in durations.items():
         family.add_metric([outcome], _buckets(each), each["sum_s"])
@@ -148,7 +159,7 @@ def _evictions(prefix: str, evictions: Evictions) -> Iterator[Metric]:
     yield _counter(f"{prefix}evictions", "Copies evicted for space.", evictions["count"])
     text = "Size of the copies evicted for space."
     yield _counter(f"{prefix}evicted_bytes", text, evictions["evicted_bytes"])
-    text = "Bytes fetched again after their eviction."
+    text = "An estimate of the unchanged bytes that were fetched again after their eviction."
     yield _counter(f"{prefix}refetched_bytes", text, evictions["refetched_bytes"])
     yield HistogramMetricFamily(
         f"swarmcache_{prefix}eviction_age_seconds",
@@ -163,7 +174,7 @@ def _disks(directories: Sequence[Directory]) -> Iterator[Metric]:
         "capacity_bytes": ("capacity_bytes", "Size of the disk."),
         "free_bytes": ("free_bytes", "Free space on the disk."),
         "used_bytes": ("used_bytes", "Space used by the cache, including reservations."),
-        "file_count": ("files", "Cached files."),
+        "file_count": ("files", "Cached files, without those of up to 1 MiB in directories."),
     }.items():
         yield _labelled(
             GaugeMetricFamily,
@@ -196,14 +207,18 @@ def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) ->
     yield _connections("tracker_connections", status.get("connections", {}))
     yield _gauge("files", "File versions with at least one replica.", statistics["files"])
     yield _gauge("replicas", "Replicas on all nodes.", statistics["replicas"])
-    yield _gauge("swarms", "File versions being downloaded.", len(status["swarms"]))
+    text = "File versions being downloaded. Files that travel together count as one."
+    yield _gauge("swarms", text, len(status["swarms"]))
     yield _gauge("corrupt_nodes", "Nodes reported for corrupt chunks.", len(status["corrupt"]))
-    turned_away = len(status["turned_away"])
-    yield _gauge("turned_away_nodes", "Nodes that the tracker rejects.", turned_away)
+    text = (
+        "Nodes that the tracker rejects: they use another node's address, their protocol is"
+        " too old, or their cluster.encryption conflicts with the tracker's."
+    )
+    yield _gauge("turned_away_nodes", text, len(status["turned_away"]))
     for field, text in {
         "requests": "Files requested by clients on all nodes.",
-        "hits": "Requested files that were already cached.",
-        "hit_bytes": "Size of the files that were already cached.",
+        "hits": "Requests that were cache hits, on all nodes.",
+        "hit_bytes": "The sum of swarmcache_hit_bytes_total of all nodes.",
         "from_peers_bytes": "Bytes transferred between nodes.",
     }.items():
         yield _counter(f"cluster_{field}", text, _number(statistics, field))
@@ -214,7 +229,7 @@ def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) ->
     for field, text in {
         "slots_max": "The limit on concurrent transfers with the file server.",
         "slots_used": "Slots in use.",
-        "waiting": "Reads and writes queued for a slot.",
+        "waiting": "Downloads and writes queued for a slot. A download of many nodes counts once.",
     }.items():
         yield _of_servers(GaugeMetricFamily, field, text, status["file_servers"], field)
     hung = [{"name": it["name"], "nodes": len(it["hung"])} for it in status["file_servers"]]
@@ -225,7 +240,7 @@ def tracker_metrics(document: Mapping[str, Any], *, show_paths: bool = False) ->
         "read_bytes": ("read_bytes", "Bytes read under leases."),
         "writes": ("write_leases", "Write leases granted."),
         "ran_out": ("leases_ran_out", "Leases that expired because the holder was lost or hung."),
-        "failed": ("leases_failed", "Leases that the holder aborted."),
+        "failed": ("leases_failed", "Leases that ended with an error."),
         "waits": ("waits", "Waits for a slot that ended with a grant."),
         "wait_s": ("wait_seconds", "Total duration of the waits for a slot."),
     }.items():
@@ -237,8 +252,8 @@ def _site(paths: Sequence[SitePath], *, show_paths: bool) -> Iterator[Metric]:
     named: list[tuple[str, Mapping[str, Any]]]
     named = list(zip(public_names(paths, show_paths=show_paths), paths, strict=True))
     for field, (name, text) in {
-        "size_bytes": ("size_bytes", "Size of a path of the site list."),
-        "nodes": ("nodes", "Nodes that should have the path."),
+        "size_bytes": ("size_bytes", "Size of a path of the site list, if a node has it."),
+        "nodes": ("nodes", "Nodes that should have the path: connected, or lost within 24 hours."),
         "holders": ("holders", "Nodes that have a complete, pinned copy of the path."),
         "gaps": ("gap_nodes", "Nodes that do not list the path, or whose checks of it fail."),
         "oldest_check_s": ("oldest_check_age_seconds", "Age of the oldest check of a copy."),

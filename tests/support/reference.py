@@ -1,4 +1,4 @@
-"""Writes commands.md and json.md in docs/reference: ``python -m tests.support.reference``."""
+"""Writes the generated pages of docs/reference: ``python -m tests.support.reference``."""
 
 import inspect
 from pathlib import Path
@@ -7,6 +7,8 @@ import typer
 
 from swarmcache.commands.app import build_app
 from tests.support.json_reference import json_page
+from tests.support.metrics_reference import metrics_page
+from tests.support.settings_reference import settings_page
 
 DOCS = Path(__file__).parents[2] / "docs"
 HEAD = """# Commands
@@ -63,6 +65,13 @@ def _row(option):
     return f"| `{flags}{value}` | {option.help or ''} |\n"
 
 
+PAGES = {
+    "commands.md": commands_page,
+    "json.md": json_page,
+    "metrics.md": metrics_page,
+    "settings.md": settings_page,
+}
+
 if __name__ == "__main__":
-    (DOCS / "reference/commands.md").write_text(commands_page())
-    (DOCS / "reference/json.md").write_text(json_page())
+    for file_name, make_page in PAGES.items():
+        (DOCS / "reference" / file_name).write_text(make_page())

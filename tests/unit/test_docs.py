@@ -3,26 +3,19 @@
 import inspect
 import re
 
-import msgspec
 import pytest
 import typer
 
 import swarmcache
 from swarmcache.commands.app import build_app
-from swarmcache.config import SECTIONS
 from tests.support.download_diagram import diagram
-from tests.support.json_reference import OUTPUTS, json_page, undescribed
-from tests.support.reference import DOCS, commands_page
+from tests.support.json_reference import OUTPUTS, undescribed
+from tests.support.reference import DOCS, PAGES
 
 
-def test_the_commands_page_is_up_to_date():
-    assert (DOCS / "reference/commands.md").read_text() == commands_page(), (
-        "run: python -m tests.support.reference"
-    )
-
-
-def test_the_json_page_is_up_to_date():
-    assert (DOCS / "reference/json.md").read_text() == json_page(), (
+@pytest.mark.parametrize("name", PAGES)
+def test_a_generated_page_is_up_to_date(name):
+    assert (DOCS / "reference" / name).read_text() == PAGES[name](), (
         "run: python -m tests.support.reference"
     )
 
@@ -64,17 +57,6 @@ def test_the_files_to_read_first_exist():
 
     assert names
     assert [name for name in names if not (DOCS.parent / "swarmcache" / name).is_file()] == []
-
-
-def test_the_settings_page_lists_exactly_the_settings():
-    listed = re.findall(r"(?m)^\| `([\w.]+)` \|", (DOCS / "reference/settings.md").read_text())
-    settings = [
-        f"{section}.{field.encode_name}".replace("file_servers.", "file_servers.NAME.")
-        for section, table in SECTIONS.items()
-        for field in msgspec.structs.fields(table)
-    ]
-
-    assert sorted(listed) == sorted(settings)
 
 
 def test_the_api_page_has_every_public_name_and_parameter():

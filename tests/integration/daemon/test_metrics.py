@@ -16,10 +16,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from swarmcache.base.clock import now_s
 from swarmcache.base.units import HostPort
 from swarmcache.commands.app import run
-from swarmcache.errors import REASON_CODES, LocalError
+from swarmcache.errors import LocalError
 from swarmcache.net.metrics import CACHE_S, serving_metrics
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons, Server
+from tests.support.metrics_reference import MONITORING
 from tests.support.reference import DOCS
 
 SECRET_NAME = "the-name-of-a-source"
@@ -123,17 +124,10 @@ def test_evictions_reach_the_status_and_the_metrics_of_node_and_tracker(local, t
         assert samples[f"{prefix}_eviction_age_seconds_bucket 600.0"] == 2
 
 
-def test_the_manual_has_the_scrape_configuration_and_all_reasons_and_alerts(capsys) -> None:
-    def printed(name: str) -> str:
-        assert run(["monitoring", name]) == 0
-        return capsys.readouterr().out
-
-    page = (DOCS / "reference/metrics.md").read_text()
-
-    assert f"```yaml\n{printed('prometheus')}```" in page
-    alerts = re.findall(r"alert: (\w+)", printed("alerts"))
-    assert re.findall(r"(?m)^\| `(Swarmcache\w+)`", page) == alerts
-    assert [code for code in REASON_CODES if f"| `{code}` |" not in page] == []
+@pytest.mark.parametrize("name", ["prometheus", "alerts"])
+def test_monitoring_prints_the_files_that_the_manual_is_made_from(name, capsys) -> None:
+    assert run(["monitoring", name]) == 0
+    assert capsys.readouterr().out == (MONITORING / f"{name}.yml").read_text()
 
 
 async def test_failing_disk_gives_an_error_response() -> None:
