@@ -2,6 +2,9 @@
 
 The client unpacks, with the user's rights. The daemon reserves the space, lets one client at a time
 fill a directory, and removes it if that client does not commit.
+
+The unpacked size of a tar file is known only at its end. So other copies may already have been
+evicted when it is refused as too large.
 """
 
 from __future__ import annotations

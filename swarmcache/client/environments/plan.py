@@ -2,6 +2,9 @@
 
 The layer is the directory from which a cached environment runs. It links to the files of the copy,
 except for the overrides, in which the old path is replaced by the layer's.
+
+A conda library keeps the old path if the program that loads it does not contain the path itself. It
+then finds its files at the file server.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Turns ``hf://`` names into paths on the shared file system, and downloads what is missing.
 
+The files of a commit are known from its stored list. Without that list, only a file whose content
+was deleted and a missing shard of a checkpoint are noticed.
+
 Invariant: a path is returned only if it has every selected file that the commit is known to have,
 unless the caller accepts a part. The result then has a warning.
 """
