@@ -66,6 +66,11 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ``socket_path``, ``config_file``: see ``Client``. ``strict``: see ``Client.get``.
     ``auto_mkdir``: create the parent directories of a file that is written. ``timeout_s`` limits
     each ``get`` and ``cp``, and each other access to a file server, which raises SwarmcacheError.
+    A removal or an append that has timed out may still happen when the server answers.
+
+    A name that exists is never a pattern, even with brackets. ``rm`` and ``mv`` take a name for a
+    pattern only if it has a ``*`` or ``?``. In a transaction, a destination changes only at the
+    commit, also in the mode ``a``. A failed write raises OSError.
     """
 
     protocol = "swarmcache"

@@ -3,6 +3,9 @@
 A file of ``swarmcache://`` is uploaded when it is closed, unless the program has failed and the
 content may be incomplete. A *wrapper* is an object that buffers data for such a file, such as a
 compressor. It must be closed first.
+
+If a wrapper closes the file, two kinds of exception go unnoticed: a bare ``raise`` that repeats the
+exception of an enclosing ``except`` clause, and one in another clean-up callback.
 """
 
 from __future__ import annotations

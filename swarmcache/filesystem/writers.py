@@ -1,5 +1,10 @@
 """Open files that are written: uploads, appends, and their compressors and text wrappers.
 
+A dropped upload is published at a normal exit and at garbage collection, unless it is empty or
+belongs to a running daemon thread. pyarrow's streams other than ``ParquetWriter`` then lose their
+buffered data. After an uncaught exception, a signal or ``os._exit``, the destination is unchanged.
+In the last two cases the spool file stays.
+
 Invariant: an upload changes its destination at most once, and only with all that was written to
 it. If it does not, the caller gets an exception or has called ``discard``, or the cause is logged.
 
