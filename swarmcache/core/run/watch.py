@@ -5,6 +5,8 @@ server. And a cache disk that fails hides healthy originals. An inspection finds
 request to the file server. A cache that has been removed is given up like one on a failed disk.
 ``run/watch/watcher.py`` is the driver.
 
+A disk that hangs is not noticed. Open files and unpacked archives stay on a failed disk.
+
 Invariant: only a mount that has vanished costs the file server anything, and no copy in a lost
 cache, or at or below a dropped point, is mounted again.
 """

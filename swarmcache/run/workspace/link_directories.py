@@ -2,6 +2,9 @@
 
 The job reaches each input through a link in such a directory, so all nodes need one with the same
 path. A *stable* name is reused by consecutive jobs, but may differ among nodes.
+
+With a stable name, a program that keeps its own cache under the path of its input finds that cache
+again in the next job.
 """
 
 from __future__ import annotations
