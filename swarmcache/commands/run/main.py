@@ -11,8 +11,10 @@ from swarmcache.client.calls.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.commands.run import LOADED_S
 from swarmcache.protocol.run import Input, Options
 from swarmcache.run.coordinator.closing import is_observed
-from swarmcache.run.coordinator.main import run_command, start_swarm, stop_swarm, working_directory
+from swarmcache.run.coordinator.main import run_command
+from swarmcache.run.coordinator.planning import working_directory
 from swarmcache.run.coordinator.share import checked_name
+from swarmcache.run.coordinator.start_stop import start_swarm, stop_swarm
 from swarmcache.run.inputs import absolute, parse_inputs
 
 START_TIMEOUT_S = 60.0

@@ -9,12 +9,14 @@ import pytest
 
 from swarmcache.commands.run.main import prepare_run
 from swarmcache.protocol.run import Options
-from swarmcache.run.coordinator import main
+from swarmcache.run.coordinator.planning import prepare
 from swarmcache.run.running_daemon import refusal
 from tests.support.local_daemons import LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'
-FIRST_HOST_ENCRYPTS = "from swarmcache.run.coordinator import main; main.refusal_to_encrypt = str"
+FIRST_HOST_ENCRYPTS = (
+    "from swarmcache.run.coordinator import checks; checks.refusal_to_encrypt = str"
+)
 
 
 def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
@@ -22,7 +24,7 @@ def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
     monkeypatch.setenv("SWARMCACHE_CONFIG", str(tmp_path / "config.toml"))
     monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
 
-    plan, _ = main._prepare("n1,n2", Options([], None, False, None))
+    plan, _ = prepare("n1,n2", Options([], None, False, None))
 
     assert plan.options.encrypt
 

@@ -1,0 +1,61 @@
+"""What ``run`` and ``start`` warn of or refuse before the job begins."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from swarmcache.base.console import report
+from swarmcache.core.run import handover
+from swarmcache.protocol.run import Input, Kind, Options, Plan
+from swarmcache.run.inputs import bypassed
+from swarmcache.run.running_daemon import (
+    inability_to_encrypt,
+    refusal_to_encrypt,
+    settings_require_encryption,
+)
+
+
+def warn_of_options(command: list[str], options: Options, plan: Plan) -> None:
+    """Warn of options that may not do what the user expects."""
+    for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
+        report(line)
+    has_data = any(
+        each.name and each.original and each.kind is Kind.DATA for each in options.inputs
+    )
+    if options.no_wait and has_data and not plan.daemons:
+        report(
+            "--no-wait: with a permanent daemon, what this job writes into a --data input can"
+            " replace your other jobs' unsaved files of that name: use --mount if they write there"
+        )
+    edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
+    if options.writable and edited and not plan.daemons:
+        report(
+            "--writable: with a permanent daemon your jobs on a node share these files, and one"
+            " without this option discards the changes"
+        )
+
+
+def encrypts_if_asked(plan: Plan) -> bool:
+    """False if ``--encrypt`` is given, but this host or its running daemon cannot meet it.
+
+    The cause is reported. If only the settings require encryption, the job still starts: while a
+    cluster converts, the file is ahead of the daemons.
+    """
+    if not plan.options.encrypt and (plan.daemons or not settings_require_encryption()):
+        return True
+    if refusal := inability_to_encrypt() if plan.daemons else refusal_to_encrypt():
+        asked = "--encrypt" if plan.options.encrypt else 'cluster.encryption = "require" is not met'
+        report(f"{asked}: {refusal}")
+    return not (refusal and plan.options.encrypt)
+
+
+def may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> bool:
+    """Report the inputs' problems, and return whether the job may start.
+
+    ``if_not`` are further lines to print after a refusal.
+    """
+    refusals = handover.refusals(inputs, nodes)
+    for line in [*refusals, *if_not] if refusals else handover.warnings(inputs, nodes):
+        report(line)
+    return not refusals

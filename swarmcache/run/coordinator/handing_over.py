@@ -1,0 +1,122 @@
+"""Gives the command of ``run`` its copies: in its arguments, its variables and its containers."""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+
+from swarmcache.base.console import report
+from swarmcache.base.locations import (
+    MOUNTS_VARIABLE,
+    SWARM_SOCKET_NAME,
+    SWARMS_DIRS,
+)
+from swarmcache.client import prefetched
+from swarmcache.core.run import handover
+from swarmcache.protocol.run import Input, Kind, Plan
+from swarmcache.run import job
+from swarmcache.run.coordinator.containers import bind_variables
+from swarmcache.run.coordinator.invocation import activated_here, invocation
+from swarmcache.run.coordinator.launcher import Launcher
+from swarmcache.run.coordinator.planning import drop_other_jobs_socket
+from swarmcache.run.coordinator.ranks import rank_variables
+from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.job_processes import SWARM_VARIABLE
+from swarmcache.run.processes import allow_descriptors
+from swarmcache.run.task.given import Given
+from swarmcache.run.workspace.link_directories import (
+    has_agents_links,
+    make_links_for_command,
+)
+from swarmcache.run.workspace.links import CACHE_LINK
+from swarmcache.run.workspace.places import socket_places
+
+
+def callers_context(given: Given) -> job.Context:
+    """What the command would inherit without ``run``. This process then raises its own limit."""
+    drop_other_jobs_socket(given.variables)
+    limits = {resource.RLIMIT_NOFILE: allow_descriptors()}
+    return job.Context(given.variables, limits, ignored_signals=given.ignored_signals)
+
+
+def hand_over(
+    command: list[str],
+    plan: Plan,
+    swarm: Swarm,
+    context: job.Context,
+    own: dict[str, str],
+    stack: ExitStack,
+) -> tuple[list[str], job.Context]:
+    """The command with its paths, and what it inherits. Raises LocalError.
+
+    A host that is no node gets the nodes' directory of links too, with links to the originals.
+    """
+    inputs, common = plan.options.inputs, handover.common_directories(swarm.state.inputs)
+    directory, nodes = next(iter(common), ""), list(swarm.state.inputs)
+    only_on_nodes: list[Input] = []  # archives and URLs, which have no original to link to
+    if common and not has_agents_links(directory, plan):
+        directory = make_links_for_command(plan, common, stack)
+        only_on_nodes = [each for each in inputs if each.needs_copy]
+        nodes.append(("this host", handover.NodeInputs()))
+
+    top = os.fsencode(directory)
+    own = own | _container_variables(plan, swarm, nodes, top, context.environ)
+
+    def activate(prefix: str, before: job.Context) -> job.Context:
+        if any(each.is_environment for each in only_on_nodes):
+            from swarmcache.run.node_activation import activated_on_node
+
+            return activated_on_node(swarm.activate, command[0], prefix, before)
+        with swarm.served_in_thread():  # its scripts can take long
+            return activated_here(prefix, before)
+
+    result = invocation(command, inputs, top or None, context, own, activate)
+    for each in only_on_nodes:
+        outcome = "it is cached" if each.kind is Kind.DATA else "the archive is unpacked"
+        report(
+            f"{each.option}: this host is not one of the job's nodes, so {outcome} only for the"
+            " tasks of srun or ssh"
+        )
+    return result
+
+
+def _container_variables(
+    plan: Plan, swarm: Swarm, nodes: handover.Nodes, top: bytes, environ: Mapping[str, str]
+) -> dict[str, str]:
+    """The variables that bind the caches, and the links in ``top``, into the job's containers."""
+    has_links = bool(top) and any(each.name or each.pinned for each in plan.options.inputs)
+    binds = []
+    if has_links:
+        binds = handover.binds(nodes, top, os.path.join(top, CACHE_LINK))
+    elif plan.daemons:
+        # This host may be no node, and run containers too.
+        caches = filter(os.path.isdir, handover.caches_to_bind(swarm.state.inputs))
+        binds = [(cache, cache) for cache in caches]
+    return bind_variables(binds, environ, has_links=has_links)
+
+
+def own_variables(plan: Plan, launchers: Sequence[Launcher], began_s: float) -> dict[str, str]:
+    """The variables that tell the job's processes of its swarm and its prefetched paths."""
+    own = {SWARM_VARIABLE: plan.name} if plan.stays else {}
+    if plan.daemons:
+        own["SWARMCACHE_SOCKET"] = _socket_of(plan)
+    if plan.options.mounts:
+        own[MOUNTS_VARIABLE] = plan.name
+        own |= rank_variables(plan.name, launchers, os.environ)
+    if plan.stays and any(launcher.exclusive for launcher in launchers):
+        own["SLURM_OVERLAP"] = "1"
+    if paths := [each.path for each in plan.options.inputs]:
+        own[prefetched.VARIABLE] = prefetched.describe(paths, began_s, time.time())
+    return own
+
+
+def _socket_of(plan: Plan) -> str:
+    """The path of the swarm's socket on this node.
+
+    On a node that has it in another of ``SWARMS_DIRS``, clients find it there.
+    """
+    parent = next((place.path for place in socket_places()), SWARMS_DIRS[0])
+    return f"{parent}/{plan.name}/{SWARM_SOCKET_NAME}"

@@ -1,0 +1,108 @@
+"""Makes the plan that ``run`` and ``start`` send to the job's nodes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import MutableMapping
+from contextlib import suppress
+
+import msgspec
+
+from swarmcache.base.bucket_settings import bucket_variables, with_absolute_paths
+from swarmcache.base.locations import (
+    job_of,
+    sockets_meant_by,
+    swarm_owner,
+    swarm_prefix,
+)
+from swarmcache.core.run.coordinator import Coordinator
+from swarmcache.core.run.phases import PhaseTimes
+from swarmcache.protocol.run import Options, Plan
+from swarmcache.run.coordinator import background, slurm
+from swarmcache.run.coordinator.hosts import find_launchers
+from swarmcache.run.coordinator.launcher import Launcher
+from swarmcache.run.coordinator.resolving import recent_work, resolved
+from swarmcache.run.coordinator.share import advice_to_array, shared
+from swarmcache.run.running_daemon import (
+    has_permanent_daemon,
+    settings_require_encryption,
+)
+
+
+def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
+    """The plan and its launchers, of which there are none if there is nothing to do."""
+    uid = os.geteuid()
+    drop_other_jobs_socket(os.environ)
+    daemons = not _has_daemon()
+    if daemons and settings_require_encryption():  # the other nodes may have other settings
+        options = msgspec.structs.replace(options, encrypt=True)
+
+    stays = daemons or options.hands_over or options.no_wait
+    needed = daemons or bool(options.inputs) or options.encrypt  # each node checks its daemon
+    # Invalid hosts are an error in any case.
+    launchers = (
+        find_launchers(hosts, os.environ, daemons=daemons, stays=stays)
+        if needed or hosts is not None
+        else []
+    )
+
+    is_alone = sum(len(launcher.nodes) for launcher in launchers) == 1
+    if not is_alone:  # each node may have another earlier state
+        options = msgspec.structs.replace(options, trusts_site_list=False)
+
+    inputs = resolved(options.inputs)
+    has_urls = any(each.is_url for each in inputs)
+    for_buckets = with_absolute_paths(bucket_variables(os.environb), working_directory())
+    plan = Plan(
+        name=f"{swarm_prefix(uid)}{swarm_owner(os.environ, os.getsid(0))}-{os.urandom(4).hex()}",
+        job=job_of(os.environ),
+        secret=os.urandom(32).hex().encode(),
+        options=msgspec.structs.replace(options, inputs=inputs, recent_work=recent_work(options)),
+        alone=is_alone,
+        environ=[
+            (variable, value)
+            for variable, value in os.environb.items()
+            if variable.startswith(b"SWARMCACHE_") or variable in (b"TMPDIR", b"SLURM_TMPDIR")
+        ],
+        memory_bytes=slurm.memory_bytes(os.environ),
+        swarms_per_node=slurm.swarms_per_node(os.environ),
+        daemons=daemons,
+        working_directory=working_directory(),
+        bucket_environ=list(for_buckets.items()) if has_urls else None,
+    )
+    return plan, launchers if needed else []
+
+
+def coordinator_for(
+    plan: Plan, start_timeout_s: float, times: PhaseTimes | None = None
+) -> Coordinator:
+    """Create the state machine, with a plan for the shared swarm if ``--share`` applies.
+
+    A daemon that is running already shares with all its peers, with or without ``--share``.
+    """
+    if plan.options.share is None:
+        return Coordinator(plan, start_timeout_s, advice_to_array(os.environ), times)
+    if plan.daemons:
+        plan = shared(plan, plan.options.share, os.environ, start_timeout_s)
+    return Coordinator(plan, start_timeout_s, times=times)
+
+
+def working_directory() -> bytes:
+    """The path of the working directory, or nothing if that has been removed."""
+    with suppress(OSError):
+        return os.getcwdb()
+    return b""
+
+
+def drop_other_jobs_socket(environ: MutableMapping[str, str]) -> None:
+    """Remove ``SWARMCACHE_SOCKET`` if it is inherited from the swarm of another job."""
+    if not sockets_meant_by(environ.get("SWARMCACHE_SOCKET", ""), environ, os.geteuid()):
+        del environ["SWARMCACHE_SOCKET"]
+
+
+def _has_daemon() -> bool:
+    """Whether a daemon outlasts this command: the site's, the user's, or that of ``start``."""
+    if (coordinator := background.connect()) is not None:
+        coordinator.close()
+        return True
+    return has_permanent_daemon()
