@@ -14,8 +14,8 @@ from swarmcache.protocol.run import NCCL_VARIABLE
 from swarmcache.run.coordinator.flux import flux_launchers
 from swarmcache.run.coordinator.grid_engine import QRSH, NoSpareTask, reserve_spare_tasks
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
-from swarmcache.run.coordinator.slurm import is_one_of_many_tasks, slurm_launchers
-from swarmcache.run.coordinator.tasks import task_of
+from swarmcache.run.coordinator.slurm import slurm_launchers
+from swarmcache.run.coordinator.tasks import SRUN, task_of
 from swarmcache.run.processes import HELPER_VARIABLE, agent_command
 from swarmcache.run.workspace.places import SCRATCH_VARIABLES
 
@@ -38,18 +38,18 @@ def find_launchers(
     if hosts is not None:
         return _for_hosts(hosts.split(","), "--hosts", environ)
 
-    task = None if is_one_of_many_tasks(environ) else task_of(environ)
-    if daemons and task and task.rank == 0:
-        report(
-            "each task starts a swarm of its own: to share one, use"
-            f" 'swarmcache run -- {task.launcher} ...' in a batch script"
-        )
-
-    # Flux comes first, since its instance may be part of another scheduler's job.
-    if not task and (launchers := flux_launchers(environ)):
+    # Flux comes first, since its instance may be part of another scheduler's job. If srun has
+    # started the instance, its script inherits the variables of a task.
+    task = task_of(environ)
+    may_be_flux_script = task is None or task.launcher == SRUN
+    if may_be_flux_script and (launchers := flux_launchers(environ)):
         return launchers
+
+    if daemons and task and task.is_first:
+        report(task.warning)
+
     if environ.get("SLURM_JOB_ID"):
-        return slurm_launchers(environ, daemons=daemons, stays=stays)
+        return slurm_launchers(environ, stays=stays)
     for variable in _HOST_FILES:
         if file := environ.get(variable):
             try:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from swarmcache.base.console import report
 from swarmcache.base.locations import slurm_components
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
+from swarmcache.run.coordinator.tasks import is_task_of_srun, number_in
 from swarmcache.run.processes import agent_command
 
 # Other variables describe the job's own tasks (--gpus-per-task, --mem-per-cpu, --output ...), and
@@ -61,20 +62,15 @@ def warning_outside_allocation(program: str, environ: Mapping[str, str]) -> str 
     return _OUTSIDE_ALLOCATION.get(os.path.basename(program))
 
 
-def slurm_launchers(environ: Mapping[str, str], *, daemons: bool, stays: bool) -> list[Launcher]:
+def slurm_launchers(environ: Mapping[str, str], *, stays: bool) -> list[Launcher]:
     """One srun per component of the job, or a local launcher if no step is possible or needed.
 
-    ``daemons``: the agents start daemons. ``stays``: they stay until the job ends.
+    ``stays``: the agents stay until the job ends.
     """
     local, groups = local_launcher(environ), _suffixes(environ)
-    counts = [_number(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
+    counts = [number_in(environ, f"SLURM_JOB_NUM_NODES{suffix}") or 1 for suffix in groups]
     only_here = counts == [1] and "SLURMD_NODENAME" in environ
-    if is_one_of_many_tasks(environ):
-        if daemons and not (_number(environ, "SLURM_NODEID") or _number(environ, "SLURM_LOCALID")):
-            report(
-                "each task starts a swarm of its own: to share one, use"
-                " 'swarmcache run -- srun ...' in a batch script or after 'salloc'"
-            )
+    if is_task_of_srun(environ):
         return [local]
     if only_here and not stays:
         return [local]
@@ -117,25 +113,20 @@ def memory_bytes(environ: Mapping[str, str]) -> int | None:
     found_mib = []
     for suffix in _suffixes(environ):
         cpus = _counts(environ, f"SLURM_JOB_CPUS_PER_NODE{suffix}")
-        per_cpu_mib = _number(environ, f"SLURM_MEM_PER_CPU{suffix}")
-        gpus = _number(environ, "SLURM_GPUS_ON_NODE")
+        per_cpu_mib = number_in(environ, f"SLURM_MEM_PER_CPU{suffix}")
+        gpus = number_in(environ, "SLURM_GPUS_ON_NODE")
         found_mib += [
-            _number(environ, f"SLURM_MEM_PER_NODE{suffix}"),
+            number_in(environ, f"SLURM_MEM_PER_NODE{suffix}"),
             per_cpu_mib * min(cpus, default=0),
-            _number(environ, f"SLURM_MEM_PER_GPU{suffix}") * gpus,
+            number_in(environ, f"SLURM_MEM_PER_GPU{suffix}") * gpus,
         ]
     return min((mib << 20 for mib in found_mib if mib), default=None)
 
 
 def swarms_per_node(environ: Mapping[str, str]) -> int:
     """The most swarms that share a node's memory, because each task starts one."""
-    tasks = _counts(environ, "SLURM_STEP_TASKS_PER_NODE") if is_one_of_many_tasks(environ) else []
+    tasks = _counts(environ, "SLURM_STEP_TASKS_PER_NODE") if is_task_of_srun(environ) else []
     return max([1, *tasks])
-
-
-def is_one_of_many_tasks(environ: Mapping[str, str]) -> bool:
-    """Whether srun has started this ``run`` as one of several tasks, other than with ``--pty``."""
-    return _number(environ, "SLURM_STEP_NUM_TASKS") > 1 and "SLURM_PTY_PORT" not in environ
 
 
 def _counts(environ: Mapping[str, str], name: str) -> list[int]:
@@ -146,11 +137,6 @@ def _counts(environ: Mapping[str, str], name: str) -> list[int]:
 def _suffixes(environ: Mapping[str, str]) -> list[str]:
     """What follows the name of a variable, for each component of the job."""
     return [f"_HET_GROUP_{group}" for group in range(len(slurm_components(environ)))] or [""]
-
-
-def _number(environ: Mapping[str, str], name: str) -> int:
-    text = environ.get(name, "")
-    return int(text) if text.isdecimal() else 0
 
 
 def _version(environ: Mapping[str, str]) -> tuple[int, ...]:
