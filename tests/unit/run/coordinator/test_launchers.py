@@ -122,6 +122,18 @@ def test_an_agent_of_the_user_or_the_site_stays(tmp_path, variable, file, text, 
     assert rank_variables(SWARM, TWO_NODES, environ).keys() == {ENTER_VARIABLE, *expected}
 
 
+def test_a_linked_mpirun_leads_to_the_agent_of_its_installation(tmp_path):
+    (tmp_path / "openmpi").mkdir()
+    program(tmp_path / "openmpi/bin/mpirun", "")
+    program(tmp_path / "openmpi/etc/prte-mca-params.conf", "odls_base_exec_agent=own")
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/mpirun").symlink_to("../openmpi/bin/mpirun")
+
+    variables = rank_variables(SWARM, TWO_NODES, {"PATH": f"{tmp_path}/bin"})
+
+    assert variables.keys() == {ENTER_VARIABLE, AGENT_4}
+
+
 @pytest.mark.parametrize(("value", "has_hooks"), [("true", True), ("false", False)])
 def test_a_setting_turns_all_hooks_off(tmp_path, value, has_hooks):
     environ = flux_script(tmp_path) | {"SWARMCACHE_RUN__LAUNCHER_HOOKS": value}
