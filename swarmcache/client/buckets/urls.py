@@ -13,11 +13,12 @@ from blake3 import blake3
 
 from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import BUCKET_SCHEME
 from swarmcache.base.patterns import Patterns, parse_patterns
 from swarmcache.client.buckets.limits import affordable_requests
 from swarmcache.client.buckets.objects import is_file_name, prefix_of
 from swarmcache.client.buckets.relays import open_relay
-from swarmcache.client.calls.names import BUCKET_SCHEME, split_patterns
+from swarmcache.client.calls.names import split_patterns
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.files.source import Relayed, Source
 from swarmcache.errors import NotCached, SourceUnreadable

@@ -22,6 +22,7 @@ import tempfile
 import zlib
 from collections.abc import Mapping, Sequence
 
+from swarmcache.base.locations import BUCKET_SCHEME
 from swarmcache.client.calls.names import split_patterns
 from swarmcache.protocol.relay import without_colons
 from swarmcache.protocol.run import Input, Kind
@@ -104,5 +105,5 @@ def _last_part(each: Input) -> bytes:
 
     location = split_patterns(each.path)[0]  # a job's shell or ``glob`` must not meet the patterns
     parent, last = os.path.split(os.path.normpath(location))
-    is_bucket = parent == b"s3:"
+    is_bucket = parent == os.path.normpath(BUCKET_SCHEME)
     return without_colons(last) if is_bucket else last
