@@ -3,10 +3,13 @@
 One connection to an object store is much slower than a node's link, and the store takes hundreds.
 So a node with ample memory sends more requests than it would to a file server.
 
-Invariant: the further requests take at most ``MEMORY_SHARE`` of a process's memory limit.
+Invariant: the further requests take at most ``MEMORY_SHARE`` of a process's memory limit. The
+buffers of a copy that was interrupted are not counted, so the next copy can exceed that briefly.
 """
 
 from __future__ import annotations
+
+from swarmcache.core.token_pool import TokenPool
 
 MEMORY_SHARE = 1 / 32
 # With the window's 16, one object gets 64 requests. At 85 MB/s each, they fill 25 Gbit/s.
@@ -54,28 +57,8 @@ class SlowRequests:
         self._ended_s = recent_s[-REQUESTS_MAX:]
 
 
-class FurtherRequests:
+class FurtherRequests(TokenPool):
     """The further requests for long pieces, which all ranges of a node share.
 
-    Thread-safe without a lock, like ``SpareMemory``.
+    A request keeps its token until the buffer of its piece is free again.
     """
-
-    def __init__(self, count: int) -> None:
-        self.count = count
-        self._free = [None] * count  # a token for each
-
-    def take(self, count: int = 1, spared: int = 0) -> bool:
-        """Take some until their pieces' buffer is free again, unless ``spared`` would not stay."""
-        if len(self._free) < count + spared:
-            return False
-
-        for taken in range(count):
-            try:
-                self._free.pop()
-            except IndexError:  # another thread was faster
-                self.give_back(taken)
-                return False
-        return True
-
-    def give_back(self, count: int = 1) -> None:
-        self._free.extend([None] * count)

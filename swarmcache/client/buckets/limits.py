@@ -8,6 +8,7 @@ from functools import cache
 from swarmcache.base.lazy_imports import is_own_process
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.core.further_requests import further_request_count
+from swarmcache.runtime.process_setup import address_space_limit_bytes
 
 # Each request takes a thread and up to two descriptors, which must leave most to the rest.
 DESCRIPTORS_MIN = 1024
@@ -28,7 +29,7 @@ def affordable_requests() -> int:
         return 0
     if not _allows(resource.RLIMIT_NPROC, PROCESSES_MIN):
         return 0
-    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+    if address_space_limit_bytes() is not None:
         return 0
     return further_request_count(_memory_bytes())
 
