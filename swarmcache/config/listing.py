@@ -14,6 +14,7 @@ from swarmcache.config.loading import Loaded
 from swarmcache.config.origins import Origin
 
 _ORIGIN_COLUMN = 44
+_STREAMS_NOTE = "# In a settings file, the next line also ends the further requests to a bucket."
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +32,7 @@ class Entry:
 
 
 def entries(loaded: Loaded) -> Iterator[Entry]:
-    """Yield all settings. Loading their values gives the same ``Config``."""
+    """Yield all settings. Loading them gives a ``Config`` with the same values."""
     for section, settings in SETTINGS.items():
         found = getattr(loaded.config, section)
         has_named_tables = section == "file_servers"
@@ -59,8 +60,7 @@ def entries(loaded: Loaded) -> Iterator[Entry]:
 def toml_lines(loaded: Loaded) -> Iterator[str]:
     """Yield a settings file with the origin of each value in a comment.
 
-    Defaults that depend on the user are commented out, so that the file suits any user. So
-    is the default of ``streams_max``, because setting it ends the further requests to a bucket.
+    Defaults that depend on the user are commented out, so that the file suits any user.
     """
     file = loaded.config.file
     yield f"# Settings file: {toml_value(file) if file else 'none'}"
@@ -73,7 +73,7 @@ def toml_lines(loaded: Loaded) -> Iterator[str]:
             if entry.per_user:
                 line, origin = f"# {line}", "default for this user"
             elif entry.key[-1] == "streams_max" and entry.origin == "default":
-                line = f"# {line}"
+                yield _STREAMS_NOTE
             yield f"{line:{_ORIGIN_COLUMN - 2}}  # {origin}"
 
 

@@ -6,6 +6,7 @@ import pwd
 import tomllib
 from pathlib import Path
 
+import msgspec
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
@@ -245,7 +246,9 @@ def test_any_value_is_refused_in_one_line_or_printed_so_that_it_reads_back(file,
         except ConfigError as error:
             assert "\n" not in str(error)
         else:
-            assert loaded(file, "\n".join(toml_lines(found))).config == found.config
+            every_server = frozenset(found.config.file_servers)  # the file sets their streams_max
+            expected = msgspec.structs.replace(found.config, streams_given=every_server)
+            assert loaded(file, "\n".join(toml_lines(found))).config == expected
 
 
 # --- variables ------------------------------------------------------------------------------------
@@ -368,6 +371,7 @@ def test_config_prints_each_setting_with_its_origin(file, monkeypatch, capsys):
     assert 'min_age = "2d" # environment variable SWARMCACHE_CACHE__MIN_AGE' in lines
     assert 'min_free = "5%" # default' in lines
     assert "socket" not in tomllib.loads(text)["daemon"], "its default depends on the user"
+    assert tomllib.loads(text)["file_servers"]["default"]["streams_max"] == 32
     assert "is read as 14 seconds" in errors and "SWARMCACHE_ROOT" in errors
     inherited = {"value": 3, "origin": "file", "place": str(file)}
     assert document["settings"]["file_servers.l.slots_max"] == inherited
