@@ -25,8 +25,8 @@ from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.daemon.site_list.updates import FROM_SERVER_OPTION, Update
-from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, MountTable, find_mount
 from swarmcache.errors import ReasonCode, SourceUnreadable
+from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS, MountTable, find_mount
 from swarmcache.protocol.directories import Need
 from swarmcache.protocol.status import UNREADABLE
 from swarmcache.runtime.process_setup import set_up_process

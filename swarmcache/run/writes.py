@@ -8,7 +8,6 @@ before the switch and just after it.
 from __future__ import annotations
 
 import os
-import struct
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -17,9 +16,9 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.run import system_calls
+from swarmcache.run.inotify_events import events_in, name_in, watch_of
 
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
-_EVENT = struct.Struct("iIII")  # struct inotify_event, without its name
 
 
 class Writes:
@@ -84,21 +83,18 @@ class Writes:
     def touched(self, original: bytes) -> bool:
         """Whether anything was written at or below this path."""
         with self._reading, suppress(BlockingIOError):
-            while events := os.read(self._fd, 1 << 16):
-                self._take(events)
+            while received := os.read(self._fd, 1 << 16):
+                for event in events_in(received, len(received)):
+                    self._take(event)
         return original in self._touched
 
-    def _take(self, events: bytes) -> None:
-        """Mark the paths of these inotify events as touched."""
-        offset = 0
-        while offset < len(events):
-            number, _, _, length = _EVENT.unpack_from(events, offset)
-            offset += _EVENT.size + length
-            name = events[offset - length : offset].rstrip(b"\0")
-            # An unknown number means that the queue has overflowed.
-            watches = [self._watched[number]] if number in self._watched else self._watched.values()
-            for directory in (each for originals in watches for each in originals):
-                self._add(directory + b"/" + name)
+    def _take(self, event: bytes) -> None:
+        """Mark the paths of an inotify event as touched."""
+        number = watch_of(event)
+        # An unknown number means that the queue has overflowed.
+        watches = [self._watched[number]] if number in self._watched else self._watched.values()
+        for directory in (each for originals in watches for each in originals):
+            self._add(directory + b"/" + name_in(event))
 
     def _add(self, path: bytes) -> None:
         while path and path not in self._touched:

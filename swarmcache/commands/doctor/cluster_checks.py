@@ -16,8 +16,9 @@ from swarmcache.commands.doctor.findings import Finding, Found, Note, error_find
 from swarmcache.config import START_TRACKER, Config, load_secrets
 from swarmcache.config.secret_file import other_spellings
 from swarmcache.core.version_order import version_order
-from swarmcache.daemon.sources.mounts import MountTable, unmatched_file_servers
+from swarmcache.daemon.sources.mounts import unmatched_file_servers
 from swarmcache.errors import ConfigError, TurnedAway
+from swarmcache.fs.mount_table import MountTable
 from swarmcache.protocol.auth import ClusterKey
 from swarmcache.protocol.status import Cluster, Document, Member
 

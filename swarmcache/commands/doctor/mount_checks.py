@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from swarmcache.base.file_servers import file_server_of
 from swarmcache.commands.doctor.findings import Finding, Found, name_list
 from swarmcache.config import Config
-from swarmcache.daemon.sources.mounts import Mount, MountTable
+from swarmcache.fs.mount_table import Mount, MountTable
 from swarmcache.protocol.status import Cluster, Document
 
 PROBE_MAX_S = 5.0

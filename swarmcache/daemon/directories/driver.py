@@ -41,7 +41,6 @@ from swarmcache.daemon.directories.permits import PermitSearch
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.local.call_holds import CallHold
-from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
 from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.disk import User
@@ -53,6 +52,7 @@ from swarmcache.errors import (
     SourceFailed,
     SwarmcacheError,
 )
+from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS
 from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
 from swarmcache.protocol.relay import is_bucket_path

@@ -24,12 +24,8 @@ from blake3 import blake3
 
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.config import Config
-from swarmcache.daemon.sources.mounts import (
-    LOCAL_FILE_SYSTEMS,
-    SERVER_INODES,
-    Mount,
-    warn_of_traffic,
-)
+from swarmcache.daemon.sources.mounts import warn_of_traffic
+from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS, SERVER_INODES, Mount
 
 log = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ import os
 
 from swarmcache.base.procfs import mount_id_of
 from swarmcache.daemon.credentials import Credentials, acting_as
-from swarmcache.daemon.sources.mounts import Mount, find_mount
 from swarmcache.errors import SourceFailed, SourceUnreadable
+from swarmcache.fs.mount_table import Mount, find_mount
 
 _NAME_FAULT = (
     "the daemon cannot resolve this path to the open file"

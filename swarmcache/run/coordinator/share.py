@@ -17,8 +17,8 @@ import msgspec
 
 from swarmcache.base.console import BadOption, report
 from swarmcache.base.locations import NO_JOB, SHARE_NAME_PATTERN
-from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SwarmcacheError
+from swarmcache.fs.mount_table import MountTable, find_mount
 from swarmcache.protocol.run import ALONE, Plan
 from swarmcache.run.processes import die_with
 

@@ -28,8 +28,8 @@ from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
 from swarmcache.core.run.stopwatch import Phase
-from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
+from swarmcache.fs.mount_table import MountTable, find_mount
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Mount, Mounted
 from swarmcache.run.fetcher import mount_notices, neighbours
 from swarmcache.run.fetcher.bytecode import lack_of_bytecode
@@ -66,6 +66,7 @@ class Mounting:
         self._warn = channel.warn
         self._stopwatch = channel.requests.stopwatch
         self._table = Table(_points_so_far(order))
+        self._findings = self._table.findings
         self._sources = Sources()
         self._shortages: Mapping[bytes, Shortage] = {}
 
@@ -96,7 +97,7 @@ class Mounting:
             copying.fetch([], further)
         self._shortages = copying.shortages
 
-        kept = {*files, *directories} - self._table.emptied
+        kept = {*files, *directories} - self._findings.emptied
         kept.update(path for path in sources.files if exclusions.is_log(os.path.normpath(path)))
         mount_notices.report_excluded(sources.by_argument, kept)
         return copying
@@ -161,7 +162,7 @@ class Mounting:
         elif os.path.isdir(copy):
             self._warn(f"{answer.asked!r} is cached only file by file; using the original path")
         elif _is_database(copy) and neighbours.journal_of(path):
-            self._table.databases.add(path)
+            self._findings.databases.add(path)
         else:
             self._table.add_file(path, copy)
 
@@ -221,7 +222,7 @@ class Mounting:
         _keep_automounts(points)
 
         self._report_originals(outcome, beyond_limit=planned[room:])
-        mount_notices.report_databases(self._table.databases)
+        mount_notices.report_databases(self._findings.databases)
         mount_notices.report_closed_repositories(self._table.closed_repositories())
         self._report_shortages()
         self._report_recent_work()
@@ -233,7 +234,7 @@ class Mounting:
         """Tell the user which paths were not mounted, with one line for each cause."""
         by_cause: dict[str, list[bytes]] = defaultdict(list)
         by_cause["changed since it was copied"] = outcome.changed
-        by_cause["its copy cannot be mounted as a whole"] = self._table.unmountable
+        by_cause["its copy cannot be mounted as a whole"] = self._findings.unmountable
         by_cause[f"a job has at most {MOUNTS_MAX:,} mounts"] = [
             mount.point for mount in beyond_limit
         ]
@@ -246,7 +247,7 @@ class Mounting:
                 text = f"--mount: using the original of {listed(sorted(paths))}: {cause}"
                 send_problem(text, kind=cause)
 
-        if self._table.has_noexec_programs:
+        if self._findings.has_noexec_programs:
             self._warn(
                 "programs and libraries stay the originals, because the cache's disk is mounted"
                 " noexec: name another with --cache-dir"
@@ -289,14 +290,14 @@ class Mounting:
             send(Mounted())
 
         points = {mount.point for mount in outcome.mounted}
-        exposed = [*outcome.exposed, *(path + b"/*" for path in self._table.exposing & points)]
+        exposed = [*outcome.exposed, *(path + b"/*" for path in self._findings.exposing & points)]
         if exposed:
             send_problem(public_mode_warning("--mount", listed(sorted(exposed))))
 
         for mount in outcome.mounted:
-            if mount.point in self._table.crowded:
+            if mount.point in self._findings.crowded:
                 directories.add_closed(mount.point, self._table.pattern_to_open(mount.point))
-            if mount.point in self._table.data:
+            if mount.point in self._findings.crowded_data:
                 directories.add_data(mount.point, mount.copy, mount.mode)
 
     def _report_bytecode(self, outcome: Outcome) -> None:

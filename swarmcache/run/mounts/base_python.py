@@ -7,7 +7,7 @@ import os
 
 from swarmcache.client.directories.root import FileSystemTypes
 from swarmcache.client.environments.venvs import base_python
-from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS
+from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS
 from swarmcache.protocol.directories import UNNEEDED_MAX
 
 # The large directories of a standard library that few jobs read, largest first.

@@ -29,6 +29,7 @@ from swarmcache.core.run.mounts import (
 from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.anchors import anchors_in
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
+from swarmcache.run.mounts.findings import Findings
 from swarmcache.run.mounts.tree import Tree, file_mount
 
 
@@ -38,16 +39,10 @@ class Table:
     def __init__(self, earlier_points: Collection[bytes] = ()) -> None:
         self._earlier_points = earlier_points
         self.roots: list[bytes] = []  # of all added trees
-        self.crowded: set[bytes] = set()  # mounted whole, although the job may want to write there
-        self.data: set[bytes] = set()  # those of them that are not software
-        self.exposing: set[bytes] = set()  # mounted whole, with private files that look public
-        self.unmountable: list[bytes] = []  # they must be one mount, and cannot
         # Entries that are mounted onto themselves, so that no installer can move them.
         self.anchors: set[bytes] = set()
         self.packages: set[bytes] = set()
-        self.emptied: set[bytes] = set()  # the roots of which exclusions have left nothing
-        self.databases: set[bytes] = set()  # they stay originals, because each has a journal
-        self.has_noexec_programs = False
+        self.findings = Findings()
         self._repositories: set[bytes] = set()  # of the Hub, whose records are in the trees
         self._crowded_data: dict[bytes, Directory] = {}  # by real path
         self._mounts: dict[bytes, Mount] = {}  # by mount point
@@ -100,7 +95,7 @@ class Table:
             return
 
         if is_noexec(copy) and needs_exec(copy):
-            self.has_noexec_programs = True
+            self.findings.has_noexec_programs = True
         else:
             self._mounts[path] = mount
             self._note_repositories([path])
@@ -112,11 +107,11 @@ class Table:
         """Add a tree whose whole directories have been chosen. It needs ``settle``."""
         self._unsettled.append(tree)
         self.roots.append(tree.root)
-        self.has_noexec_programs |= bool(tree.noexec_programs)
-        self.databases.update(tree.databases)
+        self.findings.has_noexec_programs |= bool(tree.noexec_programs)
+        self.findings.databases.update(tree.databases)
         self._note_repositories(tree.directory_paths())
         if tree.is_emptied():
-            self.emptied.add(tree.root)
+            self.findings.emptied.add(tree.root)
         if is_library:
             self._libraries.add(tree)
 
@@ -185,19 +180,19 @@ class Table:
             real_path = tree.real_path_of(directory)
             if not directory.whole:
                 if directory.one_mount:
-                    self.unmountable.append(real_path)
+                    self.findings.unmountable.append(real_path)
             elif real_path != directory.path and directory.has_links:
                 # It lies behind a link, and its relative links would be wrong at its real path.
                 further.append(real_path)
             else:
                 wholes.append(directory)
                 if not (directory.one_mount or tree in self._libraries):
-                    self.crowded.add(real_path)
+                    self.findings.crowded.add(real_path)
                     if not tree.layout.is_software(directory.path):
-                        self.data.add(real_path)
+                        self.findings.crowded_data.add(real_path)
                         self._crowded_data[real_path] = directory
 
-        self.exposing |= tree.exposing(wholes)
+        self.findings.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())
         self.anchors |= anchors_in(tree, singles).difference(each.path for each in wholes)
         self.packages |= tree.layout.packages

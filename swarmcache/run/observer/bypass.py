@@ -16,8 +16,8 @@ from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from swarmcache.protocol.run import Mount
-from swarmcache.run.observer import inotify
-from swarmcache.run.observer.inotify import HEAD, IN_MASK_ADD, IN_OPEN
+from swarmcache.run.inotify_events import HEAD, IN_MASK_ADD, IN_OPEN, name_in
+from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.own_reads import is_own
 from swarmcache.run.observer.scout import Scout
 
@@ -36,7 +36,7 @@ class _Directory(NamedTuple):
 class Bypass:
     """The evidence of one node. Only the scout's thread accesses the file server."""
 
-    def __init__(self, watcher: inotify.Inotify, scout: Scout) -> None:
+    def __init__(self, watcher: Inotify, scout: Scout) -> None:
         self.is_seen = False
         self._inotify = watcher
         self._scout = scout
@@ -72,7 +72,7 @@ class Bypass:
 
         for event in set(events):
             directory = self._by_head.get(event[: HEAD.size])
-            if directory and self._is_jobs_open(directory, inotify.name_in(event)):
+            if directory and self._is_jobs_open(directory, name_in(event)):
                 self.is_seen = True
                 return
 

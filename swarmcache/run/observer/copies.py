@@ -21,14 +21,8 @@ from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run.observations import InputUse
 from swarmcache.errors import SwarmcacheError
 from swarmcache.protocol.run import Cached, Fetch, Kind, Mount
-from swarmcache.run.observer.inotify import (
-    HEAD,
-    IN_OPEN,
-    OVERFLOW,
-    Inotify,
-    heads_of,
-    watch_of,
-)
+from swarmcache.run.inotify_events import HEAD, IN_OPEN, OVERFLOW, heads_of, watch_of
+from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.inventory import Inventory
 from swarmcache.run.watch.journal import Journal
 

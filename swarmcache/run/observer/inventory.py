@@ -14,7 +14,8 @@ from swarmcache.base.locations import EXTRACTIONS_ROOT
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import behind_view
 from swarmcache.core.run.observations import InputUse, bitmap_of
-from swarmcache.run.observer.inotify import IN_OPEN, Inotify, open_event
+from swarmcache.run.inotify_events import IN_OPEN, open_event
+from swarmcache.run.observer.inotify import Inotify
 
 _OWN_PREFIX = b".swarmcache-"
 

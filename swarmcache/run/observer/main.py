@@ -29,10 +29,11 @@ from swarmcache.protocol.run import (
     decode_report,
     encode,
 )
+from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.mounts import namespace
 from swarmcache.run.observer.bypass import Bypass
 from swarmcache.run.observer.copies import Copies
-from swarmcache.run.observer.inotify import Inotify, heads_of
+from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.originals import Originals
 from swarmcache.run.observer.own_reads import FetchedFiles, is_swarmcache
 from swarmcache.run.observer.sampling import Program, Sampler

@@ -19,8 +19,7 @@ from swarmcache.core.run.observations import (
     DirectoryReads,
     ServerReads,
 )
-from swarmcache.run.observer import inotify
-from swarmcache.run.observer.inotify import HEAD, IN_ISDIR, IN_OPEN
+from swarmcache.run.inotify_events import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
 from swarmcache.run.observer.own_reads import is_own
 from swarmcache.run.observer.sampling import OpenFile
 from swarmcache.run.observer.scout import Scout
@@ -69,9 +68,7 @@ class Originals:
         ``heads`` are their heads.
         """
         watched = self._scout.watched
-        wanted = {
-            head for head in heads - self._needless_heads if inotify.watch_of(head) in watched
-        }
+        wanted = {head for head in heads - self._needless_heads if watch_of(head) in watched}
         for event in filterfalse(self._known_opens.__contains__, events) if wanted else ():
             head = event[: HEAD.size]
             if head in wanted and not self._note_event(event):
@@ -81,7 +78,7 @@ class Originals:
     def _note_event(self, event: bytes) -> bool:
         """Record an event. Returns whether further ones of that kind in that directory matter."""
         watch, mask = HEAD.unpack_from(event)
-        name = inotify.name_in(event)
+        name = name_in(event)
         path = self._scout.watched[watch] + b"/" + name
         if not name or is_own(path):
             return True

@@ -22,9 +22,10 @@ from contextlib import suppress
 from functools import partial
 
 from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.daemon.sources.mounts import MountTable, find_mount
 from swarmcache.errors import SourceUnreadable
-from swarmcache.run.observer import inotify
+from swarmcache.fs.mount_table import MountTable, find_mount
+from swarmcache.run.inotify_events import IN_CLOSE_WRITE, IN_CREATE, IN_MOVED_TO, IN_OPEN
+from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.own_reads import is_own, is_swarmcache, own_places
 from swarmcache.run.observer.sampling import Program
 
@@ -45,7 +46,7 @@ _DEPTH_MAX = 3  # below a named directory
 _SCRIPT_MAX_BYTES = 64 << 10
 _NAMES_PER_TEXT_MAX = 32
 
-_EVENTS = inotify.IN_OPEN | inotify.IN_CLOSE_WRITE | inotify.IN_CREATE | inotify.IN_MOVED_TO
+_EVENTS = IN_OPEN | IN_CLOSE_WRITE | IN_CREATE | IN_MOVED_TO
 _SCRIPT = re.compile(rb"\.(py|sh|R|jl|ya?ml|json|toml|cfg|conf|config|ini|txt|[ct]sv|li?st|scp)$")
 _PATH_IN_TEXT = re.compile(rb"(?<![\w/:.<])(?:~|\.\.?|[\w-]+)?(?:/[\w.+@-]+)+")
 # How a script builds paths from its own, and from the directory above that.
@@ -65,7 +66,7 @@ class Scout:
     ``explores``: it also guesses, which most nodes of a wide job need not repeat.
     """
 
-    def __init__(self, watcher: inotify.Inotify, *, explores: bool) -> None:
+    def __init__(self, watcher: Inotify, *, explores: bool) -> None:
         self.watched: dict[int, bytes] = {}
         self.directories: set[bytes] = set()  # among the paths that the job has opened
         self.environments: set[bytes] = set()

@@ -20,8 +20,8 @@ from swarmcache.base.locations import (
     scheduler_and_id,
 )
 from swarmcache.base.procfs import read_mountinfo, unescaped
-from swarmcache.daemon.sources.mounts import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.errors import DirectoryUnusable, SourceUnreadable
+from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.fs.own_directory import UnmappedOwner, checked_path
 
 _DEFAULTS = ("/tmp", "/var/tmp")  # noqa: S108 (the owner of each directory in them is checked)

@@ -11,7 +11,8 @@ from swarmcache.base.file_servers import file_server_of
 from swarmcache.config import load
 from swarmcache.core.tracker.events import MessageReceived, NodeConnected
 from swarmcache.core.tracker.state import TrackerState
-from swarmcache.daemon.sources.mounts import Mount, unmatched_file_servers
+from swarmcache.daemon.sources.mounts import unmatched_file_servers
+from swarmcache.fs.mount_table import Mount
 from swarmcache.net.metrics import tracker_metrics
 from swarmcache.protocol.control import HeldLease, Join, NodeAddress, Register, WantWrite
 

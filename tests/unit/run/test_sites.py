@@ -7,8 +7,8 @@ import pytest
 from swarmcache.base.procfs import Process
 from swarmcache.commands.doctor.job_checks import check_job
 from swarmcache.config import load
-from swarmcache.daemon.sources.mounts import Mount
 from swarmcache.errors import ConfigError
+from swarmcache.fs.mount_table import Mount
 from swarmcache.net import interfaces
 from swarmcache.protocol.run import Options, Plan
 from swarmcache.run import job_processes

@@ -22,9 +22,9 @@ from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
 from swarmcache.daemon.sources import path_check
 from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
-from swarmcache.daemon.sources.mounts import Mount, MountTable, find_mount
 from swarmcache.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
+from swarmcache.fs.mount_table import Mount, MountTable, find_mount
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.users import ANN
 
@@ -370,7 +370,7 @@ def test_a_new_mount_with_an_unusual_name_is_seen(tmp_path: Path) -> None:
     point.mkdir()
     script = (
         "import os, subprocess, sys\n"
-        "from swarmcache.daemon.sources.mounts import MountTable, find_mount\n"
+        "from swarmcache.fs.mount_table import MountTable, find_mount\n"
         "point = sys.argv[1]\n"
         "table = MountTable()\n"
         "before = find_mount(table.current(), os.fsencode(point) + b'/x')\n"

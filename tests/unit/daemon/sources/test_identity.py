@@ -18,7 +18,7 @@ from swarmcache.core.directories.snapshot import (
     encode_snapshot,
 )
 from swarmcache.daemon.sources.identity import Identities
-from swarmcache.daemon.sources.mounts import Mount
+from swarmcache.fs.mount_table import Mount
 from swarmcache.runtime.server_stat import server_stat
 
 PATH = b"/scratch/file"

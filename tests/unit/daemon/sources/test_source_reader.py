@@ -14,8 +14,8 @@ from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.config import load
 from swarmcache.daemon.credentials import Credentials, is_acting_as
 from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.mounts import Mount
 from swarmcache.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.fs.mount_table import Mount
 from swarmcache.protocol.relay import bucket_path
 from tests.support.users import ANN
 

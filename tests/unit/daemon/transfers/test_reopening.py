@@ -6,7 +6,7 @@ import pytest
 
 from swarmcache.core.node import events
 from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.mounts import Mount
+from swarmcache.fs.mount_table import Mount
 from tests.unit.daemon.transfers.test_drivers import OfFile
 
 

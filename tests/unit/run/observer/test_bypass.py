@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.protocol.run import Mount
+from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.observer import inotify
 from swarmcache.run.observer.bypass import DIRECTORIES_MAX, Bypass
 
@@ -53,7 +54,7 @@ def test_only_an_original_that_the_job_has_a_copy_of_counts(tmp_path, watcher, o
 
     (tmp_path / "nfs" / opened).read_bytes()
     events = watcher.take_events()
-    bypass.note_events(events, inotify.heads_of(events))
+    bypass.note_events(events, heads_of(events))
 
     assert bypass.is_seen == expected
 
@@ -70,6 +71,6 @@ def test_a_wide_tree_leaves_watches_for_the_others(tmp_path, watcher):
 
     (tmp_path / "nfs/small/file").read_bytes()
     events = watcher.take_events()
-    bypass.note_events(events, inotify.heads_of(events))
+    bypass.note_events(events, heads_of(events))
 
     assert bypass.is_seen and len(tasks) == DIRECTORIES_MAX

@@ -7,6 +7,7 @@ import pytest
 
 from swarmcache.core.run.closing_report import united
 from swarmcache.protocol.run import Fetch, Input, Kind, Mount, Options
+from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.observer import copies, inotify
 from swarmcache.run.observer.inventory import Inventory
 from swarmcache.run.watch.journal import Journal
@@ -30,7 +31,7 @@ def usage_after(tmp_path, names, opened):
         for name in batch:
             os.close(os.open(copy / name, os.O_RDONLY))
         events = watcher.take_events()
-        observed.note_events(events, inotify.heads_of(events))
+        observed.note_events(events, heads_of(events))
 
     watcher.close()
     return united(observed.uses(), nodes=1)
