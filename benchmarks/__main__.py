@@ -6,6 +6,7 @@ import argparse
 import json
 import math
 import sys
+import textwrap
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -169,9 +170,27 @@ def _show(
     print("; ".join(f"{key} {value}" for key, value in before.items()))
 
 
+def _catalogue() -> str:
+    """The benchmarks of each module, with the first paragraph of its docstring."""
+    names_by_module: dict[str, list[str]] = {}
+    for name, measure in BENCHMARKS.items():
+        names_by_module.setdefault(measure.__module__, []).append(name)
+
+    lines = ["benchmarks (each module in benchmarks/cases/ describes its method):"]
+    for module, names in names_by_module.items():
+        summary = (sys.modules[module].__doc__ or "").partition("\n\n")[0].replace("``", "'")
+        lines += [f"  {', '.join(names)}", textwrap.indent(textwrap.fill(summary, 74), "      ")]
+    return "\n".join(lines)
+
+
 def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(BENCHMARKS))
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks",
+        description=__doc__,
+        epilog=_catalogue(),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the benchmarks to run; see below")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--runs", type=int, help="repetitions; default: per benchmark")
     _add_case_options(parser)

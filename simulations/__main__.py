@@ -16,7 +16,13 @@ from simulations.campaign import planted_bugs
 from simulations.engine.event_queue import SimulationFailed
 from simulations.gossip import command as gossip_command
 from simulations.model.settings import POLICIES
-from simulations.options import add_cluster_options, add_run_options, cluster_settings, quantity
+from simulations.options import (
+    HelpFormatter,
+    add_cluster_options,
+    add_run_options,
+    cluster_settings,
+    quantity,
+)
 from simulations.progress import progress
 from simulations.scenarios import compare, plots
 from simulations.scenarios.basic import Result
@@ -30,6 +36,32 @@ COMMANDS = {
     "gossip": gossip_command.main,
     "planted_bugs": planted_bugs.main,
 }
+KEYS = """\
+keys of --json:
+  bound_s               the fluid bound: no protocol can be faster at these rates
+  first_node_s, median_node_s, last_node_s
+                        time from request to reply
+  efficiency            bound_s / last_node_s; 1 is perfect
+  amplification         bytes read from the file server / file size; 1 is the minimum
+  read_share_max        the largest share of those bytes that one node has read
+  readers_peak          the most concurrent transfers with the file server
+  requests, hits, originals
+                        all requests, local cache hits, and fallbacks to the original
+  repeats, uploads_refused, deadlines_missed
+                        chunks received twice, refused by a busy peer, or timed out
+  copies, last_copy_s   files written to the file server, and when the last one finished
+  into_racks            copies of the file that entered each rack; 0 without racks
+  elections, meeting_operations
+                        of shared_array: the terms created in the meeting place, and its
+                        file server operations per job
+  messages, message_bytes
+                        control plane traffic
+  daemon_cpu_s, tracker_cpu_s
+                        with --cpu-cost: the CPU time of the busiest daemon by kind of
+                        work, and that of the tracker
+  trace_digest          a hash of every message, chunk and reply with its time; a
+                        refactoring must not change it
+"""
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -80,8 +112,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations",
         description="Run swarmcache's state machines on a simulated cluster in virtual time.",
-        epilog=f"Commands with options of their own: {', '.join(COMMANDS)}.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+        epilog=f"{KEYS}\nCommands with options of their own: {', '.join(COMMANDS)}.",
+        formatter_class=HelpFormatter,
     )
     parser.add_argument("scenario", nargs="?", choices=list(SCENARIOS), help="the scenario to run")
     option = parser.add_argument

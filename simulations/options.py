@@ -12,6 +12,10 @@ from swarmcache.base.units import parse_count, parse_rate
 from swarmcache.config import parse_chunk_size
 
 
+class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
+    """Shows the defaults, and keeps the lines of the epilog."""
+
+
 def quantity(parse: Callable[[object], float]) -> Callable[[str], float]:
     """An argparse type for a quantity, whose error states the expected format."""
 

@@ -115,7 +115,7 @@ def _is_address_space_limited() -> bool:
 def _use_code_archive(command: str) -> None:
     """Make ``run``, ``start``, ``stop`` and ``exec`` import swarmcache from the code archive.
 
-    ``run`` and ``start`` build a missing archive. See ``docs/internals/code-archive.md``.
+    ``run`` and ``start`` build a missing archive. See ``base/code_archive.py``.
     """
     if command not in ("run", "start", "stop", "exec"):
         return

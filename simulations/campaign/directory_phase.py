@@ -1,4 +1,10 @@
-"""The campaign's last phase: jobs get a directory while it changes and faults occur."""
+"""The campaign's last phase: jobs get a directory while it changes and faults occur.
+
+The jobs run the daemon's state machines for requests and grants. Clients are killed, or suspended
+in the middle of a pack; a slot counts as used until the last deadline that was sent to its client.
+Each copy must have every change from before its call, less ``--max-stale``. A second crowd follows
+on all nodes. Some hold an older version, half come late, up to two die, and unpacking may be slow.
+"""
 
 from __future__ import annotations
 

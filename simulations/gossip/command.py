@@ -9,6 +9,7 @@ import argparse
 import json
 import shlex
 import sys
+import textwrap
 import time
 
 from simulations.engine.event_queue import SimulationFailed
@@ -20,11 +21,25 @@ from simulations.gossip.scenarios import (
     problem_with,
     run_scenarios,
 )
-from simulations.options import add_run_options, quantity
+from simulations.options import HelpFormatter, add_run_options, quantity
 from simulations.progress import progress
 from simulations.scenarios import plots
 from swarmcache.base.quantities import parse_duration
 from swarmcache.base.units import parse_count
+
+KEYS = """\
+keys of the output:
+  sent_*_bytes_per_s    a node's traffic with all headers, over 10 s windows
+  age_*_s               the age of the records that nodes hold
+  *_99_max_s, *_all_max_s
+                        until 99 % or all nodes knew, in the slowest try; *_rounds in
+                        units of 0.2 s
+  known_99_s, known_all_s
+                        until 99 % or all pairs knew each other, from the end of the
+                        partition or of the starts; null if not in time
+  false_convictions     live nodes declared dead by their own side
+  *_came_back           dead nodes seen as alive again
+"""
 
 
 def main(arguments: list[str]) -> int:
@@ -67,7 +82,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m simulations gossip",
         description="Simulate gossip membership in virtual time.",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+        epilog=f"{_scenarios()}\n\n{KEYS}",
+        formatter_class=HelpFormatter,
     )
     option = parser.add_argument
     names, count = list(GOSSIP_SCENARIOS), quantity(parse_count)
@@ -92,6 +108,15 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_run_options(parser)
     return parser
+
+
+def _scenarios() -> str:
+    """Every scenario with its docstring."""
+    lines = ["scenarios:"]
+    for name, (scenario, _) in GOSSIP_SCENARIOS.items():
+        text = " ".join((scenario.__doc__ or "").split()).replace("``duration_s``", "--duration")
+        lines += textwrap.wrap(text, 88, initial_indent=f"  {name:22}", subsequent_indent=" " * 24)
+    return "\n".join(lines)
 
 
 def _part(text: str) -> float:

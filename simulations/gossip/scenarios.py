@@ -45,7 +45,7 @@ Figures: TypeAlias = dict[str, float | None]
 
 @dataclass(slots=True)
 class GossipResult:
-    """``figures``: the metrics of ``docs/internals/simulator.md``. The rest is for plots.
+    """``figures``: the keys that ``--help`` describes. The rest is for plots.
 
     ``sent``: mean, p99 and maximum bytes per node, for each second. ``ages_s``: a sorted sample of
     record ages. ``known``: for each update, the sorted delays until each node knew it.

@@ -1,6 +1,9 @@
 """The CPU time of a daemon or the tracker. Each has one GIL, so it is a single FIFO server.
 
-The costs follow from two measurements; docs/internals/simulator.md says how to renew them.
+The costs follow from two measurements; docs/internals/simulator.md says how to renew them. A daemon
+sends about as much as it receives, so each measurement gives one equation, per GB:
+
+    serial cost = GB * byte + 2 * message * (5 * (spans + refused requests) + messages)
 """
 
 from __future__ import annotations
@@ -51,8 +54,8 @@ CROWD = Measurement(serial_s=0.31, spans=197, refused_requests=5, messages=493)
 # Seconds for each kind of work. A byte costs its receiver; a message or request costs both ends.
 COSTS_S = {
     **costs_from(PAIR, CROWD),
-    "connections": 3e-3,  # at both ends
-    "files": 60e-6,  # to unpack one
+    "connections": 3e-3,  # at both ends; a rough fit
+    "files": 60e-6,  # to unpack one; an estimate
 }
 FILES_PER_STEP = 8  # other work goes on while a pack is unpacked
 

@@ -54,7 +54,7 @@ class Observed:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The measurements of one run; docs/internals/simulator.md defines them.
+    """The measurements of one run; ``python -m simulations --help`` defines them.
 
     Times are relative to the request and exclude nodes that were slowed down or killed on purpose.
     """

@@ -1,7 +1,19 @@
 """The code archive: one file with the code of all modules that ``run`` needs on a node.
 
-Importing them from a file server takes thousands of operations. ``run/archiving/`` builds
-the archive, and docs/internals/code-archive.md has the design.
+Importing them from a file server takes thousands of operations. ``run/archiving/`` builds the
+archive. List a module in its ``contents.py`` if ``run`` imports it inside a function. ``get`` and
+the Python API use no archive, since a cache hit imports too little to gain from one.
+
+* Only an installation on a file server has an archive. A local one must not come to depend on the
+  home directory.
+* The archive is valid while the times of the installation's directories are unchanged. Every
+  installer creates or removes a ``.dist-info`` directory there, so one ``stat`` notices any
+  upgrade. A file that is edited by hand goes unnoticed.
+* A module keeps its path in the installation as ``__file__``, unlike with ``zipimport``. So
+  tracebacks show source lines, and package data is found.
+* Extension modules are archived too. A page fault reads little at a time, so they would be most of
+  the remaining operations.
+* The archive holds code, so it must be private: see ``docs/internals/security.md``.
 
 Every process reads this file from the file server. So it is a single file that imports nothing of
 swarmcache, and helper processes execute it by its path, without importing the packages around it.
@@ -34,7 +46,9 @@ if TYPE_CHECKING:
 
 IMPORTED_S = time.monotonic()  # before any wait for the archive
 
-# The parts, by their number in the file. A process reads all up to the last one that it needs.
+# The parts, by their number in the file. A process reads all up to the last one that it needs:
+# ``TASK`` for the wrapper of ``srun``, each task and ``exec``; ``CLIENT`` for the coordinator;
+# ``DAEMON`` for the agent, whose forks include the server and the fetcher.
 TASK, CLIENT, DAEMON = 1, 2, 3
 
 # The outcomes of ``use``. Importing ``enum`` would load six more files.

@@ -6,6 +6,9 @@ has neither arrived nor been removed since. All paths are real paths at the dest
 Data that the job removes before it is read is no error in itself. But the copy must not succeed
 with neither a rotated checkpoint nor its *successor*, since a script may then delete the source.
 
+A further pass copies all changes, and not only what was left out. A checkpoint that ended later
+must arrive with the log lines that the job wrote before it.
+
 Invariant: only the first pass adds to what is owed, so a job that never pauses cannot prolong the
 copy.
 """

@@ -7,6 +7,9 @@ Daemons use ``replicas_elsewhere_first``: LRU, modified to prefer replicas that 
 has. Those can be fetched again from a peer, while the last replica costs a read from the file
 server. Without information about other nodes it is plain LRU.
 
+Two nodes can evict the last two replicas of a file within seconds of each other, since each relies
+on an earlier reply of the tracker. The file is then read again.
+
 Invariant: the victims free enough, and none of them is redundant. If all candidates together are
 not enough, none is chosen.
 """

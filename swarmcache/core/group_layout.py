@@ -4,6 +4,8 @@ A chunk is one member, several tiny ones, or a *part* of one. A node can pass on
 so a group of few members spreads much faster in parts.
 
 Pure values. All nodes must compute the same layout for a group's id; see ``core/groups.py``.
+
+A *fragment* is the bytes of one member that lie in some consecutive chunks.
 """
 
 from __future__ import annotations

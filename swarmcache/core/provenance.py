@@ -6,6 +6,9 @@ row of a replica, or an entry of a snapshot. In doubt it is the job's.
 
 An edit that keeps a file's size, mtime and any recorded inode shows only in its content. Callers
 that have the content at hand compare it.
+
+During an update, the earlier snapshots of the copy count too. They are kept only in memory, so
+after a crash an outdated file may be taken for the job's. That costs a needless saved file.
 """
 
 from __future__ import annotations

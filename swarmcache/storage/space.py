@@ -1,5 +1,9 @@
 """Space accounting for one cache disk: stored and reserved bytes and inodes, against the limits.
 
+A directory reserves its whole room before it copies anything, with an *earmark* for each large
+file. A download or a group takes its earmarks over. So the room is taken once, and no other request
+finds it free.
+
 Invariant: replicas and reservations together never exceed ``max_usage``, and if all reservations
 were used now, neither free space nor free inodes would fall below ``min_free``. No
 reservation takes an ordinary user above ``max_usage_per_user``, which does not count what the site

@@ -1,7 +1,12 @@
 """The round trips to the file server that a job waits for in series, by how it names its files.
 
 The server counts the longest chain of operations in which each began after the previous one had
-ended. ``docs/internals/measurements.md`` describes the method. Its errors:
+ended. ``ways.py`` has the command for each *way* of naming the files. In the states ``cold``,
+``peer`` and ``cached``, no node, another node or this node has them. Only a cold ``run`` starts its
+own daemon. The ways ``end_*`` count only from the end of the job's command.
+
+The file server is ``testbed/slowfs.c``. Each node has its own mount, whose cached names and
+attributes are dropped before a measurement. The method has these errors:
 
 - The chain is exact for a serial loop. It is too long if operations could overlap but the client
   lacks the CPU time to issue them, so use an idle machine or a higher ``--round-trip-ms``.

@@ -5,6 +5,8 @@ that is a directory, its entries are taken in the same way. So only the director
 have links to originals, and each of the others can be one mount. The order is mostly that of the
 snapshot, which keeps most packs equal to those of the whole directory.
 
+A *subtree* is a file or a whole subdirectory that the portion takes or leaves out.
+
 Invariants: a smaller quota yields a subset of a larger one's portion, so nodes with different
 disks can exchange what they have. Nothing that is cached already is left out.
 """

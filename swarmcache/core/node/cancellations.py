@@ -11,6 +11,10 @@ For example, two jobs request one file, and the second is killed. If the first h
 reference remains, and the download completes. If the first is killed too, the download is
 cancelled.
 
+A killed client can send nothing, so it marks its requests as ``cancellable`` in advance. A
+cancelled download closes the source as soon as its reads have ended, because NFS cannot remove the
+directory of an open file.
+
 Invariant: a download ends here only if it has neither a reference nor a waiting request.
 """
 

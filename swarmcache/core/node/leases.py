@@ -9,6 +9,8 @@ The progress timeout adapts like TCP's retransmission timeout, so that a file se
 take longer than ``HUNG_S`` still delivers. If each read takes 15 s, the first reader is hung after
 10 s. The next lease has a timeout of 20 s and succeeds, and later ones have 30 s.
 
+The late reply of a hung read is discarded, because a peer may have delivered that chunk since.
+
 Invariant: nothing is read under a lease that is expired, cancelled, returned or unknown; a lease
 that expired before its renewal stays expired, since its slot may have gone to another node.
 """

@@ -9,6 +9,9 @@ that have not changed. In this order, a node is given:
 3. a group of the packs that no node has or is reading, which claims them (``groups.py``).
 
 It downloads any other pack singly. That finds holders which serve no groups, and waits for a claim.
+
+A holder's group is never read from the file server, because a holder that leaves it may still have
+most of its packs. The rest is divided again instead.
 """
 
 from __future__ import annotations

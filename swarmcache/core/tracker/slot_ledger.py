@@ -15,6 +15,10 @@ With 8 slots, for example, 8 hung nodes leave all slots free, 11 leave five, and
 A bucket's hung nodes are only recorded. There the clients wait between their attempts, and the
 cause may be one user's proxy or throttled bucket, which must not stop the others.
 
+The ledger counts hung nodes and not their leases, since one node that reads a directory may hold
+all slots. They are soft state: a new tracker learns of them as they register, and may grant
+``slots_max`` leases before that.
+
 Invariant: at most ``slots_max`` leases are outstanding, and a slot becomes free only when its lease
 is released or expires. Leases adopted after a restart can exceed a limit that was lowered; nothing
 is then granted until enough have ended.

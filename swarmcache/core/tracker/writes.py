@@ -6,6 +6,9 @@ lease older than ``TURN_S`` must be released and requested again if other ticket
 A lost node's lease stays until it expires, because its client may keep writing that long. Requests
 from the restarted daemon are new tickets.
 
+If only the same user's writes wait, just the newest of several yields. If all of them took turns,
+none would finish early.
+
 Invariants: every write has either a ticket in its file server's ledger or one lease; every lease
 occupies a slot.
 """

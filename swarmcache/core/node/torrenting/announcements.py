@@ -3,6 +3,9 @@
 All partners hear of the chunks that it holds, at the times that ``announcer.py`` chooses. Those in
 its rack also hear of the chunks that it *brings*: fetches from other racks (``rack_view.py``).
 
+Announcements omit what the receiver has, so completeness cannot be inferred from them. A complete
+node therefore says so, and connections between complete nodes close.
+
 Invariant: a chunk that is being brought is in flight, or waits to be announced.
 """
 

@@ -3,6 +3,9 @@
 If racks are configured, each chunk should enter a rack once. Peers in other racks are asked only
 for chunks that no partner in this rack has or is fetching (``rack_view.py``); these are the
 rarest, so they come first.
+
+A peer keeps a second pipeline only when all others have been tried, so most bytes come from the
+fastest holder.
 """
 
 from __future__ import annotations

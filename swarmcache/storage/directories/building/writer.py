@@ -3,6 +3,10 @@
 A scan *owns* a name unless another request may have cached a later state of it. A *skeleton* is a
 directory whose files are links to their originals until the build replaces them.
 
+Another request can lead a job into the tree at any time. So each file of a new copy is written
+without a name (``O_TMPFILE``), and then linked. On ZFS such a link waits for a sync, so the file is
+written aside and renamed instead.
+
 Invariant: a name changes by one rename, and only while the build's scan owns it. Both happen under
 the lock of the replicas, which requests for single files take as well.
 """
