@@ -51,8 +51,8 @@ nav:
           - Large models: guides/large-models.md
           - uv, pixi and conda: guides/environments.md
           - Arrays and sweeps: guides/arrays.md
-          - MPI, Flux, HTCondor and other launchers: guides/launchers.md
-          - Grid Engine: guides/grid-engine.md
+          - Scripts that copy to scratch: guides/staging.md
+          - MPI, other schedulers and launchers: guides/launchers.md
           - Genomics and Snakemake: guides/genomics.md
           - Containers: guides/containers.md
           - Where output goes: guides/output.md
@@ -83,7 +83,6 @@ nav:
           - run --share: reference/sharing.md
           - get: reference/get.md
           - cp: reference/cp.md
-          - Directories: reference/directories.md
           - Environments: reference/environments.md
           - Archives: reference/archives.md
           - What differs for a job: reference/differences.md
@@ -105,7 +104,6 @@ nav:
           - Storage: internals/storage.md
           - Snapshots and packs: internals/directories.md
           - Recursive copies: internals/recursive-copy.md
-          - The code archive: internals/code-archive.md
           - Gossip: internals/gossip.md
           - Protocols: internals/protocols.md
           - Security: internals/security.md
