@@ -44,7 +44,8 @@ def get(
         float | None,
         timeout_option(
             "Time limit for all FILEs together. When it expires, the original paths of the"
-            " unfinished FILEs are printed. Downloads of files continue in the background.",
+            " unfinished FILEs are printed. An s3:// URL has none, so it fails. Downloads of"
+            " files continue in the background.",
         ),
     ] = None,
     progress: ProgressOption = True,

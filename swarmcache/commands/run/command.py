@@ -131,8 +131,8 @@ NoWaitOption = Annotated[
     bool,
     typer.Option(
         "--no-wait",
-        help="Start COMMAND on the originals, except for --extract and --env. This can slow the"
-        " job.",
+        help="Start COMMAND on the originals. It still waits for --extract, --env and an s3:// URL"
+        " of --data. This can slow the job.",
     ),
 ]
 VerboseOption = Annotated[

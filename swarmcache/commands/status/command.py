@@ -64,6 +64,24 @@ def status(
     slots come from the tracker. Only root sees the names of files that this node fetches for other
     users.
 
+    A node's "state" is what the other nodes know of it: alive, suspect if it has stopped answering,
+    dead if it stays silent, left after a regular stop, or connected if only the tracker knows it.
+    Its "disk" is ok, full, sick if the node can cache nothing, or "1 lost" if one of several is out
+    of use. "cached" includes what unfinished downloads have reserved. "replicas" counts the items
+    that the node offers to its peers; many small files can be one item.
+
+    For a file server, "writing" counts the slots that cp has taken, "waiting" the transfers and
+    writes that are queued for a slot, and "read" the bytes that it has sent. For a transfer, "read"
+    is the part that is on at least one node.
+
+    For a path of the site list, "cached on" counts the nodes with a complete, pinned copy, out of
+    all that are connected or were lost within 24 hours. "oldest check" is the longest time for
+    which a copy has not been compared with the original. "not cached" counts the entries that are
+    only links to the original. "number" is what the dashboard and the metrics call the path. A node
+    that lacks the path is fetching, down, unlisted if its site.paths lacks the path, unreadable if
+    the path is missing, empty or denied there, or incomplete. Any other word is the reason why its
+    last check has failed.
+
     --tracker shows statistics for the whole cluster: requests, cache hits, fallbacks to the
     original path, bytes from file servers and from peers, and the number of copies. It also shows
     the waits for slots, and how many leases (grants of a slot) have expired or failed. Nodes report

@@ -15,6 +15,17 @@ const CONDITIONS = {
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };
+// The tooltips of the State column.
+const MEANINGS = {
+  lost: "The daemon has stopped or lost the tracker. The node stays listed for 24 hours",
+  silent: "No heartbeat for 15 s",
+  disk_failed: "A cache directory is out of use, because its disk failed, is missing or hangs",
+  mount_hangs: "A file server has not answered this node for 10 s",
+  disk_full: "Even eviction would make almost no room in the cache",
+  site_gap: "The node lacks a path of the site list, or a part of it",
+  transferring: "The node takes part in a download",
+  idle: "The node is connected, and takes part in no download",
+};
 const ORDER = Object.keys(CONDITIONS);
 
 // A sort key under which node2 precedes node10.
@@ -62,7 +73,7 @@ export function parseNode(row) {
 
 function badge(node) {
   const { label, kind } = CONDITIONS[node.condition];
-  return html("span", { class: `badge ${kind}` }, label);
+  return html("span", { class: `badge ${kind}`, title: MEANINGS[node.condition] }, label);
 }
 
 function disk(node) {

@@ -808,7 +808,9 @@ def test_a_usage_line_has_the_plain_names_of_the_arguments(usage, capsys):
     with pytest.raises(SystemExit):
         build_app(name)([name, "--help"], prog_name="swarmcache")
 
-    assert capsys.readouterr().out.splitlines()[0] == f"Usage: swarmcache {usage}"
+    text = capsys.readouterr().out
+    assert text.splitlines()[0] == f"Usage: swarmcache {usage}"
+    assert "<list[str]>" not in text and "<str>" not in text
 
 
 def test_the_help_lists_each_command_once_with_its_whole_summary(capsys):
