@@ -101,7 +101,7 @@ def test_a_task_that_cannot_share_its_disk_says_so(engine, request):
 
 
 def test_with_the_guides_recipe_a_deleted_job_saves_its_files(engine, model):
-    guide = (REPOSITORY / "docs/guides/grid-engine.md").read_text()
+    guide = (REPOSITORY / "docs/guides/launchers.md").read_text()
     recipe = re.search(r"#!/bin/bash\n[^`]*-notify[^`]*", guide)[0]
     script = recipe.replace("/nfs/ref/genome.fa", str(model))
     script = script.replace("./align.sh", "sh everywhere sh align")
