@@ -4,13 +4,14 @@ import os
 import socket
 import sys
 from contextlib import closing
+from types import SimpleNamespace
 from unittest import mock
 
 import msgspec
 
 from swarmcache.chunks import chunk_digests
 from swarmcache.client.archives.names import extraction_name
-from swarmcache.client.buckets import objects
+from swarmcache.client.buckets import objects, urls
 from swarmcache.client.files.source import open_source
 from swarmcache.client.hub import jobs as hub_jobs
 from swarmcache.client.hub.repository import File, Repository
@@ -298,6 +299,18 @@ def claim_of(endpoint, bucket, key, facts):
     """The packet of a claim. ``facts``: an object's size, mtime and ETag, or None for a prefix."""
     version = facts and objects.version_of(*facts)
     return msgspec.msgpack.encode(relay.Claim(relay.bucket_path(endpoint, bucket, key), version))
+
+
+def claim_with_room(endpoint, bucket, key, facts):
+    """The packet of an object's claim, from a client that can send further requests."""
+    path = relay.bucket_path(endpoint, bucket, key)
+    return msgspec.msgpack.encode(relay.Claim(path, objects.version_of(*facts), has_room=True))
+
+
+def source_path_of_url(endpoint, bucket, rest):
+    url = urls.BucketUrl(f"s3://{bucket}/{rest}".encode())
+    url.bucket = SimpleNamespace(endpoint=endpoint, name=bucket)
+    return url.source_path
 
 
 def object_behind(packet, uid):

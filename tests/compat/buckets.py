@@ -10,6 +10,12 @@ OBJECTS = {
     "speech/index": (5, 1_700_000_001.25, '"0123abcd"'),
     "speech/train/ü 1.tar": (3 << 30, 1_700_000_002, 'W/"4567ef-12"'),
 }
+# Bucket, and the rest of a URL.
+URLS = [
+    ("corpora", "speech/?include=*.tar&exclude=dev/&include=index"),
+    ("corpora", "?exclude=%C3%BC*"),
+    ("tenant:corpora", "speech/index"),
+]
 
 
 def claims():
@@ -17,6 +23,7 @@ def claims():
     key = "speech/train/ü 1.tar"
     return {
         "object": adapter.claim_of(ENDPOINT, BUCKET, key.encode(), OBJECTS[key]),
+        "with_room": adapter.claim_with_room(ENDPOINT, BUCKET, key.encode(), OBJECTS[key]),
         "prefix": adapter.claim_of(ENDPOINT, BUCKET, b"speech", None),
     }
 
@@ -39,6 +46,7 @@ def samples():
     return {
         "claims": {name: packet.hex() for name, packet in packets.items()},
         "stored_names": stored_names(packets["object"], packets["prefix"]),
+        "source_paths": wire.plain([adapter.source_path_of_url(ENDPOINT, *url) for url in URLS]),
         "entries": wire.plain(adapter.entries_of_prefix(PREFIX, OBJECTS)),
         "reads": wire.plain(adapter.relay_frames(offset=3 << 30, size_bytes=8 << 20)),
     }
