@@ -32,6 +32,15 @@ TERMINAL_ROWS_MAX = 20  # of each table
 
 app = typer.Typer()
 
+IntervalOption = Annotated[
+    str | None,
+    typer.Option(
+        "--interval",
+        metavar="DURATION",
+        help="The time between updates. Implies --watch. Default: 2s.",
+    ),
+]
+
 
 @app.command()
 def status(
@@ -45,14 +54,7 @@ def status(
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Update the output until Ctrl-C.")
     ] = False,
-    interval: Annotated[
-        str | None,
-        typer.Option(
-            "--interval",
-            metavar="DURATION",
-            help="The time between updates. Implies --watch. Default: 2s.",
-        ),
-    ] = None,
+    interval: IntervalOption = None,
     as_json: JsonOption = False,
     socket: SocketOption = None,
     config_file: ConfigOption = None,
