@@ -2,6 +2,8 @@
 
 Invariant: every byte of the stream belongs to a member, a header or padding, or the archive is
 refused. Memory is bounded by the limits below.
+
+``tarfile`` is not used: it misreads large sparse files and GNU headers, and keeps every header.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ except for the overrides, in which the old path is replaced by the layer's.
 
 A conda library keeps the old path if the program that loads it does not contain the path itself. It
 then finds its files at the file server.
+
+A conda layer gets no ``bin/activate``, since a script that relied on it would fail when the
+original path is printed.
 """
 
 from __future__ import annotations

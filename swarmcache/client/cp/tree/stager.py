@@ -6,6 +6,10 @@ an existing one. A *marker* is a small leaf that may declare other files complet
 Small leaves are written side by side. Entries are admitted to the ledger one at a time, and their
 results are recorded in the same order. So the files that a failure withholds do not depend on which
 write ends first.
+
+With ``--update``, a file that is up to date is not staged, but still takes part in the validation.
+Its source is examined again in its turn, so a log that has grown since the listing is copied after
+all. Otherwise a marker could arrive without the log lines that the job wrote before it.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, CHUNK_SIZE_MIN_BYTES, range_
 SPAN_SHORT_S = 0.004
 SPAN_LONG_S = 0.05
 # In between, a download with n partners has this many spans, times n squared. The last node of a
-# torrent finishes about 5 spans after the first with 7 partners, and 70 with 25, which is then 3 %.
+# torrent finishes some spans after the first, and their number grows with about that square.
 SPANS_FACTOR = 4
 # The size of a receive buffer. Python then costs less than hashing.
 SPAN_MAX_BYTES = 8 << 20
