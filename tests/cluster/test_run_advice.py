@@ -10,6 +10,7 @@ from tests.integration.run.test_run_inputs import run
 from tests.integration.run.test_run_report import closing_lines, write
 from tests.support.closing_report import age
 from tests.support.hanging_disks import served_directory
+from tests.support.patient_command import PATIENT_WORDS
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -53,7 +54,7 @@ def test_the_advice_for_a_short_job_without_inputs_is_safe_to_paste(tmp_path):
     write(served, "results/last", size_bytes=100_000)
     command = ["--", "nfs/venv/bin/python", "nfs/code/train.py"]
 
-    (advice,) = closing_lines(run(tmp_path, *command), tmp_path)
+    (advice,) = closing_lines(run(tmp_path, *command, program=PATIENT_WORDS), tmp_path)
     options = shlex.split(advice.partition("; add ")[2])
     first = run(tmp_path, *options, *command, IS_FULL_JOB="1")
     (tmp_path / "nfs/code/train.py").write_text(TRAIN.replace("first", "second"))

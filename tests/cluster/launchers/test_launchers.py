@@ -10,6 +10,7 @@ import pytest
 
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID
+from tests.support.patient_command import PATIENT
 from tests.support.run_site import SCRATCH, SSHD, site_with
 from tests.support.tools import installed
 
@@ -154,9 +155,9 @@ def test_exec_still_works_and_an_idle_node_is_not_reported(site, file):
 
 
 def test_a_node_that_reads_only_originals_is_reported(site, file):
-    script = "probe; sleep 1; ssh node2 probe"  # on a busy machine, the watches come late
+    script = "probe; sleep 1; ssh node2 probe"  # the observers add these watches in the background
 
-    found, said = pbs_job(site, f"swarmcache run --mount {file} -- sh -ec '{script}'")
+    found, said = pbs_job(site, f"{PATIENT} run --mount {file} -- sh -ec '{script}'")
 
     assert found == ["node1=copy", "node2=original"]
     assert f"swarmcache: node2: {BYPASS}" in said

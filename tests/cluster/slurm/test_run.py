@@ -16,6 +16,7 @@ import pytest
 from testbed.box import SFTP_PORT, wait_until
 from testbed.slurm import SYSTEM_PATH, UID, USER
 from tests.support.closing_report import without_report
+from tests.support.patient_command import PATIENT
 from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
@@ -46,7 +47,7 @@ def assert_shared(site, file, text, nodes):
 def test_all_tasks_get_a_copy_that_left_the_file_server_once(site):
     file = site.box.put("model", os.urandom(4 * MIB))
     task = f"srun sh -c 'swarmcache get {file}; exit 7'"
-    _, output = site.submit(f"swarmcache run --prefetch {file} -- {task}; echo exit $?")
+    _, output = site.submit(f"{PATIENT} run --prefetch {file} -- {task}; echo exit $?")
 
     text = wait_for_text(output, "\nexit ")
 

@@ -8,6 +8,7 @@ import pytest
 
 from testbed.slurm import UID
 from tests.support.closing_report import age, without_report
+from tests.support.patient_command import PATIENT
 from tests.support.run_site import site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -62,7 +63,7 @@ def test_the_report_unites_what_the_tasks_of_all_nodes_have_opened(site):
     export = site.box.export
     age(export / "forgotten")
     task = f"srun sh -c 'cksum {export}/shards/$(hostname) {export}/forgotten'"
-    script = f"swarmcache run --mount {export}/shards --mount {export}/unused -- {task}"
+    script = f"{PATIENT} run --mount {export}/shards --mount {export}/unused -- {task}"
 
     _, output = site.submit(f"{script}; echo exit $?")
     wait_for_text(output, "\nexit ")

@@ -108,10 +108,14 @@ def test_a_bucket_that_throttles_costs_only_time(bucket, local):
     bucket.put("large", bytes(100 << 20), modified_s=1000)
     node = local.start_daemon(command=PROGRAM)
     admitted, gate = threading.Semaphore(4), InFlight(len(OBJECTS), 0.002)
+    has_refused = threading.Event()
 
     def throttle(request):
         if not admitted.acquire(blocking=False):
+            has_refused.set()
             return Refuse(503, "SlowDown")
+        if request.method == "GET":  # a busy machine takes long to send a fifth request
+            has_refused.wait(PATIENCE_S / 10)
         gate(request)
         return admitted.release()
 

@@ -41,10 +41,10 @@ def node(tmp_path_factory):
         yield local.start_daemon()
 
 
-def run(directory, *words, socket=None, **variables):
+def run(directory, *words, socket=None, program=(SWARMCACHE,), **variables):
     environ = {"PATH": os.defpath, "HF_HUB_CACHE": f"{directory}/hub", "HF_HUB_OFFLINE": "1"}
     environ["SWARMCACHE_SOCKET"] = str(socket or directory / "no-daemon")
-    command = [SWARMCACHE, "run", f"--cache-dir={directory}/cache", *words]
+    command = [*program, "run", f"--cache-dir={directory}/cache", *words]
     return subprocess.run(
         command, env=environ | variables, cwd=directory, capture_output=True, text=True, check=False
     )

@@ -8,6 +8,7 @@ import venv
 import pytest
 
 from tests.integration.run.test_run_inputs import node, pack, run  # noqa: F401
+from tests.support.patient_command import PATIENT_WORDS
 
 pytestmark = pytest.mark.slow
 
@@ -46,10 +47,9 @@ def test_each_kind_of_input_is_reported_with_what_the_job_has_opened(tmp_path):
     mounts = ["used", "unused", "some", "files/second"]
     options = [*(f"--mount={each}" for each in mounts), "--exclude=left-out"]
     options += ["--data=T=tree", "--data=F=files/first"]
+    command = ["cksum", "used/a", "used/below/c", "{T}/b", "{F}", "some/left-out"]
 
-    done = run(
-        tmp_path, *options, "cksum", "used/a", "used/below/c", "{T}/b", "{F}", "some/left-out"
-    )
+    done = run(tmp_path, *options, *command, program=PATIENT_WORDS)
 
     waited, *lines = closing_lines(done, tmp_path)
     assert waited.startswith("the job waited ")
@@ -66,8 +66,9 @@ def test_all_files_of_a_packed_environment_are_counted(tmp_path):
     venv.create(tmp_path / "env", symlinks=True)
     write(tmp_path, "env/share/a", "env/share/b", "env/share/c")
     shutil.make_archive(tmp_path / "env", "tar", tmp_path / "env")
+    command = ["sh", "-c", "cksum $VIRTUAL_ENV/share/*"]
 
-    done = run(tmp_path, "--env=env.tar", "sh", "-c", "cksum $VIRTUAL_ENV/share/*")
+    done = run(tmp_path, "--env=env.tar", *command, program=PATIENT_WORDS)
 
     assert closing_lines(done, tmp_path)[1].startswith("env.tar: opened 3 of ")
 
