@@ -384,8 +384,8 @@ class Build:
                 return None
 
             self._disk.holds.add(self._cached, [version.version_id])
-            if version.path in self._plan.absent:
-                self._plan.absent.remove(version.path)  # by its next download, a job may have it
+            if version.path in self._plan.ungiven:
+                self._plan.ungiven.remove(version.path)  # by its next download, a job may have it
                 self._disk.holds.ungiven.add(version.version_id)
             return self._earmarks[version.path]
 

@@ -39,6 +39,7 @@ from swarmcache.records.record import (
     is_lock_file,
 )
 from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
+from swarmcache.storage.directories.building.unfinished import may_be_given
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.mounted import CacheMounts
 from swarmcache.storage.directories.registry import Registry
@@ -78,8 +79,8 @@ class Plan:
         self.downloads: dict[bytes, tuple[int, int]] = {}
         # The version ids of existing replicas that the client will get.
         self.present: list[VersionId] = []
-        # The real paths of the downloads of which no version is cached, so no job has their paths.
-        self.absent: set[bytes] = set()
+        # The real paths of the downloads that no job relies on, not even for a former version.
+        self.ungiven: set[bytes] = set()
         # The downloads that have begun already, with the bytes that they have reserved.
         self.resumed: dict[VersionId, int] = {}
         # By segment: what is not on the disk yet, not even in a site copy.
@@ -330,17 +331,23 @@ class Plan:
         """Add a large file to ``present`` if a disk has it, and otherwise to ``downloads``."""
         path = entry.real_path(self._record.root)
         former_bytes = 0
-        self.absent.add(path)
+        is_given = False
         for disk in self._disks:
             index = disk.replicas.index
             with disk.gate.visit():
-                for replica in index.find_all(list(index.versions_of(path))).values():
-                    self.absent.discard(path)
+                replicas = index.find_all(list(index.versions_of(path)))
+                for replica in replicas.values():
                     if _is_current(disk, replica, entry):
                         self.present.append(replica.version_id)
                         return
                     if disk is self._disk and replica.version_id in self._cached.kept:
                         former_bytes = replica.stored_bytes
+            if replicas and may_be_given(disk, replicas.keys()):
+                is_given = True
+
+        if not is_given:
+            self.ungiven.add(path)
+
         data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
         manifest_bytes = entry.size_bytes // DATA_PER_DIGEST_BYTE
         size_bytes = self._blocks(data_bytes) + self._blocks(manifest_bytes)

@@ -371,6 +371,28 @@ def test_min_age_protects_a_new_version_at_a_path_that_a_job_has_got(open_cache)
     assert given.read_bytes() == DATA
 
 
+@pytest.mark.parametrize("is_held", [False, True])
+def test_an_old_former_version_protects_the_new_one_only_if_it_is_held(
+    open_cache, monkeypatch, is_held
+):
+    cache = open_cache(room_mib=5, min_age_s=HOUR_S)
+    former, long_ago_s = clip("a", b"y" * (2 * MIB)), time.time() - 2 * HOUR_S
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: long_ago_s)
+        path = store(cache, former.path, b"y" * (2 * MIB))
+    monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
+    if is_held:
+        cache.all_directories[0].replicas.uses.hold(former.version_id)
+
+    build = shards("a").begin(cache)
+    shards("a").fill(cache, build)
+    build.abort()
+    with suppress(NoSpace):
+        store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert path.exists() == is_held
+
+
 def arrive_late(cache):
     """Abort the build of two files after the first. The second arrives when no client waits."""
     build = shards("ab").begin(cache)
