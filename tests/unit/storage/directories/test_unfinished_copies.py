@@ -382,7 +382,7 @@ def test_an_old_former_version_protects_the_new_one_only_if_it_is_held(
         path = store(cache, former.path, b"y" * (2 * MIB))
     monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     if is_held:
-        cache.all_directories[0].replicas.uses.hold(former.version_id)
+        cache.trees.holds.disks[0].replicas.uses.hold(former.version_id)
 
     build = shards("a").begin(cache)
     shards("a").fill(cache, build)
