@@ -34,8 +34,7 @@ class Candidate:
 
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
     ``replicas_elsewhere``: how many other nodes are known to have it. ``users``: who is charged for
-    it. ``young``: it was used within ``cache.min_age``. ``unfinished``: it is a partial file or
-    an unfinished copy of a directory. The last three matter only to ``shares``.
+    it. ``young``: it was used within ``cache.min_age``. ``unfinished``: it is a partial file.
     """
 
     copy_id: CopyId
@@ -67,6 +66,11 @@ def replicas_elsewhere_first(candidate: Candidate, now_s: float) -> Worth:
         not candidate.replicas_elsewhere,
         candidate.last_used_s - now_s,
     )
+
+
+def young_last(candidate: Candidate, now_s: float) -> Worth:
+    """``replicas_elsewhere_first``, but all young copies go after the others."""
+    return (candidate.young, *replicas_elsewhere_first(candidate, now_s))
 
 
 def choose_victims(

@@ -19,6 +19,7 @@ from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.fs.disk_calls import Stamp
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.eviction.victims import CHOICE_PER_USER_MIN
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
@@ -219,6 +220,25 @@ def test_the_limit_counts_pins_and_downloads_and_names_its_setting(node: Node) -
             refused()
         assert raised.value.reason_code == ReasonCode.USER_LIMIT
     node.get(BEN, 10, 11)
+
+
+@pytest.mark.parametrize("requester", [ANN, BEN])
+@pytest.mark.parametrize("count", [4, 2 * CHOICE_PER_USER_MIN])
+def test_an_unfinished_directory_goes_before_the_copies_that_a_job_has_got(node, requester, count):
+    room = count + 3
+    if requester == ANN:
+        node.open(10 * room, limit=room)
+    else:
+        node.open(room)
+    node.get(ANN, *range(count))
+    tree = Tree("/nfs/d", {name: bytes(SIZE_BYTES) for name in "ab"}, user=ANN)
+    build = tree.begin(node.cache)
+    tree.fill(node.cache, build)
+    build.abort()
+
+    node.get(requester, 1000, 1001)
+
+    assert node.cached() == [*range(count), 1000, 1001]
 
 
 def test_a_file_above_the_limit_evicts_nothing(node: Node) -> None:
