@@ -62,6 +62,7 @@ from swarmcache.protocol.local import (
     Progress,
     Release,
 )
+from swarmcache.protocol.relay import is_bucket_path
 
 log = logging.getLogger(__name__)
 
@@ -407,10 +408,14 @@ class WaitingGet:
             transfer.replies.append(self._context.spawn(self._hand_out(transfer)))
         elif reply.source_changed and self._should_reread():
             self._context.spawn(self._reread())
-        elif self._get.is_reached and reply.reason_code in shortages.REASONS:
+        elif self._is_reached_object() and reply.reason_code in shortages.REASONS:
             self._context.loop.call_soon(self._take_room_of_read_ahead, reply)
         else:
             self._refuse(reply)
+
+    def _is_reached_object(self) -> bool:
+        """Whether an iterator would fail without this copy. For a file it reads the original."""
+        return self._get.is_reached and is_bucket_path(self._source.version.path)
 
     def _refuse(self, reply: AnswerOriginal) -> None:
         self._end(Original(reply.reason, reply.source_changed, reply.reason_code))

@@ -121,6 +121,21 @@ def test_read_ahead_gives_way_only_to_an_iterator_and_only_as_far_as_needed(buck
     assert fetched_twice == 1
 
 
+def test_read_ahead_does_not_give_way_to_a_file_which_has_an_original(bucket, local, tmp_path):
+    node = start_node(local, shards=2)
+    urls, file = store(bucket, "set", 2), tmp_path / "file"
+    file.write_bytes(bytes(SHARD_BYTES))
+
+    with Client(node.socket) as client, client.iter_files(urls, ahead=1) as objects:
+        next(objects)
+        wait_for_copies(node, 2)
+        with client.iter_files([file]) as files:
+            assert next(files) == str(file)
+        assert len(list(objects)) == 1
+
+    assert bucket.bytes_sent() == len(urls) * SHARD_BYTES
+
+
 def test_current_objects_that_do_not_fit_together_are_an_error(bucket, local):
     node = start_node(local, shards=1)
     first, second = store(bucket, "set", 2)
