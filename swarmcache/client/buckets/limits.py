@@ -8,7 +8,6 @@ from functools import cache
 from swarmcache.base.lazy_imports import is_own_process
 from swarmcache.base.procfs import memory_limit_bytes
 from swarmcache.core.further_requests import further_request_count
-from swarmcache.runtime.process_setup import address_space_limit_bytes
 
 # Each request takes a thread and up to two descriptors, which must leave most to the rest.
 DESCRIPTORS_MIN = 1024
@@ -21,7 +20,7 @@ def affordable_requests() -> int:
     """The further requests for long pieces.
 
     A user's program gets none, because botocore never closes its idle connections. ``ulimit -v``
-    allows none either, since it counts the stacks of threads.
+    and ``ulimit -d`` allow none either, since they count the stacks of threads.
     """
     if not is_own_process():
         return 0
@@ -29,9 +28,13 @@ def affordable_requests() -> int:
         return 0
     if not _allows(resource.RLIMIT_NPROC, PROCESSES_MIN):
         return 0
-    if address_space_limit_bytes() is not None:
+    if _is_limited(resource.RLIMIT_AS) or _is_limited(resource.RLIMIT_DATA):
         return 0
     return further_request_count(_memory_bytes())
+
+
+def _is_limited(kind: int) -> bool:
+    return resource.getrlimit(kind)[0] != resource.RLIM_INFINITY
 
 
 def _allows(kind: int, count: int) -> bool:

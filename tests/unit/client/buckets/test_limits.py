@@ -16,6 +16,7 @@ from swarmcache.client.buckets import limits
         (8, {resource.RLIMIT_NOFILE: 256}, 0),
         (8, {resource.RLIMIT_NPROC: 256}, 0),
         (8, {resource.RLIMIT_AS: 8 << 30}, 0),
+        (8, {resource.RLIMIT_DATA: 8 << 30}, 0),
     ],
 )
 def test_a_process_with_tight_limits_affords_none(monkeypatch, memory_gib, limited, count):
