@@ -21,6 +21,14 @@ def is_same_file(ours: Entry, theirs: Entry) -> bool:
     return ours.kind is theirs.kind is Kind.FILE and ours.marks == theirs.marks
 
 
+def shows_rewrites(entry: Entry) -> bool:
+    """Whether an entry's marks would change with new content of the same size and mtime.
+
+    That needs an inode number or a ctime of its own. sshfs and gcsfuse have neither.
+    """
+    return bool(entry.inode) or entry.ctime_ns != entry.mtime_ns
+
+
 def is_version(entry: Entry | None, version: FileVersion) -> bool:
     """Whether a scan and a request for a single file saw the same state of it."""
     if entry is None:

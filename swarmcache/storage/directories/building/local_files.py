@@ -22,7 +22,12 @@ from blake3 import blake3
 
 from swarmcache.base.paths import is_within
 from swarmcache.chunks import Manifest
-from swarmcache.core.directories.reuse import is_same_file, is_version, is_worth_verifying
+from swarmcache.core.directories.reuse import (
+    is_same_file,
+    is_version,
+    is_worth_verifying,
+    shows_rewrites,
+)
 from swarmcache.core.directories.snapshot import (
     PACKED_FILE_MAX_BYTES,
     SYNTHETIC_PREFIX,
@@ -263,6 +268,9 @@ class LocalFiles:
                 for path, theirs in copy.plain_files(paths):
                     ours = places.not_found.get(offsets[path])
                     if ours is None or not is_same_file(ours, theirs):
+                        continue
+                    # It may have been rewritten unseen, together with the files that have changed.
+                    if is_former and not shows_rewrites(ours):
                         continue
                     # A link may now lead to another file, whose marks can be the same.
                     if ours.real_path(self._source.root) == (theirs.source or path):

@@ -96,6 +96,17 @@ def test_an_update_knows_without_a_read_of_which_packs_it_has_files(open_cache, 
     assert (coverages, reads) == ([Coverage.NONE, Coverage.SOME, Coverage.ALL], [])
 
 
+@pytest.mark.parametrize(("inode", "is_taken"), [(0, False), (7, True)])
+def test_an_update_takes_no_file_whose_marks_would_miss_a_rewrite(open_cache, inode, is_taken):
+    (a,) = entries_of(Tree(ROOT, FILES), "a")
+    marks = [structs.replace(a, ctime_ns=a.mtime_ns, inode=inode)]
+    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"}, extra=marks)
+    Tree(ROOT, FILES, extra=marks).get(cache)
+
+    with updating(cache, new) as local:
+        assert taken(local, new, "abc") == only("ac" if is_taken else "c")
+
+
 def test_an_update_verifies_a_former_segment_once_for_all_parts_of_a_pack(open_cache, reads):
     cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
     Tree(ROOT, FILES).get(cache)
