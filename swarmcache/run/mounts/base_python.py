@@ -31,7 +31,12 @@ def parts_to_copy(venv: bytes) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
         fs_type = types.of(device)  # empty for a Btrfs subvolume
         return bool(fs_type) and fs_type not in LOCAL_FILE_SYSTEMS
 
-    copied_libraries = {path: libraries[path] for path in filter(needs_copy, libraries)}
+    def has_part_to_copy(library: bytes) -> bool:
+        packages = set(glob.glob(b"py*/site-packages/", root_dir=library))  # they may be links
+        needed = packages - {name + b"/" for name in libraries[library]}
+        return any(needs_copy(os.path.join(library, name)) for name in (b"", *needed))
+
+    copied_libraries = {path: libraries[path] for path in filter(has_part_to_copy, libraries)}
     return list(filter(needs_copy, programs)), copied_libraries
 
 
@@ -42,7 +47,7 @@ def left_out_of(library: bytes, unneeded: list[bytes]) -> list[bytes]:
     smallest are copied after all. A library without anything ``unneeded`` stays whole, because
     it then takes one mount, and otherwise one for each entry.
     """
-    if not unneeded:
+    if not any(os.path.lexists(os.path.join(library, name)) for name in unneeded):
         return []
 
     versions = sorted(map(os.path.dirname, glob.glob(b"py*/os.py", root_dir=library)))

@@ -60,9 +60,22 @@ def test_the_library_of_a_local_interpreter_is_copied_if_it_lies_beside_the_venv
     assert parts_to_copy(venv_of(other_disk, tmp_path)) == ([], {bytes(tmp_path / "lib"): []})
 
 
+@pytest.mark.parametrize("uses_packages", [False, True])
+def test_a_local_library_is_copied_if_the_venv_uses_its_packages_on_the_server(
+    tmp_path, other_disk, uses_packages
+):
+    venv = venv_of(other_disk, tmp_path)
+    with open(tmp_path / "venv/pyvenv.cfg", "a") as settings:
+        settings.write(f"\ninclude-system-site-packages = {uses_packages}")
+    (tmp_path / "packages").mkdir()
+    (other_disk / "lib/python3.11/site-packages").symlink_to(tmp_path / "packages")
+
+    assert parts_to_copy(venv) == ([], {bytes(other_disk / "lib"): []} if uses_packages else {})
+
+
 def test_only_parts_of_a_standard_library_are_left_out(tmp_path):
     touch(tmp_path / "python3.11", "os.py", "test/a", "config-3.11/a", "json/a", "unittest/test/a")
-    touch(tmp_path, "pytools/test/a")
+    touch(tmp_path, "pytools/test/a", "python3.11/site-packages/a")
     packages = b"python3.11/site-packages"
 
     left_out = left_out_of(bytes(tmp_path), [packages])
@@ -70,16 +83,17 @@ def test_only_parts_of_a_standard_library_are_left_out(tmp_path):
     assert left_out == [packages, b"python3.11/test", b"python3.11/config-3.11"]
 
 
-def test_a_library_whose_packages_are_needed_stays_whole(tmp_path):
+@pytest.mark.parametrize("unneeded", [[], [b"python3.11/site-packages"]])
+def test_a_library_whose_packages_are_needed_or_missing_stays_whole(tmp_path, unneeded):
     touch(tmp_path / "python3.11", "os.py", "test/a")
 
-    assert left_out_of(bytes(tmp_path), []) == []
+    assert left_out_of(bytes(tmp_path), unneeded) == []
 
 
 def test_of_many_versions_the_packages_and_the_largest_parts_are_left_out(tmp_path):
     versions = [f"python3.{minor}" for minor in range(8, 14)]
     for version in versions:
-        touch(tmp_path / version, "os.py", "test/a", "config-3/a", "idlelib/a")
+        touch(tmp_path / version, "os.py", "test/a", "config-3/a", "idlelib/a", "site-packages/a")
     packages = [f"{version}/site-packages".encode() for version in versions]
 
     left_out = left_out_of(bytes(tmp_path), packages)
