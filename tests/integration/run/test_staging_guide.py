@@ -103,6 +103,20 @@ def test_without_the_exclusions_the_script_loses_its_restart_file_and_exits_with
     assert site.files()["WAVECAR"] == INPUTS["WAVECAR"]
 
 
+def test_the_script_with_data_keeps_the_links_that_leave_its_directory(tmp_path):
+    site = Site(tmp_path)
+    (tmp_path / "nfs/potentials").mkdir()
+    (tmp_path / "nfs/potentials/Fe").write_text("licensed")
+    links = {"POTCAR": tmp_path / "nfs/potentials/Fe", "all": tmp_path / "nfs/potentials"}
+    for name, target in links.items():
+        (site.calc / name).symlink_to(target)
+
+    site.submit(WITH_DATA)
+
+    assert {name: (site.calc / name).readlink() for name in links} == links
+    assert (site.calc / "OUTCAR").exists()
+
+
 def test_a_result_that_cannot_be_copied_back_is_saved_and_fails_the_job(tmp_path):
     site = Site(tmp_path)
     with (site.home / "vasp_std").open("a") as program:
