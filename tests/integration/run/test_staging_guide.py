@@ -80,11 +80,12 @@ def test_the_script_with_data_gives_the_results_of_copying_by_hand(tmp_path):
     check_against_copying_by_hand(WITH_DATA, tmp_path)
 
 
-def test_the_script_with_data_gives_those_results_with_a_permanent_daemon(tmp_path_factory):
+@pytest.mark.usefixtures("user_namespaces")
+def test_the_unchanged_script_gives_those_results_with_a_permanent_daemon(tmp_path_factory):
     with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
         local.start_tracker()
         socket = local.start_daemon().socket
-        check_against_copying_by_hand(WITH_DATA, tmp_path_factory.mktemp("sites"), socket)
+        check_against_copying_by_hand(WITH_MOUNT, tmp_path_factory.mktemp("sites"), socket)
 
 
 @pytest.mark.smoke
