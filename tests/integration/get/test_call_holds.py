@@ -137,28 +137,37 @@ def test_a_directory_is_kept_if_the_daemon_reads_its_session_late(
 ):
     """The session that is accepted second is opened first, before the call has any hold."""
     send, numbers, second_is_sent = Session._send, count(), threading.Event()
+    release, unopened, released_early = Session._release, set(), []
+
+    def release_and_note(session, connection):
+        release(session, connection)
+        released_early.append(session in unopened)
 
     def send_late(session, message, number):
         if number == 0:
             second_is_sent.wait(PATIENCE_S)
         time.sleep(0.1)
+        unopened.remove(session)
         send(session, message)
         second_is_sent.set()
 
     def send_open_late(session, message, payload=b""):
         if not isinstance(message, Open):
             return send(session, message, payload)
+        unopened.add(session)
         number = next(numbers)
         time.sleep(0.1 * number)
         return threading.Thread(target=send_late, args=(session, message, number)).start()
 
     monkeypatch.setattr(Session, "_send", send_open_late)
+    monkeypatch.setattr(Session, "_release", release_and_note)
     directories = [make_directory(tmp_path / f"directory-{number}") for number in range(2)]
     paths = list(map(os.fsencode, [*directories, *make_files(tmp_path, 3)]))
 
     # As the command does. The Python API first asks for files, which begins the hold.
     answers = list(route.get_answers(Request(client.connections, paths)))
 
+    assert released_early == [False, False]
     assert_all_exist_and_some_fell_back(node, [answer.path for answer in answers])
 
 
