@@ -342,7 +342,7 @@ class Plan:
                         return
                     if disk is self._disk and replica.version_id in self._cached.kept:
                         former_bytes = replica.stored_bytes
-            if replicas and may_be_given(disk, replicas.keys()):
+            if any(may_be_given(disk, version_id) for version_id in replicas):
                 is_given = True
 
         if not is_given:

@@ -55,11 +55,9 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
     disk.holds.keep_only(cached, arrived.union(held_replicas(record)))
 
 
-def may_be_given(disk: Registry, version_ids: Collection[VersionId]) -> bool:
-    """Whether a job may rely on the path of one of these replicas. Raises LocalError."""
-    if any(map(disk.replicas.uses.held, version_ids)):
-        return True
-    return bool(_young_among(disk, version_ids))
+def may_be_given(disk: Registry, version_id: VersionId) -> bool:
+    """Whether a job may rely on the path of a replica. Raises LocalError."""
+    return disk.replicas.uses.held(version_id) or bool(_young_among(disk, [version_id]))
 
 
 def _young_among(disk: Registry, version_ids: Collection[VersionId]) -> set[VersionId]:

@@ -382,9 +382,11 @@ def test_an_old_former_version_protects_the_new_one_only_if_it_is_held(
         path = store(cache, former.path, b"y" * (2 * MIB))
     monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     if is_held:
-        cache.trees.holds.disks[0].replicas.uses.hold(former.version_id)
+        cache.hold(former.version_id)
 
     build = shards("a").begin(cache)
+    if is_held:
+        cache.release(former.version_id)
     shards("a").fill(cache, build)
     build.abort()
     with suppress(NoSpace):
