@@ -42,7 +42,8 @@ class Client:
     not in a default location.
 
     The client is thread-safe. A forked child can keep using it, and opens its own connections.
-    Unpickling, as in a spawned child, gives a new client of the same daemon.
+    Unpickling, as in a spawned child, gives a new client of the same daemon. A signal handler may
+    use the client, even if the signal has interrupted one of its calls.
     """
 
     def __init__(

@@ -4,6 +4,9 @@ A bounded number of threads call ``sendfile``, or read and encrypt. Idle and una
 connections stay in the event loop, so they cannot occupy a thread.
 ``core/node/torrenting/upload_slots.py`` decides which requests are served, queued or refused.
 
+``sendfile``, ``recv_into``, BLAKE3 and ``pwrite`` release the GIL, so blocking threads are faster
+than asyncio for bulk data.
+
 Invariant: a connection has one owner at a time, the event loop or one thread.
 
 A *span* is a range of consecutive chunks in one request. A peer that is refused for lack of an

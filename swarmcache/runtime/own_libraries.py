@@ -6,6 +6,9 @@ dynamic loader says which files it has loaded.
 
 The record's lines are the interpreter, ``Libraries.path``, and ``Libraries.required``.
 
+Without a record, ``bin/swarmcache`` searches the directories that Python was built with, and then
+the job's ``LD_LIBRARY_PATH``.
+
 Invariant: a recorded directory or library has no writers but root and those of the installation,
 unless its owner is not root, and has put that directory into ``LD_LIBRARY_PATH``. Root avoids such
 a directory, so ``bin/swarmcache`` repeats ``_foreign_writers`` each time that root starts it.

@@ -2,6 +2,11 @@
 
 A job often links an input into its work directory, and later copies that directory back to where
 the input lies. A copy of the link would replace the input with a link to itself.
+
+A cache can store a large file as a link to another cached file, and ``cp -r`` then delivers the
+content. Unless it is named, such a file replaces its own original only if the job has edited it,
+and never if it is a second hard link. In a mounted directory, ``cp`` takes such a file for a link.
+The copy of an environment never replaces its original, which its relocated files would break.
 """
 
 from __future__ import annotations

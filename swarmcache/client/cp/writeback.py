@@ -11,6 +11,8 @@ NFS gets each window in one direct write instead. Nothing ends a wait for the pa
 writeback, not even SIGKILL, so a process with dirty pages on a hung mount could not exit.
 
 Small files that are written side by side share one window.
+
+GPFS may still send buffered data after ``cp`` has given up its slot.
 """
 
 from __future__ import annotations

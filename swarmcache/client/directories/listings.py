@@ -13,6 +13,9 @@ An entry that had no type in the first listing and has one in the second came wi
 reply that is newer than the first listing. Nothing else has to hold: a page that was not dropped,
 another process that lists the directory, ``nordirplus``, or a kernel that asks for types in every
 READDIR (Linux 6.12 with NFS 4) only leave entries unproven.
+
+With musl, or with the mount option ``noac``, ``actimeo=0`` or ``lookupcache=none``, a scan takes
+one GETATTR per entry too.
 """
 
 from __future__ import annotations

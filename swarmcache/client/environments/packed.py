@@ -4,6 +4,9 @@ The files are relocated in place before the extraction is committed, to the path
 jobs share a finished, read-only environment, and one that is killed leaves nothing. A layer alone
 would not do: programs would reach libraries that still have the placeholder. Nothing in the archive
 is executed.
+
+A job that must change a packed conda environment unpacks a directory of its own, with
+``get --extract --writable '*'``, and runs ``conda-unpack`` there.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The files of a commit are known from its stored list. Without that list, only a file whose content
 was deleted and a missing shard of a checkpoint are noticed.
 
+A user's downloads from one repository run one at a time, so it is no faster to give each rank
+another file.
+
 Invariant: a path is returned only if it has every selected file that the commit is known to have,
 unless the caller accepts a part. The result then has a warning.
 """

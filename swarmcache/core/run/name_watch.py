@@ -6,6 +6,10 @@ those that have changed. Lustre answers from its cache for a directory that has 
 
 A *stamp* is a directory's inode number, mtime and ctime.
 
+Names cannot be checked in a directory that the user may not list, so all mounts there are dropped
+at any change of that directory. If the node caches a path through such a directory, other nodes can
+get the old file from it too.
+
 Invariant: an unchanged stamp spares a parent its listing only if the stamp was already old at the
 last listing. Lustre's times are whole seconds, so two changes can give the same stamp.
 """

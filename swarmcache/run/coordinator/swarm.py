@@ -2,6 +2,9 @@
 
 A launcher is a process that starts agents, such as srun or ssh. The agents' orders go to its stdin,
 and their reports come from its stdout.
+
+Each host that is reached through ``ssh`` takes two file descriptors, so ``ulimit -Hn`` limits the
+number of hosts.
 """
 
 from __future__ import annotations

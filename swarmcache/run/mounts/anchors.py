@@ -3,6 +3,8 @@
 An installer that replaces a package fails at a mounted file, and does not undo its other steps.
 pip may have renamed a directory, uv removed an empty file, and micromamba a library's links. An
 *anchor* is such an entry mounted onto itself: it is the original, but cannot be renamed or removed.
+
+A ``rename`` into an anchored directory fails with EXDEV, whereas ``mv`` works.
 """
 
 from __future__ import annotations
