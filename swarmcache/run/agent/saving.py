@@ -234,7 +234,9 @@ def _is_result(file: AddedFile) -> bool:
     if not file.original:
         return True
     with suppress(OSError):
-        if is_alike(os.lstat(file.path), os.stat(file.original)):
+        written, original = os.lstat(file.path), os.stat(file.original)
+        # Either side may store whole seconds only. Lustre does, for a result that is copied back.
+        if is_alike(written, original) or is_alike(original, written):
             return not filecmp.cmp(file.path, file.original, shallow=False)
     return not file.is_touched
 

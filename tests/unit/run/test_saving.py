@@ -242,3 +242,15 @@ def test_the_kernel_would_kill_the_saver_with_its_agent(job, monkeypatch):
     monkeypatch.setattr(saving._Saver, "run", would_be_killed)
 
     assert job.save()
+
+
+@pytest.mark.parametrize(("content", "is_saved"), [("result", False), ("edited", True)])
+def test_a_file_is_compared_with_an_original_that_has_whole_seconds(job, content, is_saved):
+    original = job.directory / "original"
+    original.write_text(content)
+    os.utime(original, (1000, 1000))
+    os.utime(job.write("result", original=bytes(original)), (1000.5, 1000.5))
+
+    assert job.save()
+
+    assert any(job.first.rglob("result")) == is_saved
