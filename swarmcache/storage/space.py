@@ -4,6 +4,9 @@ A directory reserves its whole room before it copies anything, with an *earmark*
 file. A download or a group takes its earmarks over. So the room is taken once, and no other request
 finds it free.
 
+Space is planned in the disk's blocks. On ZFS, which is untested, each file counts as at least one
+record.
+
 Invariant: replicas and reservations together never exceed ``max_usage``, and if all reservations
 were used now, neither free space nor free inodes would fall below ``min_free``. No
 reservation takes an ordinary user above ``max_usage_per_user``, which does not count what the site

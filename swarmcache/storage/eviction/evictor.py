@@ -11,6 +11,9 @@ chosen, and just enough of it is removed afterwards.
 A victim that is opened between its choice and removal is spared, and another is chosen. If there
 is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
 window of milliseconds.
+
+A new copy is open during its background fsync, so it may not be evictable at once, even with a
+``min_age`` of 0.
 """
 
 from __future__ import annotations
