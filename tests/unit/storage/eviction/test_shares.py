@@ -241,6 +241,22 @@ def test_an_unfinished_directory_goes_before_the_copies_that_a_job_has_got(node,
     assert node.cached() == [*range(count), 1000, 1001]
 
 
+def test_at_the_limit_an_idle_copy_goes_before_a_later_download(node: Node) -> None:
+    node.open(20, limit=4)
+    node.get(ANN, 0)
+    time.sleep(0.02)  # the clock of file times lags
+    version, data = a_file(2 * FILE_BYTES, b"/nfs/f/1")
+    download = node.cache.begin(version, CHUNK_BYTES, "ann")
+    awaited, _ = a_file(FILE_BYTES, b"/nfs/f/2")
+    node.cache.hold(awaited.version_id)  # only such a request may end a download
+    assert node.cached() == [0]
+
+    node.cache.begin(awaited, CHUNK_BYTES, "ann")
+
+    fill(download, data).publish([ANN])
+    assert node.cached() == [1]
+
+
 def test_a_file_above_the_limit_evicts_nothing(node: Node) -> None:
     node.open(20, limit=2)
     node.get(ANN, 0, 1)
