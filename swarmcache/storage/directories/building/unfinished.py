@@ -56,8 +56,21 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
 
 
 def may_be_given(disk: Registry, version_id: VersionId) -> bool:
-    """Whether a job may rely on the path of a replica. Raises LocalError."""
-    return disk.replicas.uses.held(version_id) or bool(_young_among(disk, [version_id]))
+    """Whether a job may rely on the path of a single replica. Raises LocalError."""
+    return disk.is_held_singly(version_id) or bool(_young_among(disk, [version_id]))
+
+
+def given_with_copies(disk: Registry) -> set[VersionId]:
+    """The large files of those copies on a disk that are young, pinned or held."""
+    newest_s = disk.replicas.newest_evictable_s()
+    protected = disk.protection.held() | disk.protection.pins().keys()
+
+    given: set[VersionId] = set()
+    for cached in disk.all():
+        if cached.record.used_s > newest_s or cached.record.directory_id in protected:
+            with disk.holds.lock:
+                given |= cached.kept
+    return given
 
 
 def _young_among(disk: Registry, version_ids: Collection[VersionId]) -> set[VersionId]:
