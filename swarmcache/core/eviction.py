@@ -68,19 +68,6 @@ def replicas_elsewhere_first(candidate: Candidate, now_s: float) -> Worth:
     )
 
 
-def is_recent(candidate: Candidate, newest_s: float) -> bool:
-    """Whether it is young, or is a partial file that was used after ``newest_s``.
-
-    Such a download may still be running, so it should not go before all young copies.
-    """
-    return candidate.young or (candidate.unfinished and candidate.last_used_s > newest_s)
-
-
-def recent_last(newest_s: float) -> Policy:
-    """``replicas_elsewhere_first``, but what ``is_recent`` goes after all others."""
-    return lambda copy, now_s: (is_recent(copy, newest_s), *replicas_elsewhere_first(copy, now_s))
-
-
 def choose_victims(
     candidates: Iterable[Candidate],
     wanted_bytes: int,
