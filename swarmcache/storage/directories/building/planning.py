@@ -39,7 +39,7 @@ from swarmcache.records.record import (
     is_lock_file,
 )
 from swarmcache.storage.directories.building.site_files import SiteFile, SiteFiles
-from swarmcache.storage.directories.building.unfinished import given_with_copies, may_be_given
+from swarmcache.storage.directories.building.unfinished import may_be_given
 from swarmcache.storage.directories.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.storage.directories.mounted import CacheMounts
 from swarmcache.storage.directories.registry import Registry
@@ -342,7 +342,7 @@ class Plan:
                         return
                     if disk is self._disk and replica.version_id in self._cached.kept:
                         former_bytes = replica.stored_bytes
-            if any(key in self._given_with_copies or may_be_given(disk, key) for key in replicas):
+            if any(may_be_given(disk, version_id, self._record.user) for version_id in replicas):
                 is_given = True
 
         if not is_given:
@@ -357,10 +357,6 @@ class Plan:
                 self.resumed[version.version_id] = min(reserved_bytes, size_bytes)
                 size_bytes -= self.resumed[version.version_id]
         self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
-
-    @cached_property
-    def _given_with_copies(self) -> set[VersionId]:
-        return {key for disk in self._disks for key in given_with_copies(disk)}
 
     @cached_property
     def _begun(self) -> dict[bytes, list[tuple[FileVersion, int]]]:

@@ -14,6 +14,7 @@ from swarmcache.base.batches import batches
 from swarmcache.base.ids import VersionId
 from swarmcache.errors import LocalError
 from swarmcache.fs.in_use import FILES_MAX
+from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory
 from swarmcache.storage.directories.registry import Registry, held_replicas
 
@@ -55,22 +56,12 @@ def release_after_abort(disk: Registry, disks: Sequence[Registry], cached: Cache
     disk.holds.keep_only(cached, arrived.union(held_replicas(record)))
 
 
-def may_be_given(disk: Registry, version_id: VersionId) -> bool:
-    """Whether a job may rely on the path of a single replica. Raises LocalError."""
-    return disk.is_held_singly(version_id) or bool(_young_among(disk, [version_id]))
-
-
-def given_with_copies(disk: Registry) -> set[VersionId]:
-    """The large files of those copies on a disk that are young, pinned or held."""
-    newest_s = disk.replicas.newest_evictable_s()
-    protected = disk.protection.held() | disk.protection.pins().keys()
-
-    given: set[VersionId] = set()
-    for cached in disk.all():
-        if cached.record.used_s > newest_s or cached.record.directory_id in protected:
-            with disk.holds.lock:
-                given |= cached.kept
-    return given
+def may_be_given(disk: Registry, version_id: VersionId, user: User) -> bool:
+    """Whether a job may rely on a user's path of a replica. Raises LocalError."""
+    with disk.gate.visit():
+        if user not in disk.replicas.index.links(version_id):
+            return False
+    return disk.replicas.uses.held(version_id) or bool(_young_among(disk, [version_id]))
 
 
 def _young_among(disk: Registry, version_ids: Collection[VersionId]) -> set[VersionId]:

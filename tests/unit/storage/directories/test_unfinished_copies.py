@@ -15,7 +15,7 @@ from swarmcache.records.object_files import ObjectFiles
 from swarmcache.storage.directories.building import unfinished
 from swarmcache.storage.space import Demand
 from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store, version_of
+from tests.unit.storage.directories.test_directories import ME, MIB, store, version_of
 from tests.unit.storage.directories.test_tight_updates import begin_shard, shards
 
 open_cache = test_directories.open_cache
@@ -395,30 +395,16 @@ def test_an_old_former_version_protects_the_new_one_only_if_it_is_held(
     assert path.exists() == is_held
 
 
-@pytest.mark.parametrize("state", ["old", "young", "held", "pinned"])
-def test_a_former_version_in_another_copy_protects_the_new_one_like_that_copy(
-    open_cache, monkeypatch, state
-):
-    cache, long_ago_s = open_cache(min_age_s=HOUR_S), time.time() - 2 * HOUR_S
-    with monkeypatch.context() as patch:
-        patch.setattr(time, "time", lambda: long_ago_s)
-        Tree("/nfs/first", {"a": b"a"}).get(cache)
-        shards("a", b"y", user=OTHER).get(cache)
-    monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
-    (disk,) = cache.trees.disks()
-    (other,) = (cached.record for cached in disk.all() if cached.record.user == OTHER)
-    if state == "young":
-        other.used_s = time.time()
-    elif state == "held":
-        disk.replicas.uses.hold(other.directory_id)
-    elif state == "pinned":
-        other.pinned_by = [OTHER.uid]
-
+def test_the_former_version_of_another_user_protects_no_new_one(open_cache):
+    cache = open_cache(room_mib=7, min_age_s=HOUR_S)
+    theirs = shards("a", b"y", user=OTHER).get(cache) / "a"
     build = shards("a").begin(cache)
     shards("a").fill(cache, build)
-
-    assert (clip("a").version_id in disk.holds.ungiven) == (state == "old")
     build.abort()
+
+    store(cache, b"/nfs/other", bytes(4 * MIB))
+
+    assert theirs.read_bytes() == b"y" * (2 * MIB)
 
 
 def arrive_late(cache):
