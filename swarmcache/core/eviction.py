@@ -35,6 +35,7 @@ class Candidate:
     ``freed_bytes``: what evicting it frees. ``last_used_s``: when it was last served or read.
     ``replicas_elsewhere``: how many other nodes are known to have it. ``users``: who is charged for
     it. ``young``: it was used within ``cache.min_age``. ``unfinished``: it is a partial file.
+    The last three matter only to ``shares``.
     """
 
     copy_id: CopyId
