@@ -28,3 +28,4 @@ release_since_0_4 = _each_release_since("0.4.0")  # encryption, ``run --share`` 
 release_since_0_6 = _each_release_since("0.6.0")  # site copies and the roster
 release_since_0_7 = _each_release_since("0.7.0")  # the site list
 release_since_0_13 = _each_release_since("0.13.0")  # buckets
+release_since_0_14 = _each_release_since("0.14.0")  # selections of a prefix, and tenants

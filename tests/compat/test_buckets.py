@@ -20,3 +20,9 @@ def test_old_claims_name_the_same_copies(old):
 @pytest.mark.parametrize("part", ["claims", "entries", "reads"])
 def test_a_client_sends_the_same_bytes(old, part):
     assert differences(old[part], buckets.samples()[part]) == []
+
+
+def test_selections_and_tenants_name_the_same_copies(release_since_0_14):
+    old_paths = load(release_since_0_14, "buckets")["source_paths"]
+
+    assert differences(old_paths, buckets.samples()["source_paths"]) == []

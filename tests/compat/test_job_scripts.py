@@ -29,7 +29,7 @@ NAMES = [
     pytest.param(name, marks=pytest.mark.smoke) if name == LATEST_README else name
     for name in SCRIPTS
 ]
-OWN_SWARM = {"readme", "array", "start", "missing_prefetch"}
+OWN_SWARM = {"readme", "array", "start", "missing_prefetch", "staging_data"}
 # Each contains its own name.
 SOURCES = (
     *("corpus/train.hdf", "corpus/dev.hdf", "corpus/images/a", "images/train.sif"),
