@@ -169,6 +169,7 @@ def test_rarely_read_parts_of_a_base_python_stay_originals_unless_they_are_named
     nfs, library = tmp_path / "nfs", "base/lib/python3.11"
     rarely_read = {f"{library}/{name}/a" for name in ("test", "idlelib", "config-3.11-linux")}
     put(nfs, "base/bin/python3", f"{library}/os.py", f"{library}/unittest/test/a", *rarely_read)
+    (nfs / library / "site-packages").mkdir()
     (nfs / "venv/bin").mkdir(parents=True)
     settings = f"home = {nfs}/base/bin\ninclude-system-site-packages = "
     (nfs / "venv/pyvenv.cfg").write_text(settings + "false")
