@@ -10,8 +10,8 @@ from tests.generated_jobs.differences import ROWS, Difference
 from tests.generated_jobs.ending import Ending
 from tests.generated_jobs.expected_failures import EXPECTED_FAILURES, ExpectedFailure
 from tests.generated_jobs.generator import OUTSIDE, SET
-from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, request, start
-from tests.generated_jobs.releases import COMMITS
+from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, Way, request, start
+from tests.generated_jobs.releases import COMMITS, is_raced_link
 
 DATA = f"{SET}/ref.fa"
 
@@ -79,3 +79,18 @@ def test_an_excuse_covers_only_its_releases_its_row_and_what_its_step_requests()
     assert not is_excused(row="Modes")
     assert not is_excused(step=1)
     assert not is_excused(name=f"{OUTSIDE}/link")
+
+
+def test_a_link_is_raced_only_between_nested_inputs_of_one_step():
+    inner, link = f"{SET}/sub", f"{SET}/sub/up"
+    both = start(Way("data-directory", "D", (inner,)), Way("prefetch", "P", (SET,)))
+    in_turn = (start(both.ways[0]), request("get-directory", "G", SET))
+
+    def is_raced(target="../ref.fa", name=link, steps=(both,)):
+        return is_raced_link(Job("shared", (Entry(link, "link", target=target),), steps), name)
+
+    assert is_raced()
+    assert not is_raced(target="beside")
+    assert not is_raced(target="../../elsewhere")
+    assert not is_raced(name=inner)
+    assert not is_raced(steps=in_turn)
