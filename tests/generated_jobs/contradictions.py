@@ -43,7 +43,7 @@ def link_of_all_or_nothing(job, step, difference):
 
 def link_target_of_all_or_nothing(job, step, difference):
     """By those rules a link's target outside the directory got a copy at its own path."""
-    targets = [it for name in _names(step, "all-or-nothing") for it in link_targets(job, name)]
+    targets = [it for name in _names(step, "all-or-nothing") for it in _link_targets(job, name)]
     return any(is_within(difference.name, target) for target in targets)
 
 
@@ -62,7 +62,7 @@ def edit_that_hides_itself(job, step, difference):
 
 def link_out_of_a_subdirectory(job, step, difference):
     """0.4.0 left it a link after a larger request. The subdirectory's copy must be complete."""
-    targets = link_targets(job, difference.name)
+    targets = _link_targets(job, difference.name)
     directories = [it for it in _names(step, "get-directory") if is_within(difference.name, it)]
     leaves = any(not is_within(target, it) for target in targets for it in directories)
     return leaves and (difference.aspect, difference.seen) == ("link", False)
@@ -104,7 +104,7 @@ def link_to_an_outdated_copy(job, step, difference):
 
     Since 0.7.0 it replaces the outdated target instead, and the link stays as at the source.
     """
-    targets = link_targets(job, difference.name)
+    targets = _link_targets(job, difference.name)
     return difference.seen == "EPERM" and step.action.startswith("source-") and step.name in targets
 
 
@@ -172,12 +172,29 @@ def is_contradicted(release, job, row, difference):
     return any(excuse.is_cause(job, step, difference) for excuse in excuses for step in steps)
 
 
+def is_raced_link(job, name):
+    """Whether a link leaves one input of a step, but stays within another input of that step.
+
+    Their copies share its path and are made at the same time, so it may become a link or a file.
+    """
+    if not any((each.name, each.kind) == (name, "link") for each in job.tree):
+        return False
+
+    (target,) = _link_targets(job, name)
+    for step in job.steps:
+        inputs = _names(step, *ways.KINDS)
+        contains_target = [is_within(target, each) for each in inputs if is_within(name, each)]
+        if any(contains_target) and not all(contains_target):
+            return True
+    return False
+
+
 def _names(step, *kinds):
     """What a step requests in one of these ways."""
     return [name for way in step.ways if way.kind in kinds for name in ways.requested_names(way)]
 
 
-def link_targets(job, name):
+def _link_targets(job, name):
     """Where the tree's links at or below a name lead."""
     links = [each for each in job.tree if each.kind == "link" and is_within(each.name, name)]
     paths = (os.path.join(parent_of(link.name), link.target) for link in links)
@@ -186,7 +203,7 @@ def link_targets(job, name):
 
 def _names_of_file(job, name):
     """A name, its target if it is a link, and their hard links."""
-    names = [name, *link_targets(job, name)]
+    names = [name, *_link_targets(job, name)]
     return names + [it.name for it in job.tree if it.kind == "hard-link" and it.target in names]
 
 

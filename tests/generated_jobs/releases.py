@@ -9,7 +9,7 @@ from testbed.box import REPOSITORY
 from tests.compat.releases import since
 from tests.generated_jobs import ways
 from tests.generated_jobs.comparison import Fault
-from tests.generated_jobs.contradictions import is_contradicted, link_targets
+from tests.generated_jobs.contradictions import is_contradicted, is_raced_link
 from tests.generated_jobs.jobs import is_within
 
 COMMITS = {release.version: release.commit for release in since("0.4.0")}
@@ -48,23 +48,6 @@ def comparable(job, result):
         return []  # Whether a step meets the original or the copy is a race.
 
     return [(row, each) for row, each in result.allowed if not is_raced_link(job, each.name)]
-
-
-def is_raced_link(job, name):
-    """Whether a link leaves one input of a step, but stays within another input of that step.
-
-    Their copies share its path and are made at the same time, so it may become a link or a file.
-    """
-    if not any((each.name, each.kind) == (name, "link") for each in job.tree):
-        return False
-
-    (target,) = link_targets(job, name)
-    for step in job.steps:
-        inputs = [each for way in step.ways for each in ways.requested_names(way)]
-        contains_target = [is_within(target, each) for each in inputs if is_within(name, each)]
-        if any(contains_target) and not all(contains_target):
-            return True
-    return False
 
 
 def regression(job, now, then, release):

@@ -5,13 +5,13 @@ import pytest
 from tests.generated_jobs import node as nodes
 from tests.generated_jobs.campaign import Report, has_cached_enough
 from tests.generated_jobs.comparison import Fault, compare
-from tests.generated_jobs.contradictions import EXCUSES, is_contradicted
+from tests.generated_jobs.contradictions import EXCUSES, is_contradicted, is_raced_link
 from tests.generated_jobs.differences import ROWS, Difference
 from tests.generated_jobs.ending import Ending
 from tests.generated_jobs.expected_failures import EXPECTED_FAILURES, ExpectedFailure
 from tests.generated_jobs.generator import OUTSIDE, SET
 from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, Way, request, start
-from tests.generated_jobs.releases import COMMITS, is_raced_link
+from tests.generated_jobs.releases import COMMITS
 
 DATA = f"{SET}/ref.fa"
 
