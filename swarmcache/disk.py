@@ -407,10 +407,15 @@ class Cache:
         files: dict[VersionId, FileId] = {}
         for found in self._disks.require(lambda disk: disk.store.objects.ids(version_ids)):
             files |= found
+
+        created_s: dict[FileId, float] = {}
+        for rows in self._disks.require(lambda disk: disk.store.index.find_all(version_ids)):
+            created_s |= {files[key]: row.created_s for key, row in rows.items() if key in files}
+
         with ExitStack() as stack, disk_errors("find out which files are in use"):
             for directory in self._disks.in_use:
                 stack.enter_context(directory.gate.visit())
-            opened = self._disks.open_files.among(files.values())
+            opened = self._disks.open_files.among(created_s)
         return {key for key, file in files.items() if file in opened or self.held(key)}
 
     def held(self, version_id: VersionId) -> bool:

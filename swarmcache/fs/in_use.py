@@ -27,7 +27,7 @@ import secrets
 import signal
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.procfs import mount_id_of, read_mountinfo
@@ -113,7 +113,8 @@ class OpenFiles:
     """The files that other processes have open or mapped, for listings. Thread-safe.
 
     The result is cached for ``SEEN_MAX_S``, so that a listing of a million files scans /proc only
-    occasionally.
+    occasionally. A scan says nothing about a file that is newer than it: ext4 gives a new file the
+    inode of one that was just deleted, which the scan may have seen open.
     """
 
     def __init__(self, file_systems: Iterable[FileSystem]) -> None:
@@ -122,15 +123,25 @@ class OpenFiles:
         self._lock = threading.Lock()
         self._seen = Scan()
         self._seen_s = -math.inf
+        self._began_s = -math.inf  # on the wall clock, as the files' times are
 
-    def among(self, files: Iterable[FileId]) -> set[FileId]:
-        """Those of the files that are in use, as far as this process may see. Raises OSError."""
+    def among(self, created_s: Mapping[FileId, float]) -> set[FileId]:
+        """Those of the files that are in use, as far as this process may see.
+
+        ``created_s``: the files, each with the time of its creation. Raises OSError.
+        """
         with self._lock:
             if time.monotonic() > self._seen_s + SEEN_MAX_S:
-                self._seen = scan_processes(self._file_systems, but=os.getpid(), identify=True)
-                self._seen_s = time.monotonic()
-            scan = self._seen
-        return {file for file in files if _is_seen(file, scan)}
+                self._scan()
+            scan, began_s = self._seen, self._began_s
+
+        older_files = (file for file in created_s if created_s[file] <= began_s)
+        return {file for file in older_files if _is_seen(file, scan)}
+
+    def _scan(self) -> None:
+        began_s = time.time()
+        self._seen = scan_processes(self._file_systems, but=os.getpid(), identify=True)
+        self._began_s, self._seen_s = began_s, time.monotonic()
 
 
 def _is_seen(file: FileId, scan: Scan) -> bool:

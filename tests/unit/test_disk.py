@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache, Partial, Removal
 from swarmcache.errors import (
@@ -24,7 +25,9 @@ from swarmcache.errors import (
     LocalError,
     NoSpace,
 )
+from swarmcache.fs import in_use
 from swarmcache.fs.disk_calls import reserve
+from swarmcache.fs.process_scan import Scan
 from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.index.cache_index import CacheIndex
@@ -186,6 +189,29 @@ def test_each_call_reaches_the_disk_that_has_the_file(two: Cache) -> None:
     assert two.open_source(version.version_id) is None
     assert two.manifest(version.version_id) is None
     assert two.status().file_count == 1
+
+
+def test_a_new_replica_is_not_taken_for_a_deleted_file_that_had_its_inode(
+    two: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only some file systems reuse an inode at once, so the scan is edited to have seen it."""
+    scan = Scan()
+    monkeypatch.setattr(in_use, "SEEN_MAX_S", 3600.0)
+    monkeypatch.setattr(in_use, "scan_processes", lambda *_, **__: scan)
+
+    def cache_as_seen(path: bytes) -> VersionId:
+        version, data = a_file(5000, path)
+        status = os.stat(fill(two.begin(version, CHUNK_BYTES), data).publish([ME])[ME.uid])
+        scan.opened.add((status.st_dev, status.st_ino))
+        return version.version_id
+
+    older = cache_as_seen(b"/nfs/1/before the scan")
+    assert two.in_use([older]) == {older}
+    newer = cache_as_seen(b"/nfs/2/after the scan")
+
+    assert two.in_use([older, newer]) == {older}
+    monkeypatch.setattr(in_use, "SEEN_MAX_S", 0.0)
+    assert two.in_use([older, newer]) == {older, newer}, "the next scan counts for both"
 
 
 def test_a_replica_stays_open_only_while_it_is_sent(two: Cache) -> None:

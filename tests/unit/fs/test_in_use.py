@@ -194,13 +194,13 @@ def test_files_open_or_mapped_in_other_processes_are_listed(
     file = (status.st_dev, status.st_ino)
     open_files = OpenFiles([file_system(directory)])
 
-    assert open_files.among([file]) == set()
+    assert open_files.among({file: 0.0}) == set()
     with process(directory / OTHER_NAME):
-        assert open_files.among([file, (0, 0)]) == {file}
+        assert open_files.among({file: 0.0, (0, 0): 0.0}) == {file}
     with process(directory / NAME, MAPPED):
-        assert open_files.among([file]) == {file}
+        assert open_files.among({file: 0.0}) == {file}
     with open(directory / NAME, "rb"):
-        assert open_files.among([file]) == set(), "this process does not count"
+        assert open_files.among({file: 0.0}) == set(), "this process does not count"
 
 
 @pytest.mark.box
@@ -220,7 +220,7 @@ def test_an_open_file_on_a_failing_disk_hides_no_other(
             assert check()
             with process(directory / NAME):
                 assert not check()
-                assert OpenFiles([file_system(directory)]).among([file]) == {file}
+                assert OpenFiles([file_system(directory)]).among({file: 0.0}) == {file}
 
 
 @pytest.mark.box
@@ -234,7 +234,7 @@ def test_an_open_file_on_a_hung_file_server_does_not_block_the_scan(
         assert check()
         with process(directory / NAME):
             assert not check()
-            assert OpenFiles([file_system(directory)]).among([file]) == {file}
+            assert OpenFiles([file_system(directory)]).among({file: 0.0}) == {file}
 
 
 @contextmanager
@@ -295,10 +295,10 @@ def test_the_proc_scan_is_cached(directory: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(in_use, "SEEN_MAX_S", 3600.0)
     status = (directory / NAME).stat()
     open_files = OpenFiles([file_system(directory)])
-    assert open_files.among([(status.st_dev, status.st_ino)]) == set()
+    assert open_files.among({(status.st_dev, status.st_ino): 0.0}) == set()
 
     with process(directory / NAME):
-        assert open_files.among([(status.st_dev, status.st_ino)]) == set()
+        assert open_files.among({(status.st_dev, status.st_ino): 0.0}) == set()
 
 
 @pytest.mark.parametrize("has_leases", [True, False])
