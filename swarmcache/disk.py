@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from swarmcache.base.batches import batches
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.chunks import FileVersion, Manifest, SmallFile
@@ -28,6 +29,7 @@ from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.errors import CacheDirUnusable, DiskFailed, NoSpace
 from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.fs.durability import Durability
+from swarmcache.fs.in_use import FILES_MAX
 from swarmcache.fs.process_scan import FileId
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import DiskStatus, Evictions, ReplicaPlace
@@ -408,9 +410,17 @@ class Cache:
         for found in self._disks.require(lambda disk: disk.store.objects.ids(version_ids)):
             files |= found
 
+        def creation_times(disk: CacheDir) -> dict[FileId, float]:
+            return {
+                files[key]: row.created_s
+                for some in batches(version_ids, FILES_MAX)
+                for key, row in disk.store.index.find_all(some).items()
+                if key in files
+            }
+
         created_s: dict[FileId, float] = {}
-        for rows in self._disks.require(lambda disk: disk.store.index.find_all(version_ids)):
-            created_s |= {files[key]: row.created_s for key, row in rows.items() if key in files}
+        for times in self._disks.require(creation_times):
+            created_s |= times
 
         with ExitStack() as stack, disk_errors("find out which files are in use"):
             for directory in self._disks.in_use:
@@ -562,21 +572,21 @@ class Cache:
             raise self._disks.nothing_left()
 
         earmarks = {version.version_id: self.trees.earmarks(version) for version in versions}
-        batches: list[FileBatch] = []
+        file_batches: list[FileBatch] = []
         with ExitStack() as stack:
             for directory, files in self._placement.by_directory(versions, earmarks).items():
                 batch = self._begin_batch(directory, files, chunk_size_bytes, user, earmarks)
                 if batch is not None:
                     stack.callback(batch.close)
-                    batches.append(batch)
+                    file_batches.append(batch)
             stack.pop_all()
 
-        begun = [version for batch in batches for version in batch.versions]
+        begun = [version for batch in file_batches for version in batch.versions]
         for version in begun:
             for earmark in earmarks[version.version_id]:
                 earmark.release()  # those on the disks that did not take the file
         self._note_fetching(begun)
-        return batches
+        return file_batches
 
     def _begin_batch(
         self,

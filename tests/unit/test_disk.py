@@ -6,10 +6,12 @@ import errno
 import logging
 import os
 import shutil
+import sqlite3
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -560,3 +562,14 @@ def test_a_mistake_in_one_of_several_directories_is_an_error(
     if user is not None:
         user.close()
     open_all(root).close()  # the good directory's lock was released
+
+
+def test_more_replicas_can_be_checked_for_use_than_one_query_can_name(two: Cache) -> None:
+    version, data = a_file(5000)
+    fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
+    with closing(sqlite3.connect(":memory:")) as database:
+        variables_max = database.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+    absent = [VersionId(n.to_bytes(len(version.version_id))) for n in range(variables_max)]
+    two.hold(version.version_id)
+
+    assert two.in_use([*absent, version.version_id]) == {version.version_id}
