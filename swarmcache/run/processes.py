@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from swarmcache.base import code_archive
 from swarmcache.base.libc import libc
+from swarmcache.base.protocol_numbers import describe_release
 from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
 from swarmcache.runtime.interpreter import python_command
 
@@ -104,14 +105,27 @@ def agent_command() -> list[str]:
         ' trap "kill $agent" TERM; while kill -0 $agent 2>/dev/null; do wait $agent; done;'
         f" echo {exited}"
     )
-    # The node's own code cannot be asked to check its version, since 0.3.0 does not.
+    # The coordinator's code compares the numbers, so that the node may have any release.
+    refuse = (
+        "import json; from swarmcache.base.version import software_version;"
+        " print(json.dumps(dict(swarmcache='OtherVersion', version=software_version(),"
+        " protocol=agent.PROTOCOL)), flush=True)"
+    )
     start = (
         "import gc, os; gc.disable(); import swarmcache.commands.run.agent as agent;"
         " gc.freeze(); gc.enable();"  # as in ``lasting_imports``; forks then share these pages
-        f" agent.main() if getattr(agent, 'PROTOCOL', 0) == {PROTOCOL}"
-        f" else os.write(1, {encode(OtherVersion())!r});"
+        f" agent.main() if agent.PROTOCOL == {PROTOCOL} else exec({refuse!r});"
         " os._exit(0)"  # the job waits, and nothing is buffered
     )
     if code_archive.is_in_use():
         start = _using_code_archive(code_archive.DAEMON) + start
     return ["/bin/sh", "-c", script, "sh", *_python(), "-c", start]
+
+
+def refusal_of(node: OtherVersion) -> str:
+    """Why a node with another protocol number takes no part, and the remedy."""
+    from swarmcache.base.version import software_version  # it is slow to import
+
+    theirs = describe_release(node.version, node.protocol)
+    ours = describe_release(software_version(), PROTOCOL)
+    return f"it has {theirs}, but the host of run has {ours}: install the same release on all nodes"

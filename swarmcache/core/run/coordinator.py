@@ -474,7 +474,7 @@ class Coordinator:
             case messages.Reply():
                 node.reply.append(message.part)
             case messages.OtherVersion():
-                node.launched, node.output = True, messages.OTHER_VERSION
+                node.launched, node.output = True, message.refusal
             case messages.Terminated():
                 self.terminated = True
             case messages.Leaving():

@@ -78,7 +78,7 @@ def choose(top: Directory, budget: int = BUDGET, packages: Sequence[Directory] =
     the budget allows. They never cause another directory to be mounted whole. So the others are
     chosen a second time, with one mount for each package that is not open, and none for the rest.
 
-    A blocked package gets no mounts, because a job of 0.6.0 could write to all of its files.
+    A blocked package gets no mounts, so that the job can write to all of its files.
     """
     _choose(top, budget, is_top=True)
     if not packages:

@@ -26,7 +26,7 @@ from swarmcache.core.run import events
 from swarmcache.core.run.coordinator import Coordinator, Phase
 from swarmcache.protocol import run as messages
 from swarmcache.run.coordinator.launcher import Launcher
-from swarmcache.run.processes import ignore_job_signals
+from swarmcache.run.processes import ignore_job_signals, refusal_of
 from swarmcache.terminal.meter import Meter
 from swarmcache.terminal.tally import Figures
 
@@ -226,6 +226,8 @@ class Swarm:
             index = int(label[1]) - channel.launcher.first_label if label else -1
             if label and 0 <= index < len(channel.launcher.nodes):
                 heard = messages.decode_report(line) or label[2].decode(errors="replace").strip()
+                if isinstance(heard, messages.OtherVersion):
+                    heard.refusal = refusal_of(heard)
                 self._handle(events.Heard(channel.number, index, heard))
             else:
                 channel.output = line.decode(errors="replace").strip()

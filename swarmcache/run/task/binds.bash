@@ -6,7 +6,6 @@ set +o noglob
 
 swarmcache_remove_bind() {
     swarmcache_remove_item APPTAINER_MOUNT $'\n' "type=bind,src=${1%:*},dst=${1#*:}"
-    swarmcache_remove_item APPTAINER_BIND , "$1"
     swarmcache_remove_item SINGULARITY_BIND , "$1"
 }
 

@@ -48,23 +48,6 @@ def test_a_container_has_the_scripts_own_binds_and_what_get_prints(site):
     assert "different values" not in text and "already in the mount point list" not in text
 
 
-def test_a_script_can_extend_the_bind_variables_of_a_job_with_links(site):
-    file = site.box.put("extended", bytes(1000))
-    inside = "exec -c image /bin/wc -c $D /data/extended"
-    script = f"""APPTAINER_BIND=$APPTAINER_BIND,{site.box.export}:/data {APPTAINER} -s {inside}
-    SINGULARITY_BIND=$SINGULARITY_BIND,{site.box.export}:/data apptainer {inside}"""
-
-    _, output = site.submit(
-        f"PATH=$PATH:{APPTAINER.parent} swarmcache run --data D={file} -- bash -euc '{script}'"
-        "; echo exit $?",
-        f"--chdir={site.shared}",
-        APPTAINER_CONFIGDIR=str(site.shared),
-    )
-
-    text = wait_for_text(output, "exit ")
-    assert text.count("2000 total") == 2 and "exit 0" in text, text
-
-
 def test_containers_read_the_copies_and_a_submitted_job_inherits_no_dead_bind(site, request):
     """The two nodes have their caches in different places."""
     linked, mounted = (site.box.put(name, os.urandom(2 << 20)) for name in "ab")

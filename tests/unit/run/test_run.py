@@ -14,6 +14,7 @@ import pytest
 
 from swarmcache.base.locations import job_of
 from swarmcache.base.procfs import memory_limit_bytes
+from swarmcache.base.version import software_version
 from swarmcache.commands.app import run
 from swarmcache.core.run.coordinator import Coordinator
 from swarmcache.core.run.lifetime import SILENCE_MAX_S, Lifetime
@@ -171,8 +172,10 @@ def test_a_node_with_another_version_starts_nothing_and_says_so(monkeypatch, cap
         swarm._channels[0].process.wait()
         swarm._channels[0].process.stdout.close()
 
-    told = capsys.readouterr().err.splitlines()
-    assert [line.partition("paths: ")[2] for line in told] == [messages.OTHER_VERSION]
+    (told,) = capsys.readouterr().err.splitlines()
+    release = f"swarmcache {software_version()}"
+    assert f"it has {release} (protocol {messages.PROTOCOL}), but" in told
+    assert f"run has {release} (protocol {messages.PROTOCOL + 1}): install the same" in told
 
 
 def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
