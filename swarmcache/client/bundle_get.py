@@ -172,7 +172,7 @@ def _read(connections: Connections, path: bytes, bundle: bool | None) -> _Item:
 def _unless_evicted(answer: Answer) -> Answer:
     """Fall back to the original path if a later member of the bundle has evicted the copy.
 
-    The call's hold prevents that, but a daemon up to 0.10.0 takes none, and a restart ends it.
+    The call's hold prevents that, but a restart of the daemon ends it.
     """
     if not answer.cached or os.path.exists(answer.path):
         return answer

@@ -203,7 +203,7 @@ class Holder:
         if hold is not None or isinstance(answer, DirectoryAnswer):
             return hold
 
-        # A mirror or a directory of the cache itself, in which jobs may have files too.
+        # A directory of the cache itself, in which jobs may have files too.
         with suppress(SourceUnreadable), ExitStack() as stack:
             listing = Listing(os.fsencode(answer))
             copies = [os.path.join(listing.root, name) for name in listing.names]

@@ -19,16 +19,14 @@ LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 class Listing:
     """The entries below a directory. Names are relative to ``root``, a real path.
 
-    ``names``: the regular files. ``links``: the real path to which each link leads, unless it
-    dangles. ``link_targets``: those that lead to a file outside the directory. ``unseen``:
-    unreadable entries, with the reason.
+    ``names``: the regular files. ``link_targets``: the real path to which a link leads, if that is
+    a file outside the directory. ``unseen``: unreadable entries, with the reason.
     """
 
     def __init__(self, asked: bytes) -> None:
         """Walk the directory without following links. Raises SourceUnreadable for ``asked``."""
         self.names: list[bytes] = []
         self.directories: list[bytes] = []
-        self.links: dict[bytes, bytes] = {}
         self.link_targets: dict[bytes, bytes] = {}
         self.unseen: dict[bytes, str] = {}
 
@@ -70,6 +68,5 @@ class Listing:
             if error.errno not in LEADS_NOWHERE:
                 self.unseen[name] = reason_of(error)
             return
-        self.links[name] = target
         if stat.S_ISREG(mode) and not is_within(target, self.root):
             self.link_targets[name] = target

@@ -18,7 +18,7 @@ from __future__ import annotations
 import struct
 from typing import Annotated
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import Meta, Struct
 
 from swarmcache.base.locations import BUCKETS_ROOT
 
@@ -54,7 +54,7 @@ class Claim(Struct, frozen=True):
 
     path: bytes
     version: ObjectVersion | None = None
-    has_room: bool | UnsetType = UNSET
+    has_room: bool = False
 
 
 def bucket_path(endpoint: str, bucket: bytes, key: bytes, selection: str = "") -> bytes:

@@ -12,6 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
+from swarmcache.protocol.directories import HEADER, Fallback, Message, Open, encode_frame
 from swarmcache.protocol.local import (
     LOOK_UP_MAX,
     Answer,
@@ -19,7 +22,7 @@ from swarmcache.protocol.local import (
     Cached,
     CheckMounts,
     Detach,
-    Failed,
+    End,
     FellBack,
     Found,
     Get,
@@ -49,12 +52,13 @@ class Asked:
 
 
 AnswerFunction = Callable[[Asked], Iterable[Answer | bytes]]
+SessionFunction = Callable[[Open], Iterable[Message]]
 
 
 class ScriptedDaemon:
     """Listens in ``directory`` until ``close``, and records every request in ``asked``.
 
-    ``fallbacks``: what clients have reported.
+    ``fallbacks``: what clients have reported. ``session``: the messages for a directory.
     """
 
     def __init__(self, directory: Path, answer: AnswerFunction, name: str = "daemon.sock") -> None:
@@ -62,8 +66,8 @@ class ScriptedDaemon:
         self.asked: list[Asked] = []
         self.fallbacks: Counter[str] = Counter()
         self.connections = 0
-        self.knows_groups = True  # which 0.3.0 does not
         self.look_ups: list[LookUp] = []
+        self.session: SessionFunction = lambda _: [Fallback("it is a directory")]
         self._answer = answer
         self._calls = set()  # the numbers that requests have carried
         self._open: list[socket.socket] = []
@@ -150,14 +154,13 @@ class ScriptedDaemon:
             for _ in range(request.count):
                 os.close(descriptors.pop(0))
             self.look_ups.append(request)
-            if request.group is True and not self.knows_groups:
-                connection.sendall(encode_answer(Failed("not a request")))
-                return False
             connection.sendall(encode_answer(Found([None] * request.count)))
             return True
-        if isinstance(request, GetTree):  # refused as by 0.2.0, so the client asks file by file
-            connection.sendall(encode_answer(Failed("not a request")))
-            return False
+        if isinstance(request, GetTree):
+            os.close(descriptors.pop(0))
+            connection.sendall(encode_answer(End()))
+            self._serve_session(socket.socket(fileno=descriptors.pop(0)))
+            return True
         content = b""
         if isinstance(request, Get):
             with open(descriptors.pop(0), "rb") as file:
@@ -173,6 +176,14 @@ class ScriptedDaemon:
             except OSError:  # the client disconnected
                 return False
         return True
+
+    def _serve_session(self, session: socket.socket) -> None:
+        session.setblocking(True)
+        with session, suppress(OSError):  # the client disconnected
+            size_bytes, _ = HEADER.unpack(session.recv(HEADER.size, socket.MSG_WAITALL))
+            opened = msgspec.msgpack.decode(session.recv(size_bytes, socket.MSG_WAITALL), type=Open)
+            for message in self.session(opened):
+                session.sendall(encode_frame(message))
 
 
 class EndingDaemons:

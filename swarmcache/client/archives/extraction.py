@@ -25,7 +25,6 @@ from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
-    Connections,
     reason_of,
 )
 from swarmcache.client.files.source import Relayed, Source, is_same
@@ -99,14 +98,7 @@ class Extraction:
             return self._run(name, replies)
 
     def _run(self, name: bytes, replies: Iterator[bytes]) -> Answer:
-        try:
-            directory = self._receive(replies)
-        except DaemonRefused as error:
-            if _is_too_old(self._request.connections):
-                raise DaemonRefused(
-                    "the daemon is too old for that", remedy="upgrade it"
-                ) from error
-            raise
+        directory = self._receive(replies)
         if not os.access(directory.path, os.R_OK | os.X_OK):
             raise ArchiveRefused(f"cannot access {os.fsdecode(directory.path)!r}")
         if directory.complete:
@@ -276,10 +268,3 @@ def _pulsing(connection: Connection) -> Iterator[None]:
         ended.set()
         if thread.is_alive():
             thread.join()
-
-
-def _is_too_old(connections: Connections) -> bool:
-    """Whether the daemon is of 0.2, which refuses an extraction like any invalid request."""
-    with suppress(SwarmcacheError):
-        return str(connections.status()["node"].get("version")).startswith("0.2.")
-    return False

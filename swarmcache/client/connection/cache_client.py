@@ -68,7 +68,7 @@ def remove_denied(
                 pass
     except DaemonUnavailable as error:
         return error.with_traceback(None)  # whose frames would keep the caller alive
-    except (DaemonRefused, BadMessage):  # for example, an older daemon: the copies remain
+    except (DaemonRefused, BadMessage):  # the copies remain
         pass
     return None
 

@@ -40,7 +40,7 @@ class Offers:
         self._changed = threading.Condition()
         self._waiting: deque[Offer] = deque()
         self._sent: list[Offer] = []
-        self._is_refused = False  # as by a daemon up to 0.7.0
+        self._is_refused = False
 
     def make(self, offer: Offer) -> bool:
         """Wait for the reply to an offer, and return whether the daemon has made its replica."""

@@ -107,17 +107,13 @@ class Exchange:
 
 
 class LookUp:
-    """A batch of files whose copies are looked up in one request.
+    """A batch of files whose copies are looked up in one request."""
 
-    ``group``: the daemon may fetch the missing files as one group.
-    """
-
-    __slots__ = ("call", "cancellable", "connection", "files", "group", "silent_at_s")
+    __slots__ = ("call", "cancellable", "connection", "files", "silent_at_s")
 
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
         self.connection: Connection | None = None
-        self.group = False
         self.call: int | None = None
         self.cancellable = False
         self.silent_at_s = 0.0
@@ -196,19 +192,18 @@ def look_up_line(
     wait_s: float | None,
     tree: bytes | None,
     *,
-    group: bool = False,
     cancellable: bool = False,
     call: int | None = None,
 ) -> bytes:
-    """Encode a ``LookUp`` request that also fetches missing files."""
-    more = _wait(wait_s) + (b',"group":true' if group else b"")
+    """Encode a ``LookUp`` request."""
+    more = _wait(wait_s)
     if tree is not None:
         more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
     if cancellable:
         more += b',"cancellable":true'
     if call is not None:
         more += b',"call":%d' % call
-    return b'{"op":"look_up","count":%d,"fetch":true%s}\n' % (count, more)
+    return b'{"op":"look_up","count":%d%s}\n' % (count, more)
 
 
 def _wait(wait_s: float | None) -> bytes:

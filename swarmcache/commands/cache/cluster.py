@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-import msgspec
 import typer
 
 from swarmcache.base.console import report
@@ -150,7 +149,7 @@ def forget(
     elif not paths:
         raise typer.BadParameter("expected a PATH or --unused-for")
     with referring_to_nodes(config_file), Client(socket, config_file) as client:
-        request = ForgetOn([], _request_paths(paths), unused_s, force or msgspec.UNSET)
+        request = ForgetOn([], _request_paths(paths), unused_s, force)
         code = forget_replicas(client, request, as_json=as_json)
     raise typer.Exit(code)
 
@@ -322,7 +321,7 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
                 size = rounded_size(node.dropped_bytes)
                 print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
 
-    if request.force is True:  # otherwise the pins of the list have kept its paths
+    if request.force:  # otherwise the pins of the list have kept its paths
         for listed in _listed_among(request.paths, status):
             report(f"{listed!r} is in site.paths, so the nodes will fetch it again: {_UNLIST}")
     return nodes.code

@@ -117,7 +117,7 @@ def ls(
     """
 
     client = Client(socket, config_file)
-    request = Ls(real_paths(paths), directories or msgspec.UNSET)
+    request = Ls(real_paths(paths), directories)
     raise typer.Exit(show_files(client, request, sort=sort.value, reverse=reverse, as_json=as_json))
 
 
@@ -319,9 +319,9 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
     add_exact_path(fields, file.path)
     if file.files is not None:
         fields["files"] = file.files
-    if file.unpacked is True:
+    if file.unpacked:
         fields["unpacked"] = True
-    if isinstance(file.cached_by, list):
+    if file.cached_by is not None:
         fields["cached_by"] = file.cached_by
     return fields
 

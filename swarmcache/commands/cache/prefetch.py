@@ -10,7 +10,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
-import msgspec
 import typer
 
 from swarmcache.base.batches import batches
@@ -288,7 +287,7 @@ class _Run:
     def _ask(self, fds: list[int], *, directories: bool = False) -> Iterator[Placed | NodeSilent]:
         """Send one request, show its progress and yield its results."""
         nodes = self._nodes[:PREFETCH_NODES_MAX]
-        request = PrefetchTo(len(fds), nodes, self._copies, directories or msgspec.UNSET)
+        request = PrefetchTo(len(fds), nodes, self._copies, directories)
         line = encode_request(request)
         replies: Iterator[Reply] = reply_stream.ask(
             self._client.connections, line, decode_prefetch_answer, LINE_MAX_BYTES, fds

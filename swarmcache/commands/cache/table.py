@@ -77,10 +77,8 @@ def _users_text(names: list[str]) -> str:
 def _kind_text(file: CachedFile) -> str:
     """What follows the path of a directory or an unpacked archive; empty for a plain file."""
     if file.files is None:
-        return " (unpacked)" if file.unpacked is True else ""
-    return (
-        f" (unpacked, {file.files} files)" if file.unpacked is True else f"/ ({file.files} files)"
-    )
+        return " (unpacked)" if file.unpacked else ""
+    return f" (unpacked, {file.files} files)" if file.unpacked else f"/ ({file.files} files)"
 
 
 def _state_text(file: CachedFile) -> str:

@@ -132,14 +132,14 @@ class CacheHandler:
             return True
 
         path = behind_view(path)
-        if isinstance(request, Rm) and isinstance(request.inodes, list):
+        if isinstance(request, Rm) and request.inodes is not None:
             return await self._context.on_disk(self._unlink_outdated, path, request.inodes, user)
         found = False
         async for page in Selection(self._context, self._verifier, user, request, path).pages():
             found = found or bool(page.items)
             match request:
                 case Ls():
-                    whole = request.directories is True
+                    whole = request.directories
                     await _send(connection, page.describe(with_users=user.uid == 0, whole=whole))
                 case Rm():
                     for item in page.items:
@@ -229,7 +229,7 @@ def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
 
 def _removes_unfinished(request: Rm) -> bool:
     """Whether a request also removes unfinished files. A client's own clean-up does not."""
-    return not (request.spare_held or request.denied or isinstance(request.inodes, list))
+    return not (request.spare_held or request.denied or request.inodes is not None)
 
 
 def _owner(connection: LocalConnection) -> str | None:

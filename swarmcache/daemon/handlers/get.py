@@ -151,7 +151,7 @@ class GetHandler:
         self, connection: LocalConnection, get: Get, fd: int, call: CallHold | None
     ) -> Hit | Miss:
         """Identify the source and look for the user's copy. Runs in a thread."""
-        user, streamed = connection.user, get.stream is True
+        user, streamed = connection.user, get.stream
         source = self._source(connection, fd)
         if streamed:
             self._cache.stream(source.version.version_id)
@@ -191,7 +191,7 @@ class GetHandler:
             call.add([source.version.version_id])
         path = _copy_for(cache, get, source.version, user, source.seen_s)
         if path is None and (old := adopted_version(cache, examiner, source.version)):
-            if get.stream is True:
+            if get.stream:
                 cache.stream(old.version_id)
             if call is not None:
                 call.add([old.version_id])
@@ -263,7 +263,7 @@ def _copy_for(
     cache: Cache, get: Get, version: FileVersion, user: User, seen_s: float
 ) -> str | None:
     """The user's copy, with the protection that this kind of request gives it. Runs in a thread."""
-    streamed, for_directory = get.stream is True, get.tree is not None
+    streamed, for_directory = get.stream, get.tree is not None
     return cache.lookup(version, user, seen_s, streamed=streamed, for_directory=for_directory)
 
 

@@ -1,6 +1,6 @@
 """Handles ``look_up``: finds the copies of many files with one request and one index query.
 
-On request, missing files are first fetched, as one batch for each file server. Files that do not
+Missing files are first fetched, as one batch for each file server. Files that do not
 arrive that way are reported as not cached, and the client gets them one by one.
 
 Invariant: the client's file descriptors are closed when the request and its batches have ended, and
@@ -40,9 +40,6 @@ from swarmcache.protocol.local import Found, LookUp, Progress
 log = logging.getLogger(__name__)
 
 BATCH_FILES_MIN = 2  # ``get`` starts the batch for a single file
-# Without ``group`` there are no keepalives, and the reply lists what has arrived by then; this is
-# half of the client's timeout. The batch continues, and a later ``get`` waits for it.
-REPLY_MAX_S = 15.0
 # If the file server hangs while the sources are examined, the lookup finds nothing after this time,
 # and the client requests the files one by one.
 HANG_MAX_S = 25.0
@@ -150,18 +147,17 @@ class Lookup:
                 if source.version.version_id in new and index not in hits
                 if not cache.trees.has_other_version(source.version, user)
             }
-            return self._batches(missing) if missing and self._request.fetch else {}
+            return self._batches(missing) if missing else {}
         except Exception:
             log.exception("cannot look up files")  # the client can still get them one by one
             return {}
 
     def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
         """Divide files of which this node has no version into batches, and set ``_missing``."""
-        grouped = self._request.group is True
         batches: Batches = {}
         for source in missing.values():
-            batches.setdefault(source.file_server if grouped else "", []).append(source.version)
-        batches = {name: batchable(batch, grouped=grouped) for name, batch in batches.items()}
+            batches.setdefault(source.file_server, []).append(source.version)
+        batches = {name: batchable(batch, grouped=True) for name, batch in batches.items()}
         batches = {name: batch for name, batch in batches.items() if len(batch) >= BATCH_FILES_MIN}
         ids = {version.version_id for batch in batches.values() for version in batch}
         self._missing = {
@@ -230,10 +226,7 @@ class Lookup:
 
         connection.on_closed[self] = self._stop_waiting
         wait_s = self._request.wait_s
-        if self._request.group is True:
-            self._after(PROGRESS_S, "progress", partial(self._send_progress, dict(self._missing)))
-        else:
-            wait_s = REPLY_MAX_S if wait_s is None else min(wait_s, REPLY_MAX_S)
+        self._after(PROGRESS_S, "progress", partial(self._send_progress, dict(self._missing)))
         if wait_s is not None:
             self._after(wait_s, "deadline", partial(self._stop_waiting, late=True))
 
@@ -260,7 +253,7 @@ class Lookup:
             size_bytes = version.size_bytes
             read_bytes = arrived[version.version_id]
             origins = (size_bytes - read_bytes, read_bytes)
-            lines.append(Progress(size_bytes, *origins, 0, 0, waiting_for_slot=False, index=index))
+            lines.append(Progress(size_bytes, *origins, 0, 0, index=index))
         for index, version in unreported.items():
             lines.append(progress_of(self._context.state, version))
             lines[-1].index = index

@@ -15,8 +15,6 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
-from msgspec import UNSET, UnsetType
-
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import CopyId, as_version_ids
 from swarmcache.daemon.local.ipc import LocalConnection
@@ -57,12 +55,12 @@ class CallHolds:
         self._copy_counts: Counter[int] = Counter()  # by uid
         self._lock = threading.Lock()  # guards the counts, and the copies of each hold
 
-    def join(self, connection: LocalConnection, number: int | UnsetType) -> CallHold | None:
+    def join(self, connection: LocalConnection, number: int | None) -> CallHold | None:
         """The hold of the call that a request names, which this connection now keeps alive.
 
         None if the request names no call, or if the call has no connection left.
         """
-        if number is UNSET:
+        if number is None:
             return None
         key = (connection.user.uid, number)
         hold = self._by_number.get(key)

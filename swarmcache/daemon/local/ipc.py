@@ -123,7 +123,7 @@ class LocalConnection:
 
     def has_cancelled(self, request: Get | LookUp) -> bool:
         """Whether the client has left in a way that cancels the downloads of its request."""
-        if request.cancellable is not True or request is self._detached:
+        if not request.cancellable or request is self._detached:
             return False
         waited_s = now_s() - self.request_began_s
         timed_out = request.wait_s is not None and waited_s >= request.wait_s

@@ -55,7 +55,7 @@ def claimed_prefix(fd: int, uid: int) -> DirectorySource:
 def client_has_room(fd: int, path: bytes) -> bool:
     """Whether a source is an object whose client can afford further requests. Never blocks."""
     try:
-        return is_bucket_path(path) and _claim_of(fd).has_room is True
+        return is_bucket_path(path) and _claim_of(fd).has_room
     except SourceUnreadable:  # the read reports it
         return False
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 
-from msgspec import UNSET, structs
+from msgspec import structs
 
 from swarmcache.base.ids import VersionId
 from swarmcache.base.units import rounded_size
@@ -158,8 +158,8 @@ class StoredDirectory:
             verified=record.complete,
             in_use=self.in_use or self.is_held(),
             replicas_elsewhere=None,
-            cached_by=[record.user.name] if with_users else UNSET,
-            unpacked=record.scope is Scope.EXTRACTION or UNSET,
+            cached_by=[record.user.name] if with_users else None,
+            unpacked=record.scope is Scope.EXTRACTION,
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)

@@ -10,8 +10,6 @@ import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass
 
-from msgspec import UNSET
-
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
 from swarmcache.core.node.events import ReplicaDropped, ReplicasRecovered
@@ -188,7 +186,7 @@ class FilePage:
                 replicas_elsewhere=None if holders is None else holders[number].count,
                 cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
                 if with_users
-                else UNSET,
+                else None,
             )
             for number, entry in enumerate(entries)
         ]

@@ -307,7 +307,7 @@ def test_a_download_is_removed_once_no_client_waits(local: LocalDaemons, sources
             assert refused.stderr.decode() == (
                 f"swarmcache: '{file}': it is being fetched, and was left alone\n"
             )
-    assert len(node.status()["node"]["downloads"]) == 1, "an older client cancels nothing"
+    assert len(node.status()["node"]["downloads"]) == 1, "the request was not cancellable"
 
     assert node.run("rm", sources).returncode == 0
     assert not node.status()["node"]["downloads"]

@@ -99,15 +99,6 @@ def test_one_path_goes_to_stdout_and_the_old_texts_to_stderr(
             ["LOG: start copying {}", "LOG: copied {}"],
         ),
         (
-            Progress(9, 0, 0, 0, 0, waiting_for="a slot of nfs01:/export"),
-            Cached(b"", False, 11, 10),
-            [
-                "LOG: start copying {}",
-                "LOG: no copy slot available. waiting",
-                "LOG: copied {}",
-            ],
-        ),
-        (
             Progress(9, 0, 0, 0, 0, waiting_for="any text", waiting_for_slot=True),
             Cached(b"", False, 11, 10),
             ["LOG: start copying {}", "LOG: no copy slot available. waiting", "LOG: copied {}"],

@@ -26,6 +26,7 @@ import swarmcache
 from swarmcache.cli import plain_get, put_pythonpath_last
 from swarmcache.client.answers import Progress
 from swarmcache.commands.app import COMMANDS, GROUPS, build_app
+from swarmcache.protocol.directories import Done
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.protocol.local import NodeStatus, Original
 from swarmcache.protocol.local import Progress as DaemonProgress
@@ -102,12 +103,13 @@ def test_get_prints_one_path_per_file_in_order(
 def test_get_of_a_directory_prints_the_directory_of_its_copies(
     daemon: ScriptedDaemon, tmp_path: Path
 ) -> None:
-    (tmp_path / "tree/below").mkdir(parents=True)
-    (tmp_path / "tree/below/file").write_text("1")
+    for name in ("tree", "copy"):
+        (tmp_path / name).mkdir()
+    daemon.session = lambda _: [Done(bytes(tmp_path / "copy"), 0, 0, [])]
 
     done = run("get", tmp_path / "tree")
 
-    assert (done.returncode, done.stdout) == (0, copies(tmp_path, tmp_path / "tree"))
+    assert (done.returncode, done.stdout) == (0, bytes(tmp_path / "copy") + b"\n")
 
 
 @pytest.mark.slow

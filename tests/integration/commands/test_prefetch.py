@@ -9,7 +9,6 @@ import signal
 import subprocess
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -21,7 +20,6 @@ from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.app import run
 from swarmcache.commands.cache.prefetch import run_prefetch
-from swarmcache.daemon.handlers.prefetch import SILENCE_MAX_S
 from swarmcache.protocol.local import PREFETCH_FILES_MAX, Answer, CachedFile, End, Ls, Placed
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
@@ -248,29 +246,6 @@ def test_an_unreachable_node_is_reported(cluster: Cluster, prefetch: Prefetch) -
     }
     assert f"{with_d.address} is skipped from now on" in err
     with_d.kill()
-
-
-@needs_root
-def test_a_daemon_that_does_not_know_owners_is_not_waited_for(
-    cluster: Cluster, prefetch: Prefetch
-) -> None:
-    file = cluster.put("owned/file")
-    os.chown(file, 1001, -1)
-    former = (
-        "import swarmcache.daemon.handlers.prefetch as it; of = it.FileVersion\n"
-        "it.FileVersion = lambda path, size, mtime_ns, origin, **_: of(path, size, mtime_ns)"
-    )
-    command = [*COMMAND[:2], COMMAND[2].replace("\n", f"\n{former}\n", 1)]
-    settings = f'[file_servers.fs]\npaths = ["{cluster.sources}"]\n'
-    with_e = cluster.local.start_daemon("e", settings, command=command)
-
-    began_s = time.monotonic()
-    code, _, err = prefetch("--node", with_e.address, file)
-
-    assert code == 3
-    assert f"{with_e.address} is skipped from now on: another version of swarmcache" in err
-    assert time.monotonic() < began_s + SILENCE_MAX_S
-    with_e.kill()
 
 
 def test_the_text_output_has_a_line_per_node(

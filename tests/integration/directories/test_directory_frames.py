@@ -20,6 +20,7 @@ from swarmcache.protocol.directories import (
     Done,
     Fallback,
     FromDaemon,
+    InboxMade,
     Open,
     ReadPack,
     Reply,
@@ -115,13 +116,13 @@ class Session:
             self._socket.sendall(data)
 
     def receive(self):
-        """The next message but a tick; None when the daemon has closed the session."""
+        """The next message that is a task or the last; None when the daemon has closed the session."""
         with suppress(ConnectionError):
             while header := self._stream.read(HEADER.size):
                 message_bytes, payload_bytes = HEADER.unpack(header)
                 message = msgspec.msgpack.decode(self._stream.read(message_bytes), type=FromDaemon)
                 self._stream.read(payload_bytes)
-                if not isinstance(message, Tick):
+                if not isinstance(message, Tick | InboxMade):
                     return message
         return None
 

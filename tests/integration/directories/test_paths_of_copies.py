@@ -101,7 +101,7 @@ def test_a_hold_protects_the_files_below_it(client, source, cached, held):
         assert (copy / "below/file").read_text() == "content"
 
 
-def test_the_daemon_leaves_earlier_clients_nothing_to_do(node, client, source):
+def test_only_the_users_own_copy_is_answered_from_inside_the_cache(node, client, source):
     def reply_for(path):
         session = Session(client.connections, Root(os.fsencode(path)), ())
         return session.run(DirectoryOptions().request(None), None)[0]
@@ -135,18 +135,6 @@ def test_an_unfinished_copy_is_completed(client, source, monkeypatch, name):
     assert_is_its_own_copy(client, copy / "results")
     assert client.get(copy / name, strict=True) == str(copy / name)
     assert (copy / "below/large").exists()
-
-
-def test_an_earlier_client_gets_a_directory_of_an_unfinished_copy(client, source, monkeypatch):
-    """It cannot request the original, so its ``--strict`` would fail for a whole directory too."""
-    copy = client.get(source, strict=True)
-    (source / "large").write_bytes(os.urandom(2 << 20))
-    cancel_get(client, source, monkeypatch)
-    session = Session(client.connections, Root(os.fsencode(f"{copy}/below")), ())
-
-    reply, _ = session.run(DirectoryOptions().request(None), None)
-
-    assert isinstance(reply, Done)
 
 
 def test_an_unfinished_copy_within_a_complete_one_is_its_own_copy(client, source, monkeypatch):

@@ -90,11 +90,7 @@ def test_a_file_that_changes_before_the_reply_is_not_outdated(
     assert contents(answers[missing:]) == contents(files)
 
 
-@pytest.mark.parametrize("in_batches", [True, False])
-def test_links_keep_their_names_with_few_descriptors(
-    client, files, tmp_path, monkeypatch, in_batches
-):
-    client.connections.knows_groups = in_batches
+def test_links_keep_their_names_with_few_descriptors(client, files, tmp_path, monkeypatch):
     links = [file.with_suffix(".link") for file in files]
     for link, file in zip(links, files, strict=True):
         link.symlink_to(file)

@@ -27,7 +27,8 @@ import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.files import exchanges
-from swarmcache.protocol.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Progress, Rm, Unpin
+from swarmcache.protocol.directories import Done, Tick
+from swarmcache.protocol.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Rm, Unpin
 from swarmcache.protocol.local import Answer as DaemonAnswer
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
@@ -914,20 +915,16 @@ async def test_slow_directories_do_not_block_files(tmp_path: Path) -> None:
     trees = [tmp_path / f"tree-{number}" for number in range(aio.THREADS_MAX)]
     for tree in trees:
         tree.mkdir()
-        small_files(tree, 1)
-    caching = caching_in(tmp_path / "cache")
-    all_asked, check_cancelled = (
-        threading.Barrier(len(trees) + 1, timeout=DEADLINE_S),
-        threading.Event(),
-    )
+    all_asked = threading.Barrier(len(trees) + 1, timeout=DEADLINE_S)
+    file_arrived = threading.Event()
 
-    def answer(asked: Asked) -> Iterable[DaemonAnswer | bytes]:
-        if asked.path != bytes(file):
-            all_asked.wait()
-            check_cancelled.wait(DEADLINE_S)
-        return caching(asked)
+    def session(_):
+        all_asked.wait()
+        file_arrived.wait(DEADLINE_S)
+        return [Done(bytes(tmp_path), 0, 0, [])]
 
-    with ScriptedDaemon(tmp_path / "run", answer) as daemon:
+    with ScriptedDaemon(tmp_path / "run", caching_in(tmp_path / "cache")) as daemon:
+        daemon.session = session
         async with aio.Client(bytes(daemon.path)) as client:
             directories = asyncio.gather(*map(client.get, trees))
             await asyncio.to_thread(all_asked.wait)
@@ -935,7 +932,7 @@ async def test_slow_directories_do_not_block_files(tmp_path: Path) -> None:
                 async with asyncio.timeout(5):
                     assert text_of(await client.get(file)) == "file-0"
             finally:
-                check_cancelled.set()
+                file_arrived.set()
                 answers = await directories
     assert all(answer.cached for answer in answers)
 
@@ -1001,15 +998,15 @@ async def test_cancelling_a_task_cancels_its_directory_request(tmp_path: Path) -
     """Otherwise the program could not exit until all files had arrived."""
     (tmp_path / "run").mkdir(mode=0o700)
     (tmp_path / "tree").mkdir()
-    small_files(tmp_path / "tree", 1)
     asked, over = threading.Event(), threading.Event()
 
-    def answer(_: Asked) -> Iterable[DaemonAnswer | bytes]:
+    def session(_):
         asked.set()
         while not over.wait(0.01):
-            yield Progress(10, 0, 0, 0, 0)
+            yield Tick({}, "")
 
-    with ScriptedDaemon(tmp_path / "run", answer) as daemon:
+    with ScriptedDaemon(tmp_path / "run", caching_in(tmp_path / "cache")) as daemon:
+        daemon.session = session
         async with aio.Client(bytes(daemon.path)) as client:
             task = asyncio.create_task(client.get(tmp_path / "tree"))
             assert await asyncio.to_thread(asked.wait, DEADLINE_S)

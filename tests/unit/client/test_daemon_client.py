@@ -32,6 +32,7 @@ from swarmcache.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.client.files.source import open_source
 from swarmcache.core.node import batches
 from swarmcache.errors import DaemonRefused, DaemonUnavailable
+from swarmcache.protocol.directories import Fallback
 from swarmcache.protocol.local import (
     Answer as DaemonAnswer,
 )
@@ -813,20 +814,6 @@ def test_large_files_are_requested_in_the_given_order(
     assert asked == sorted(asked)
 
 
-def test_a_daemon_that_refuses_groups_is_asked_without_them_from_then_on(
-    run_dir: Path, tmp_path: Path, numbered: list[bytes]
-) -> None:
-    with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
-        daemon.knows_groups = False
-        with Client(bytes(daemon.path)) as client:
-            for _ in range(2):
-                assert all(answer.cached for answer in client.get_all(numbered[:2]))
-
-    assert [isinstance(each.call, int) for each in daemon.look_ups] == [True] + [False] * 4
-    assert [each.cancellable is True for each in daemon.look_ups] == [True] * 2 + [False] * 3
-    assert [each.group is True for each in daemon.look_ups] == [True] * 3 + [False] * 2
-
-
 class Stopped:
     """A poll() that is suspended (SIGSTOP) and returns after the timeout without new events."""
 
@@ -919,17 +906,17 @@ def test_the_timeout_covers_all_directories_together(run_dir: Path, tmp_path: Pa
     directories = [tmp_path / name for name in "abcd"]
     for directory in directories:
         directory.mkdir()
-        (directory / "file").touch()
-    together = threading.Barrier(len(directories))
+    together, waits_s = threading.Barrier(len(directories)), []
 
-    def answer(asked: Asked) -> list[DaemonAnswer | bytes]:
+    def session(opened):
+        waits_s.append(opened.wait_s)
         with suppress(threading.BrokenBarrierError):
             together.wait(3)
-        return [Original("not in time")]
+        return [Fallback("not in time")]
 
-    with ScriptedDaemon(run_dir, answer) as daemon, Client(bytes(daemon.path)) as client:
+    with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
+        daemon.session = session
         answers = client.get_many(directories, timeout_s=60)
-        waits_s = [each.request.wait_s for each in daemon.asked if isinstance(each.request, Get)]
 
     assert answers == list(map(str, directories))
     assert not together.broken

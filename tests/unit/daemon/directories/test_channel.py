@@ -10,7 +10,20 @@ import pytest
 from swarmcache.core.directories.snapshot import Entry, Kind, Segment
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.errors import SourceFailed
-from swarmcache.protocol.directories import HEADER, GetFiles, Open, ReadPack, Reply, encode_frame
+from swarmcache.protocol.directories import (
+    HEADER,
+    GetFiles,
+    InboxMade,
+    Open,
+    ReadPack,
+    Reply,
+    encode_frame,
+)
+
+
+def receive(sock, kind):
+    message_bytes, _ = HEADER.unpack(sock.recv(HEADER.size))
+    return msgspec.msgpack.decode(sock.recv(message_bytes), type=kind)
 
 
 @pytest.mark.parametrize(("is_alone", "further_threads"), [(True, 96), (False, 0)])
@@ -27,8 +40,8 @@ async def test_only_a_node_that_reads_alone_gets_further_threads(is_alone, furth
         serving = asyncio.create_task(channel.serve())
         reading = asyncio.create_task(channel.read_pack(Segment.of([Entry(b"a", Kind.FILE, 1)]), 1))
         await asyncio.sleep(0)
-        message_bytes, _ = HEADER.unpack(theirs.recv(HEADER.size))
-        task = msgspec.msgpack.decode(theirs.recv(message_bytes), type=ReadPack)
+        receive(theirs, InboxMade)
+        task = receive(theirs, ReadPack)
 
     assert task.further_threads == further_threads
     await asyncio.gather(serving, return_exceptions=True)

@@ -1,13 +1,10 @@
-"""When the hold of a call begins and ends, and how a client asks a daemon that knows none."""
+"""When the hold of a call begins and ends."""
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
 from swarmcache.daemon.local import call_holds
 from swarmcache.daemon.local.call_holds import CallHolds
 from swarmcache.disk import Cache, User
-from swarmcache.protocol.local import Failed
-from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon, caching_in
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
 CALL = 7
@@ -111,27 +108,6 @@ def test_min_age_begins_when_a_long_call_returns(holds, cache, returns):
     connection.close()
 
     assert cache.evictor.is_protected(FIRST) == returns
-
-
-def test_a_daemon_that_refuses_the_call_is_asked_without_it_from_then_on(tmp_path):
-    sources = [tmp_path / "one", tmp_path / "two"]
-    for source in sources:
-        source.write_text("content")
-    refused = []
-
-    def answer(asked):
-        if isinstance(asked.request.call, int):
-            refused.append(asked)
-            return [Failed("not a request"), HANG_UP]
-        return caching_in(tmp_path / "cache")(asked)
-
-    with ScriptedDaemon(tmp_path, answer) as daemon, Client(bytes(daemon.path)) as client:
-        assert all(each.cached for each in client.get_many(sources))
-        refusals = len(refused)
-        assert all(each.cached for each in client.get_many(sources))
-
-    assert 0 < refusals == len(refused)
-    assert all(each.request.cancellable is True for each in daemon.asked)
 
 
 def test_the_files_of_a_long_call_count_as_given_at_its_end(holds, whole, monkeypatch):
