@@ -116,7 +116,7 @@ class Session:
             self._socket.sendall(data)
 
     def receive(self):
-        """The next message that is a task or the last; None when the daemon has closed the session."""
+        """The next task or final message; None when the daemon has closed the session."""
         with suppress(ConnectionError):
             while header := self._stream.read(HEADER.size):
                 message_bytes, payload_bytes = HEADER.unpack(header)
