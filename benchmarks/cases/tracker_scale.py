@@ -2,7 +2,7 @@
 
 The tracker is the installed command. This process simulates the nodes over real connections, so the
 benchmark needs two cores. In the restart they use the product's link code and announce without flow
-control, like a 0.2.0 daemon, which is the worst case; a real daemon serves a ``get`` of a new file
+control, which is the worst case; a real daemon serves a ``get`` of a new file
 every half second. The crowd uses ``bare_link.py``.
 
 ``python -m benchmarks.tracker_scale --command PATH`` measures another installation's tracker.

@@ -73,7 +73,7 @@ class Clients:
     ) -> None:
         """At this time, start a job that requests files as a batch.
 
-        Without ``grouped`` it is a client of 0.3.0.
+        Without ``grouped`` it is a stream, such as ``iter_files``, whose files form no group.
         """
         self._cluster.engine.at(at_s, self._want_together, (node, paths, grouped))
 

@@ -1,15 +1,20 @@
 """Parsers for sizes and durations, and sizes for messages; see ``base/units.py`` for conventions.
 
-A cache hit with ``--max-stale`` imports this module, so it does without ``re`` and ``decimal``.
-Numbers are exact integers in units of ``1 / SCALE``, and are rounded once at the end.
+Numbers are exact fractions, and are rounded once at the end.
 """
 
 from __future__ import annotations
 
+import re
+from fractions import Fraction
+
 DURATION_MAX_S = 3650 * 86400.0
 SIZE_MAX_BYTES = (1 << 63) - 1  # off_t
-DIGITS_MAX = 400  # enough to write out any float exactly as ``repr`` rounds it
-SCALE: int = 10**DIGITS_MAX
+# A number and its unit. 400 digits write out any float.
+_TERM = re.compile(r"([0-9]{1,400}+(?:\.[0-9]{1,400}+)?+)(?![0-9])\s*+([a-z]*+)\s*+")
+_TERMS = re.compile(f"(?:{_TERM.pattern})*+")
+# Slurm's "1:30:00" and "2-12:00:00". "1:30" is ambiguous and stays invalid.
+_CLOCK_TIME = re.compile(r"(?:([0-9]+)-)?([0-9]+):([0-9]+):([0-9]+)")
 
 # A single letter is a power of 1024, as in Slurm's --mem and in coreutils.
 SIZE_UNITS: dict[str, int] = {
@@ -43,7 +48,7 @@ def parse_size(value: object) -> int:
     terms = _terms(value)
     if len(terms) != 1 or terms[0][1] not in SIZE_UNITS:
         raise ValueError(SIZE_EXPECTED)
-    size_bytes = terms[0][0] * SIZE_UNITS[terms[0][1]] // SCALE
+    size_bytes = int(terms[0][0] * SIZE_UNITS[terms[0][1]])
     if size_bytes > SIZE_MAX_BYTES:
         raise ValueError(f"{SIZE_EXPECTED}, less than 8EiB")
     return size_bytes
@@ -51,15 +56,17 @@ def parse_size(value: object) -> int:
 
 def parse_duration(value: object) -> float:
     """Parse a duration in seconds. A bare number means seconds. Raises ValueError."""
-    terms = _terms(_clock_time(value) if isinstance(value, str) else value)
+    if isinstance(value, str) and (clock := _CLOCK_TIME.fullmatch(value.strip())):
+        value = "{}d {}h {}m {}s".format(*clock.groups("0"))
+    terms = _terms(value)
     if len(terms) == 1 and not terms[0][1]:
         terms = [(terms[0][0], "s")]
     if not terms or any(unit not in DURATION_UNITS_MS for _, unit in terms):
         raise ValueError(DURATION_EXPECTED)
-    total = sum(number * DURATION_UNITS_MS[unit] for number, unit in terms)
-    if total > int(DURATION_MAX_S) * 1000 * SCALE:
+    total_ms = sum(number * DURATION_UNITS_MS[unit] for number, unit in terms)
+    if total_ms > DURATION_MAX_S * 1000:
         raise ValueError(f"{DURATION_EXPECTED}, at most {DURATION_MAX_S / 86400:.0f}d")
-    return total / (1000 * SCALE)
+    return float(total_ms / 1000)
 
 
 def rounded_size(size_bytes: int) -> str:
@@ -70,40 +77,9 @@ def rounded_size(size_bytes: int) -> str:
     return f"{size_bytes} B"
 
 
-def _clock_time(text: str) -> str:
-    """Add units to Slurm's "1:30:00" and "2-12:00:00". "1:30" is ambiguous and stays invalid."""
-    days, dash, time = text.strip().rpartition("-")
-    fields = [days if dash else "0", *time.split(":")]
-    if len(fields) != 4 or not all(map(str.isdigit, fields)):
-        return text
-    return "{}d {}h {}m {}s".format(*fields)
-
-
-def _terms(value: object) -> list[tuple[int, str]]:
-    """Split "1h 30m" into scaled numbers and their units. Empty if the value is malformed."""
+def _terms(value: object) -> list[tuple[Fraction, str]]:
+    """Split "1h 30m" into numbers and their units. Empty if the value is malformed."""
     text = str(value).strip().lower() if isinstance(value, (str, int, float)) else ""
-    terms = []
-    position = 0
-    while position < len(text):
-        number, position = _token_at(text, position, "0123456789.")
-        unit, position = _token_at(text, position, "abcdefghijklmnopqrstuvwxyz")
-        whole, point, fraction = number.partition(".")
-        if not whole or (point and not fraction.isdigit()) or len(number) > DIGITS_MAX:
-            return []
-        terms.append((int(whole + fraction.ljust(DIGITS_MAX, "0")), unit))
-    return terms
-
-
-def _token_at(text: str, start: int, characters: str) -> tuple[str, int]:
-    """The run of these characters at ``start``, and the position after the whitespace behind it.
-
-    Returning the rest of the text instead would copy it for each token, in quadratic time.
-    """
-    end = start
-    while end < len(text) and text[end] in characters:
-        end += 1
-
-    following = end
-    while following < len(text) and text[following].isspace():
-        following += 1
-    return text[start:end], following
+    if not _TERMS.fullmatch(text):
+        return []
+    return [(Fraction(number), unit) for number, unit in _TERM.findall(text)]

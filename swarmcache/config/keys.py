@@ -11,6 +11,7 @@ from types import UnionType
 from typing import Any, get_args
 
 import msgspec
+import tomli_w
 
 from swarmcache.base.units import HostPort
 from swarmcache.config.schema import SECTIONS
@@ -98,20 +99,11 @@ def format_key(key: Key) -> str:
 
 def toml_value(value: object) -> str:
     """Format a boolean, a number, a list or anything else as TOML, on one line."""
-    if isinstance(value, (int, float)):
-        return str(value).lower()
     if isinstance(value, list):
         return f"[{', '.join(map(toml_value, value))}]"
-    return f'"{"".join(map(_escaped, str(value)))}"'
-
-
-def _escaped(character: str) -> str:
-    if character in '"\\':
-        return f"\\{character}"
-    if character.isprintable():
-        return character
-    code = ord(character)
-    return f"\\u{code:04x}" if code <= 0xFFFF else f"\\U{code:08x}"
+    scalar = value if isinstance(value, (int, float)) else str(value)
+    text = tomli_w.dumps({"key": scalar}).removeprefix("key = ").removesuffix("\n")
+    return text.encode(errors="backslashreplace").decode()  # a path need not be UTF-8
 
 
 def show_value(value: object) -> str:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 import shlex
 import stat
 from pathlib import Path
 
-from swarmcache.base.text_files import to_unix_text
+from swarmcache.base.text_files import to_utf8
 from swarmcache.errors import ConfigError
 
 SECRET_MIN_BYTES = 16
@@ -22,8 +21,7 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
     The first is used for sending, and all are accepted. The file must belong to ``uid`` (default:
     this process's user) or root, and be inaccessible to other users. Raises ConfigError.
 
-    The file is decoded as text only if its bytes are no valid secrets, because a secret in use must
-    keep its key. ``other_spellings`` lets such a file match a clean one.
+    The same text gives the same secrets in any encoding of Unicode.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -37,9 +35,9 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
     if len(content) > SECRETS_MAX_BYTES:
         raise ConfigError(f"{path}: longer than {SECRETS_MAX_BYTES} bytes")
 
-    secrets = _lines(content)
-    if min(map(len, secrets), default=0) < SECRET_MIN_BYTES:
-        secrets = _lines(to_unix_text(content))
+    secrets = _lines(to_utf8(content))
+    if min(map(len, secrets), default=0) < SECRET_MIN_BYTES:  # random bytes may resemble UTF-16
+        secrets = _lines(content)
     if len(secrets) > SECRETS_MAX:
         raise ConfigError(f"{path}: more than {SECRETS_MAX} secrets (one per line)")
     shortest_bytes = min(map(len, secrets), default=0)
@@ -49,24 +47,6 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
             remedy=f"run (umask 077; head -c 32 /dev/urandom | base64 > {shlex.quote(str(path))})",
         )
     return secrets
-
-
-def other_spellings(secret: bytes) -> list[bytes]:
-    """What ``load_secrets`` returns for the same text in a file with another encoding."""
-    # The split at a newline leaves half of that character in UTF-16.
-    whole = secret[: len(secret) // 2 * 2] if b"\0" in secret else secret
-    try:
-        text = to_unix_text(whole).strip().decode()
-    except UnicodeDecodeError:  # random bytes
-        return []
-    if len(text.encode()) < SECRET_MIN_BYTES:
-        return []
-    files = [text.encode()] + [
-        encode(f"\ufeff{text}{end}")[0]
-        for encode in (codecs.utf_8_encode, codecs.utf_16_le_encode, codecs.utf_16_be_encode)
-        for end in ("", "\n", "\r\n")
-    ]
-    return sorted({lines[0] for lines in map(_lines, files) if len(lines) == 1} - {secret})
 
 
 def _lines(content: bytes) -> list[bytes]:

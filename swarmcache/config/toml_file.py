@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmcache.base.locations import CONFIG_FILE_MAX_BYTES
-from swarmcache.base.text_files import to_unix_text
+from swarmcache.base.text_files import to_utf8
 from swarmcache.base.units import format_size
 from swarmcache.config.keys import SETTING_NAMES, toml_value
 from swarmcache.errors import ConfigError
@@ -17,6 +17,7 @@ from swarmcache.errors import ConfigError
 _DEEP_KEY = re.compile(
     r"""(?m)(?:^|[{,])[ \t\[]*+(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){200}"""
 )
+_LINE_END = re.compile(rb"\r\r?\n|\r")  # CRLF may have been converted twice
 _ASSIGNMENT = re.compile(r"\s*((?:[\w-]+\.)*([\w-]+))\s*[=:](.*)")
 _QUOTES = "\"'\u201c\u201d\u201e\u2018\u2019"  # including those of word processors
 
@@ -30,7 +31,7 @@ def read_tables(file: Path) -> dict[str, Any]:
         raise ConfigError(f"{file}: cannot read the settings: {error.strerror}") from error
     if len(data) > CONFIG_FILE_MAX_BYTES:
         raise ConfigError(f"{file}: longer than {format_size(CONFIG_FILE_MAX_BYTES)}")
-    data = to_unix_text(data)
+    data = _LINE_END.sub(b"\n", to_utf8(data))
     text = data.decode(errors="replace")
     try:
         if _DEEP_KEY.search(text):

@@ -5,8 +5,8 @@ the file. The members of a group share them. Each member is stored in its usual 
 chunks (``group_layout.py``) have arrived. So a group needs no partial file, and any node that holds
 its members can serve it.
 
-Pure values. Released daemons must keep agreeing on ids, chunks and digests, so a change to any of
-them needs another prefix of the id.
+Pure values. All nodes must agree on ids, chunks and digests, so a change to any of them needs a new
+``NETWORK_PROTOCOL``.
 """
 
 from __future__ import annotations

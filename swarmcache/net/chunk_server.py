@@ -45,7 +45,7 @@ from swarmcache.core.node.torrenting.upload_slots import (
 from swarmcache.errors import (
     AuthenticationFailed,
     DiskHangs,
-    EncryptionMismatch,
+    Incompatible,
     NoThread,
     RemoteError,
     SwarmcacheError,
@@ -384,7 +384,7 @@ class ChunkServer:
                     connection.send_small(reply, socket.MSG_DONTWAIT)
             connection.keys = acceptor.session_keys()
         except (OSError, RemoteError) as error:
-            level = logging.WARNING if isinstance(error, EncryptionMismatch) else logging.INFO
+            level = logging.WARNING if isinstance(error, Incompatible) else logging.INFO
             _log.log(level, "a connection to the data port was refused: %s", error)
             self._close(connection)
             return

@@ -1,8 +1,8 @@
 """The status document: the JSON of ``swarmcache status``, as typed dictionaries.
 
-The keys are frozen. It travels as plain data and is not validated, so a reader must use ``get`` for
-a key that an older daemon or tracker lacks. Docstrings and comments go into the manual, as in
-``json_output.py``.
+The keys are documented, so they stay. It travels as plain data and is not validated. A new
+key needs no new protocol number if its readers use ``get``. Docstrings and comments go into the
+manual, as in ``json_output.py``.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ import socket
 from collections.abc import Callable
 
 from swarmcache.base.units import HostPort
+from swarmcache.base.version import software_version
 from swarmcache.config import Config, load_secrets
-from swarmcache.config.secret_file import other_spellings
 from swarmcache.errors import ConfigError
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.logs import announce
@@ -30,16 +30,13 @@ def cluster_keys(config: Config, uid: int | None = None) -> list[ClusterKey]:
     file, label = config.cluster.secret_file, config.cluster.label
     if file is None:
         return [ClusterKey.from_secret(None, label)]
-    return [
-        ClusterKey.from_secret(secret, label, other_spellings(secret))
-        for secret in load_secrets(file, uid)
-    ]
+    return [ClusterKey.from_secret(secret, label) for secret in load_secrets(file, uid)]
 
 
 def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
     """The keyring for all of a process's connections. Raises ConfigError."""
     check_encryption_usable(config)
-    return Keyring(cluster_keys(config, uid), config.cluster.encryption)
+    return Keyring(cluster_keys(config, uid), config.cluster.encryption, software_version())
 
 
 def check_encryption_usable(config: Config) -> None:

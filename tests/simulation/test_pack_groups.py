@@ -156,16 +156,6 @@ def test_a_group_that_loses_its_seed_reads_only_what_no_node_has(lost_packs):
     assert site.packs_read <= PACKS + lost_packs
 
 
-def test_without_a_tracker_that_forms_groups_each_pack_is_a_torrent():
-    site = Directory(2)
-    for node in site.nodes:
-        node.machine.session.has_pack_groups = False
-
-    site.finish(*site.nodes)
-
-    assert (site.torrents, site.packs_read) == ([1] * PACKS, PACKS)
-
-
 def test_a_node_that_unpacks_slowly_stops_reading_and_frees_its_slots(monkeypatch):
     monkeypatch.setattr(open_members, "UNPACKING_MAX_BYTES", 2 * PACK_BYTES)
     site = Directory(1)

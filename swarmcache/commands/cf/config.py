@@ -16,6 +16,7 @@ import os
 import pwd
 import stat
 
+from swarmcache.base.text_files import to_utf8
 from swarmcache.client.connection.local_socket import reason_of
 
 FILE_NAME = b".cmclient"
@@ -93,11 +94,7 @@ def _read(file: bytes) -> str:
         os.close(fd)
     if len(content) > FILE_MAX_BYTES:
         raise ValueError(f"longer than {FILE_MAX_BYTES} bytes")
-    if b"\0" in content or not content[:1].isascii():
-        from swarmcache.base.text_files import to_utf8
-
-        content = to_utf8(content)
-    return os.fsdecode(content)
+    return os.fsdecode(to_utf8(content))
 
 
 def _read_lines(config: CfConfig, text: str, shown: str) -> None:

@@ -70,7 +70,7 @@ def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
             "these nodes do not encrypt; without the tracker, they may exchange files with each"
             " other in clear",
             name_list(refused),
-            'stop their daemons, or set cluster.encryption = "require" there; upgrade 0.3.0 first',
+            'stop their daemons, or set cluster.encryption = "require" there',
         )
 
     if not cluster or tracker_mode == "off":
@@ -94,7 +94,7 @@ def _check_modes(cluster: Cluster) -> Found:
         yield Finding(
             f"these nodes do not encrypt, and are refused by {name_list(strict)}",
             name_list(plain),
-            'set cluster.encryption = "prefer" there and restart the daemon; upgrade 0.3.0 first',
+            'set cluster.encryption = "prefer" there and restart the daemon',
         )
     if cluster.get("encryption") == "require" and (lenient := nodes_with("prefer", cluster)):
         yield Finding(

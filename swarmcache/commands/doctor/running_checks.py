@@ -21,8 +21,8 @@ def check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found
     That file is this command's or, if it has none, the one that the daemon has read.
     """
     running = node.get("settings")
-    if running is None:  # a daemon of 0.2.0
-        what = "this daemon does not report its settings, so they were not compared"
+    if running is None:
+        what = "the daemon shows its settings only to root and its user, so they were not compared"
         yield Note(what, str(config.daemon.socket))
         return
     daemon_file = running["file"]

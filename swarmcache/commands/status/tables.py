@@ -1,6 +1,6 @@
 """The text of ``swarmcache status``, from the documents of ``protocol/status.py``.
 
-Every key is read with a default, because the daemon or the tracker may be older.
+Every key is read with a default, because a new key needs no new protocol number.
 """
 
 from __future__ import annotations

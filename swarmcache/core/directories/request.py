@@ -127,7 +127,6 @@ class DirectoryRequest:
         self._attempts = 0
         self._failures = 0  # the failed attempts, except those with a snapshot from before the call
         self._careful = False  # the next scan must test which files are readable
-        self._failed_digest = b""
         self._previous: Snapshot | None = None
         self._no_room: NoSpace | None = None
         self._ration = goal.ration
@@ -404,10 +403,7 @@ class DirectoryRequest:
         if self._attempts == SCANS_PER_REQUEST_MAX:
             reason = f"it did not settle in {SCANS_PER_REQUEST_MAX} scans: {error}"
             return self._finish(NotCached(reason, reason_code=ReasonCode.SOURCE_CHANGED))
-        # Clients and trackers of 0.3.0 do not say that a file is unreadable. It shows when a
-        # snapshot fails again although the source is unchanged.
-        self._careful |= isinstance(error, EntryUnreadable) or scanned.digest == self._failed_digest
-        self._failed_digest = scanned.digest
+        self._careful |= isinstance(error, EntryUnreadable)
         if self.goal.stale_s and scanned.began_s < self.goal.called_s:
             self._previous = None  # a file that changed before the call may be stable now
         else:

@@ -9,7 +9,7 @@ modified, redirected or reflected datagram is rejected. The key id, derived from
 cluster label, is checked first, then the MAC, before anything else is parsed. A rejected datagram
 gets no reply.
 
-In version 2, the ciphertext and tag of AES-256-GCM-SIV (RFC 8452) replace MAC and payload.
+If encrypted, the ciphertext and tag of AES-256-GCM-SIV (RFC 8452) replace MAC and payload.
 The associated data is the receiver's id and the header. All nodes share the key, so the cipher's
 nonce is the sender's id followed by the low 48 bits of the nonce. If one repeats after the cluster
 time was set back, this cipher reveals at most that two datagrams are equal. The payload is never
@@ -49,12 +49,14 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.core.gossip.payloads import PAYLOAD_MAX_BYTES
 from swarmcache.core.gossip.plain_nodes import PlainNodes
 from swarmcache.core.gossip.records import ID_BYTES, node_id
 from swarmcache.protocol.auth import KEY_ID_BYTES, ClusterKey, Keyring
 
-VERSION, VERSION_ENCRYPTED = 1, 2
+# The first byte of a datagram. Those of another protocol number are dropped as foreign.
+VERSION, VERSION_ENCRYPTED = 2 * NETWORK_PROTOCOL, 2 * NETWORK_PROTOCOL + 1
 MAC_BYTES = 16  # 128 bits, and a forger gets no reply that would confirm a guess
 KEY_TAG_BYTES = 4
 _HEAD = struct.Struct(f">B{KEY_TAG_BYTES}s{ID_BYTES}sQ")

@@ -573,8 +573,7 @@ class Gossip:
             self._contact(address, now_s, effects)
 
     def _greet(self, address: str, now_s: float, effects: list[GossipEffect]) -> None:
-        """Introduce this node to a non-member and request its members. The request has its own
-        datagram, because an older daemon drops a datagram with an unknown section."""
+        """Introduce this node to a non-member and request its members."""
         self._contact(address, now_s, effects)
         self._ask(ring_id(address), self._anti_entropy.members_request(), now_s, effects)
 

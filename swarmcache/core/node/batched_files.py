@@ -167,7 +167,7 @@ class BatchedFiles:
         is_downloading = self.groups.is_open(version_id) or version_id in self._wanted
         if member_ids and not is_downloading:
             self.groups.serve(version_id, member_ids, now_s)
-            effects.append(ev.KeepGroup(version_id, member_ids, message.packs is True))
+            effects.append(ev.KeepGroup(version_id, member_ids, message.packs))
             # A ``Leave`` may be under way.
             self._session.send(control.Replicas([version_id]), effects)
 

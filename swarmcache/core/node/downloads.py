@@ -217,7 +217,7 @@ class Downloads:
         # A holder's group is never read from the file server, so the tracker need not know.
         is_of_holders = isinstance(fetching.version, PackGroup) and not fetching.version.split
         has_changed = paused != fetching.membership.paused
-        if has_changed and self._session.has_pack_groups and not is_of_holders:
+        if has_changed and self._session.is_registered and not is_of_holders:
             fetching.membership.set_paused(paused)
             self._session.send(control.PauseReading(version_id, paused), effects)
 
@@ -480,7 +480,7 @@ class Downloads:
     def source_changed(
         self, cause: control.RangeFailed | control.Revoked, now_s: float, effects: list[NodeEffect]
     ) -> None:
-        code, unreadable = ReasonCode.SOURCE_CHANGED, cause.unreadable is True
+        code, unreadable = ReasonCode.SOURCE_CHANGED, cause.unreadable
         self.abandon(cause.version_id, cause.reason, now_s, effects, code, unreadable=unreadable)
 
     # --- the tracker ------------------------------------------------------------------------------

@@ -43,8 +43,7 @@ EFFECT_WORK = 50
 OVERTAKEN_WORK = 25
 # Slices run back to back. Any positive gap makes the driver poll the sockets in between.
 SLICE_GAP_S = 1e-5
-# About 30 million replicas. Beyond this the budget is ignored, so TCP slows the senders down. Only
-# daemons that announce without flow control (0.2.0) can queue this much.
+# About 30 million replicas. Beyond this the budget is ignored, so TCP slows the senders down.
 QUEUED_MAX_BYTES = 1 << 30
 # A join notifies ten members, and a frame for each costs more than the join. So a notification may
 # wait for others, this long per session in the queue: about as long as the queue itself takes.

@@ -162,7 +162,7 @@ class GossipServer:
         if message.time_s:
             self._time.learn(message.time_s, now_s())
             self._file.offset_s = self._time.offset_s
-        plain_nodes = message.plain_nodes is True or not encrypted
+        plain_nodes = message.plain_nodes or not encrypted
         self._auth.learn(plain_nodes, self._time.us(now_s()))
         if message.seeds:
             self._shell.handle(SeedsKnown(message.seeds))

@@ -10,7 +10,7 @@ import msgspec
 from swarmcache.core.node import events
 from swarmcache.core.node.torrents import DISTRUST_S
 from swarmcache.daemon.context import Context
-from swarmcache.errors import EncryptionMismatch, SwarmcacheError
+from swarmcache.errors import EncryptionMismatch, Incompatible, SwarmcacheError
 from swarmcache.net.link import Link, node_behind
 from swarmcache.protocol.control import Message, NodeAddress, decode_between_nodes, encode
 
@@ -56,8 +56,10 @@ class PeerLinks:
                     advice,
                 )
 
-    def _refused(self, identity: bytes) -> None:
+    def _refused(self, identity: bytes, cause: Incompatible) -> None:
         """Note a node whose incoming connection was refused for its encryption."""
+        if not isinstance(cause, EncryptionMismatch):
+            return
         with suppress(msgspec.MsgspecError):  # not a node
             self._mismatched.add(msgspec.msgpack.decode(identity, type=NodeAddress).node)
 

@@ -428,14 +428,9 @@ def test_of_two_equally_common_versions_the_newer_is_named(settings: Path, root:
     assert [each.where for each in report.findings] == ["new (0.10.0)"]
 
 
-@pytest.mark.parametrize(
-    ("rejection", "remedy"),
-    [
-        ({"reason": "old protocol: upgrade"}, "upgrade"),  # from a 0.2.0 tracker
-        ({"reason": "old protocol: run: upgrade", "remedy": "run: upgrade"}, "run: upgrade"),
-    ],
-)
-def test_a_rejected_daemon_is_reported_with_the_trackers_remedy(settings, root, rejection, remedy):
+def test_a_rejected_daemon_is_reported_with_the_trackers_remedy(settings, root):
+    remedy = "run: upgrade"
+    rejection = {"reason": f"old protocol: {remedy}", "remedy": remedy}
     cluster = {"turned_away": [{"node": "a:1", **rejection}]}
     status = NodeStatus({"tracker_connected": True, "directories": []}, cluster)
     with ScriptedDaemon(root.parent, lambda _: [status]) as daemon:
@@ -665,7 +660,9 @@ def test_during_secret_rotation_lagging_nodes_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_an_ambiguous_value_and_a_secret_in_another_encoding_are_named(tmp_path: Path) -> None:
+def test_an_ambiguous_value_is_named_but_not_a_secret_in_another_encoding(
+    tmp_path: Path,
+) -> None:
     def with_secret(encoding: str) -> str:
         (tmp_path / encoding).touch(mode=0o600)
         (tmp_path / encoding).write_text("0" * 32 + "\n", encoding)
@@ -682,4 +679,3 @@ def test_an_ambiguous_value_and_a_secret_in_another_encoding_are_named(tmp_path:
         assert [each.what for each in report.findings] == [warning]
         assert warning in node.said() and warning in tracker.said()
         assert (quiet.returncode, warning.encode() in quiet.stderr) == (0, False)
-        assert "in another encoding, which 0.2.0 cannot match in the tracker" in notes(report)

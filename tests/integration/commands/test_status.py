@@ -18,8 +18,6 @@ import pytest
 
 from swarmcache.base.units import HostPort
 from swarmcache.commands.app import run
-from swarmcache.core.tracker.events import CloseSession
-from swarmcache.core.tracker.state import TrackerState
 from swarmcache.net.direct import is_this_host
 from swarmcache.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
 from testbed.box import wait_until
@@ -155,22 +153,6 @@ def test_a_missing_daemon_is_an_error_where_one_is_expected(
 def test_only_a_local_address_is_this_host() -> None:
     assert is_this_host(HostPort("127.0.0.1", 7380))
     assert not is_this_host(HostPort("203.0.113.77", 7380))  # reserved for documentation
-
-
-def test_a_tracker_that_answers_only_daemons_is_named(on_head: Run, tmp_path: Path) -> None:
-    """A tracker of 0.2.0 closes a connection that does not begin with a registration."""
-    patch = (
-        f"from {TrackerState.__module__} import TrackerState\n"
-        f"from {CloseSession.__module__} import CloseSession\n"
-        "TrackerState._handle_message = lambda _, session, message, now_s, effects: "
-        "effects.append(CloseSession(session, 'not registered'))\n"
-    )
-    old = [*COMMAND[:2], COMMAND[2].replace("\n", f"\n{patch}")]
-    with LocalDaemons(tmp_path) as local:
-        tracker = local.start_tracker(command=old).address
-        code, _, err = on_head("status", secret="none", tracker=tracker)
-
-    assert code == 1 and "0.2.0" in err and "run this on a node" in err
 
 
 # --- watch ----------------------------------------------------------------------------------------

@@ -396,7 +396,7 @@ def test_run_uses_a_permanent_daemon_only_if_it_requires_encryption(site, mode):
 @pytest.mark.parametrize(
     ("node", "cluster", "cause"),
     [
-        ({}, {}, "the daemon that is running"),  # 0.3.0
+        ({"encryption": "off"}, {}, "the daemon that is running"),
         ({"encryption": "require"}, {"encryption": "prefer"}, "the tracker of this node's daemon"),
     ],
 )
@@ -419,7 +419,7 @@ def test_a_job_is_told_of_a_permanent_daemon_on_another_of_its_nodes(site):
     )
 
     done = subprocess.run(
-        [sys.executable, "-m", "swarmcache.commands.run.agent"],
+        [sys.executable, "-c", "from swarmcache.commands.run.agent import main; main()"],
         input=encode(plan) + encode(Stop()),
         env={"SWARMCACHE_SOCKET": str(node.socket)},
         capture_output=True,

@@ -5,7 +5,6 @@ from random import Random
 
 import msgspec
 import pytest
-from msgspec import UNSET
 
 from swarmcache.commands.doctor.coverage_checks import check_disks, check_site_list
 from swarmcache.commands.doctor.findings import Report
@@ -46,7 +45,7 @@ def mixed():
         [SiteCopy(PATH, "no_space", "no room for /nfs/corpus/shard", CLOCK_S - 120)],
         [SiteCopy(PATH)],
         [],
-        UNSET,
+        None,
         [held(60)],
     )
     state.handle(NodeLost(6), 0.0)

@@ -55,8 +55,8 @@ class TrackerQueries:
             self._session.send(query, effects)
 
     def want_packs(self, event: PacksWanted, effects: list[NodeEffect]) -> None:
-        """Forward a request for groups, if there is a tracker that forms them."""
-        if self._session.has_pack_groups:
+        """Forward a request for groups, if there is a tracker."""
+        if self._session.is_registered:
             self._packs.add(event.request)
             self._session.send(DividePacks(event.request, event.version_ids), effects)
         else:

@@ -87,13 +87,6 @@ def test_the_cause_and_not_its_text_makes_the_next_scan_careful(error, careful):
     assert request.scan(scanned()) == careful
 
 
-def test_a_snapshot_that_fails_twice_makes_the_next_scan_careful_without_a_cause():
-    request = Request()
-    attempts = [request.attempt(scanned(mtime_ns=n), SourceChanged("")) for n in (0, 1, 1, 1)]
-
-    assert attempts == [False, False, False, True]
-
-
 def test_a_file_that_keeps_changing_becomes_a_link_and_the_scans_are_limited():
     request = Request()
     for number in range(SCANS_PER_REQUEST_MAX):

@@ -261,12 +261,6 @@ def test_a_truncated_datagram_is_a_bad_message() -> None:
                 decode_payload(payload[:length])
 
 
-def test_an_obsolete_request_kind_is_a_bad_message() -> None:
-    marks = bytes(10) + b"\0\x09\1\1" + encode_received([])  # would parse as other sections
-    with pytest.raises(BadMessage):
-        decode_payload(b"\x0e" + (8 * len(marks)).to_bytes(2, "big") + marks)
-
-
 def test_a_datagram_that_is_too_long_is_a_bad_message() -> None:
     with pytest.raises(BadMessage, match="1185 bytes"):
         decode_payload(encode_ack(1) * 237)

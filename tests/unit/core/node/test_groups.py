@@ -74,7 +74,7 @@ def test_files_are_downloaded_singly_only_when_no_read_can_store_them_any_more(b
     assert [each.version for each in of(events.ReserveSpace, bench.seen)] == [FILES[2]]
 
 
-def test_a_released_tracker_leaves_large_files_to_single_downloads():
+def test_large_files_that_are_in_no_group_are_left_to_single_downloads():
     bench = BatchBench()
     bench.apply(events.FilesWanted(REQUEST, FILES, "nfs", "ada"))
 

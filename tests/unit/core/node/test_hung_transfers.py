@@ -1,7 +1,5 @@
 """Leases follow progress, and waiting for the file server is no stall."""
 
-from msgspec import UNSET
-
 from swarmcache.core.node.events import (
     AnswerOriginal,
     AnswerSlot,
@@ -99,7 +97,7 @@ def test_a_node_reads_again_once_its_hung_read_has_returned():
 
     beat, join = sent(object, late_reply(bench, 1))
 
-    assert beat.hung is UNSET
+    assert beat.hung == []
     assert join.can_read
     assert not of(AnswerOriginal, wait(bench, 4))
 
@@ -221,7 +219,7 @@ def test_a_hung_writer_loses_its_slot_and_asks_again_when_it_makes_progress():
     assert ended == EndWrite(write_id)
     assert not any(each.queued for each in of(AnswerSlot, write(bench, 2, since_s)))
     resumed = write(bench, 1, None)
-    assert of(WantWrite, resumed) and of(Heartbeat, resumed)[0].hung is UNSET
+    assert of(WantWrite, resumed) and of(Heartbeat, resumed)[0].hung == []
 
 
 def test_a_hung_writer_asks_again_if_the_end_of_its_turn_crossed_the_return_of_its_slot():
@@ -241,7 +239,7 @@ def test_a_hung_writer_that_exits_is_no_longer_reported():
 
     (beat,) = of(Heartbeat, bench.apply(RequestGone(1)))
 
-    assert beat.hung is UNSET
+    assert beat.hung == []
 
 
 def test_a_turn_ends_only_when_the_last_write_has():

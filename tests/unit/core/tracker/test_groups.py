@@ -5,7 +5,7 @@ import pytest
 from swarmcache.chunks import chunks_in, mask_from_bytes
 from swarmcache.core.groups import group_id
 from swarmcache.core.tracker.groups import CLAIM_S
-from swarmcache.protocol.control import DividePacks, Leave, Replicas, ServeGroup, WhoHas
+from swarmcache.protocol.control import Leave, Replicas, ServeGroup, WhoHas
 from tests.unit.core.tracker.test_state import Bench
 
 IDS = [bytes([number]) * 32 for number in range(6)]
@@ -44,7 +44,7 @@ def test_a_claim_ends_if_its_group_is_never_joined(bench, leaves):
     assert ask(bench, "b", IDS[2:]) == ([[0, 1, 2, 3]], [])
 
 
-def test_a_released_daemon_is_not_told_to_serve_a_group(bench):
+def test_a_node_of_another_chunk_size_is_not_told_to_serve_a_group(bench):
     bench.say("a", Replicas(IDS))
 
     assert ask(bench, "b", IDS) == ([], [])
@@ -55,7 +55,7 @@ def test_a_file_that_is_named_twice_is_not_claimed(bench):
     assert ask(bench, "a", [IDS[0], IDS[0]]) == ([], [])
 
 
-def test_a_released_daemon_waits_for_a_split_group_and_a_new_one_joins_any_group(bench):
+def test_a_request_that_cannot_split_waits_for_a_split_group_and_one_that_can_joins_any(bench):
     bench.say("a", WhoHas(1, IDS[:3], b"\xff", split=True))
     assert bench.told[-1][1].split
     assert ask(bench, "b", IDS[:3]) == ([], [0, 1, 2])
@@ -64,12 +64,3 @@ def test_a_released_daemon_waits_for_a_split_group_and_a_new_one_joins_any_group
     bench.say("a", WhoHas(1, IDS[3:], b"\xff", split=True))
     reply = bench.told[-1][1]
     assert (reply.groups, reply.split) == ([b"\x07"], False)
-
-
-def test_the_packs_of_a_released_daemon_are_in_no_group(bench):
-    bench.say("a", Replicas(IDS[:3]))
-
-    bench.say("b", DividePacks(1, IDS))
-
-    (group,) = bench.told[-1][1].groups
-    assert (chunks_in(mask_from_bytes(group.packs)), group.split) == ([3, 4, 5], True)

@@ -1181,17 +1181,6 @@ def test_a_command_gets_the_status_without_becoming_a_node() -> None:
     assert bench.closed == []
 
 
-def test_another_protocol_is_refused() -> None:
-    bench = Bench()
-    bench.names[1] = "a"
-    bench.handle(NodeConnected(1))
-    bench.handle(MessageReceived(1, Register(NodeAddress("a", 1), 0.0, protocol=99)))
-
-    assert bench.closed == [1]
-    assert "install the same version" in bench.messages(Refused)[0].reason
-    assert bench.state.status(bench.now_s)["nodes"] == []
-
-
 class Clones:
     """Incarnations of daemons that all register as ``n``."""
 
@@ -1248,7 +1237,8 @@ def test_first_of_two_daemons_with_one_address_stays() -> None:
 
     [reason] = clones.refused()
     assert "n:1, on vm (10.0.0.1) and on vm (10.0.0.3): give each node its own" in reason
-    assert clones.bench.messages(Refused, "3")[-1].reason == reason
+    refusal = clones.bench.messages(Refused, "3")[-1]
+    assert f"{refusal.reason}: {refusal.remedy}" == reason
     assert not clones.bench.messages(Refused, "1")
 
     clones.bench.now_s += REJECTED_S
