@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import threading
-from binascii import b2a_base64
 from collections import deque
 from contextlib import ExitStack, suppress
 from itertools import chain, count
@@ -27,7 +26,7 @@ from swarmcache.client.connection.local_socket import (
     Connections,
     parse_answer,
     path_of,
-    release_line,
+    request_line,
 )
 from swarmcache.client.files.messages import get_line
 from swarmcache.client.files.source import (
@@ -216,8 +215,7 @@ class Holder:
     def take_unit(self, answer: Answer, timeout_s: float | None = None) -> Hold | None:
         """Hold the directory that is cached as a whole at a path of the cache, or above it."""
         number = next(self._numbers)
-        path = b2a_base64(os.fsencode(answer), newline=False)
-        line = b'{"op":"hold_directory","path":"%s","hold":%d}\n' % (path, number)
+        line = request_line("hold_directory", path=os.fsencode(answer), hold=number)
         try:
             taken = self._ask(line, (), silence_limit_s(timeout_s))
         except (DaemonUnavailable, BadMessage):
@@ -341,7 +339,7 @@ class _HoldingConnection:
         while self._released and self._in_use.acquire(blocking=False):
             try:
                 self._holds -= 1
-                self._unsent += release_line(self._released.popleft())
+                self._unsent += request_line("release", hold=self._released.popleft())
                 self._unsent = self._unsent[self._connection.send_what_fits(self._unsent) :]
                 self._end_if_unused()
             except OSError:  # the connection is closed, which has ended the hold

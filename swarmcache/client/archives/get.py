@@ -1,20 +1,25 @@
 """``get --extract``: finds the unpacked copy of an archive. ``extraction.py`` makes a missing one.
 
-A hit must be fast, so this file has light imports and a hand-written codec for its one request.
+A hit must be fast, so this file has light imports.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from binascii import b2a_base64
 from itertools import chain
 
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.answers import Answer
 from swarmcache.client.archives.variants import SHARED, NoArchive, Variant
 from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, path_of, reason_of
+from swarmcache.client.connection.local_socket import (
+    REPLY_MAX_BYTES,
+    parse_answer,
+    path_of,
+    reason_of,
+    request_line,
+)
 from swarmcache.client.files.exchanges import ATTEMPTS_MAX
 from swarmcache.client.files.source import give_up_copies, is_denied, open_source
 from swarmcache.client.single_name import resolve_single
@@ -25,9 +30,6 @@ if TYPE_CHECKING:
     from swarmcache.client.answers import OnProgress
     from swarmcache.client.files.source import Source
     from swarmcache.client.request import Request
-
-_COMPLETE_STARTS = b'{"answer":"private_directory","path":"'
-_COMPLETE_ENDS = b'","complete":true}'
 
 
 def get_extracted(request: Request, limit_bytes: int | None, variant: Variant = SHARED) -> Answer:
@@ -61,12 +63,15 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
 
     def attempt(source: Source) -> Answer:
         name = variant.name(source)
-        line = open_extraction_line(name, source.size_bytes, source.real_path)
+        line = request_line(
+            "open_private", name=name, size_bytes=source.size_bytes, source=source.real_path
+        )
         connection, _ = request.connections.send(line)
         try:
             lines = connection.lines(REPLY_MAX_BYTES)
             first = next(lines)
-            path = parse_complete(first)
+            reply = parse_answer(first)
+            path = path_of(reply["path"]) if reply.get("complete") is True else None
             if path is not None and os.access(path, os.R_OK | os.X_OK):
                 return Answer(asked, path, cached=True, hit=True)
             with IMPORTING:
@@ -100,16 +105,3 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
             if not (is_removed or request.connections.has_new_daemon(began_s)):
                 break
     raise NotCached(f"cannot extract it: {reason}")
-
-
-def open_extraction_line(name: bytes, size_bytes: int, source: bytes) -> bytes:
-    """Encode an ``OpenExtraction`` request."""
-    fields = (b2a_base64(name, newline=False), size_bytes, b2a_base64(source, newline=False))
-    return b'{"op":"open_private","name":"%s","size_bytes":%d,"source":"%s"}\n' % fields
-
-
-def parse_complete(line: bytes) -> bytes | None:
-    """The path of a complete ``ExtractionAt``; None for other replies. Raises BadMessage."""
-    if line.startswith(_COMPLETE_STARTS) and line.endswith(_COMPLETE_ENDS):
-        return path_of(line[len(_COMPLETE_STARTS) : -len(_COMPLETE_ENDS)])
-    return None

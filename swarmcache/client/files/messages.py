@@ -5,10 +5,13 @@ Imported on every cache hit: see ``local_socket.py``.
 
 from __future__ import annotations
 
-from binascii import b2a_base64
-
 from swarmcache.client.answers import Answer, Progress
-from swarmcache.client.connection.local_socket import Connection, is_progress, parse_answer, path_of
+from swarmcache.client.connection.local_socket import (
+    Connection,
+    parse_answer,
+    path_of,
+    request_line,
+)
 from swarmcache.client.files.source import Source, fallback_path
 from swarmcache.errors import BadMessage, DaemonBusy, DaemonRefused, ReasonCode
 
@@ -17,7 +20,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 FOUND_MAX_BYTES = 2 << 20  # 192 paths of 4 kB at most, in base64
-_FOUND_STARTS = b'{"answer":"found","paths":['
 
 
 class Exchange:
@@ -73,12 +75,11 @@ class Exchange:
         assert self.connection is not None
         progress = None
         for line in self.connection.receive():
-            if not progress_wanted and is_progress(line):
-                continue
             message = parse_answer(line)
             if message["answer"] != "progress":
                 return progress, self._answer(message), message.get("retry") is True
-            progress = Progress(self.index, self.asked, message)
+            if progress_wanted:
+                progress = Progress(self.index, self.asked, message)
         return progress, None, False
 
     def _answer(self, message: dict[str, Any]) -> Answer:
@@ -125,13 +126,13 @@ class LookUp:
         """
         assert self.connection is not None
         for line in self.connection.receive(FOUND_MAX_BYTES):
-            if line.startswith(b'{"answer":"failed"'):
-                busy = parse_answer(line).get("busy") is True
+            message = parse_answer(line)
+            if message["answer"] == "failed":
+                busy = message.get("busy") is True
                 raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
-            if not is_progress(line):
-                return Found(line, len(self.files))
+            if message["answer"] != "progress":
+                return Found(message, len(self.files))
             if reports is not None:
-                message = parse_answer(line)
                 exchange = self.files[message["index"]]
                 reports.append(Progress(exchange.index, exchange.asked, message))
         return None
@@ -147,9 +148,11 @@ class Found:
 
     __slots__ = ("copies", "fetched", "read", "read_bytes", "reason", "reason_code", "timed_out")
 
-    def __init__(self, line: bytes, count: int) -> None:
-        """Decode the reply for ``count`` files. Raises BadMessage, TypeError."""
-        self.copies, fields = parse_found(line, count)
+    def __init__(self, fields: dict[str, Any], count: int) -> None:
+        """Check the reply for ``count`` files. Raises BadMessage, KeyError, TypeError."""
+        self.copies = [None if path is None else path_of(path) for path in fields["paths"]]
+        if len(self.copies) != count:
+            raise BadMessage(f"{len(self.copies)} copies of {count} files")
         self.fetched = set(fields.get("fetched", ()))
         self.read = set(fields.get("read", ()))
         places = fields.get("read", ())
@@ -160,74 +163,17 @@ class Found:
 
 
 def get_line(
-    real_path: bytes,
-    wait_s: float | None,
-    tree: bytes | None = None,
-    hold: int | None = None,
-    progress: bool = True,
-    stream: bool = False,
-    cancellable: bool = False,
-    call: int | None = None,
+    real_path: bytes, wait_s: float | None, *, progress: bool = True, **fields: object
 ) -> bytes:
     """Encode a ``Get`` request."""
-    more = _wait(wait_s)
-    if tree is not None:
-        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
-    if hold is not None:
-        more += b',"hold":%d' % hold
-    if stream:
-        more += b',"stream":true'
-    if cancellable:
-        more += b',"cancellable":true'
-    if call is not None:
-        more += b',"call":%d' % call
-    if progress:
-        more += b',"progress":true'
-    path = b2a_base64(real_path, newline=False)
-    return b'{"op":"get","path":"%s"%s}\n' % (path, more)
+    return request_line("get", path=real_path, wait_s=_finite(wait_s), progress=progress, **fields)
 
 
-def look_up_line(
-    count: int,
-    wait_s: float | None,
-    tree: bytes | None,
-    *,
-    cancellable: bool = False,
-    call: int | None = None,
-) -> bytes:
+def look_up_line(count: int, wait_s: float | None, **fields: object) -> bytes:
     """Encode a ``LookUp`` request."""
-    more = _wait(wait_s)
-    if tree is not None:
-        more += b',"tree":"%s"' % b2a_base64(tree, newline=False)
-    if cancellable:
-        more += b',"cancellable":true'
-    if call is not None:
-        more += b',"call":%d' % call
-    return b'{"op":"look_up","count":%d%s}\n' % (count, more)
+    return request_line("look_up", count=count, wait_s=_finite(wait_s), **fields)
 
 
-def _wait(wait_s: float | None) -> bytes:
-    """Encode the ``wait_s`` field. Infinity is omitted, because JSON cannot express it."""
-    return b"" if wait_s is None or wait_s == float("inf") else b',"wait_s":%.3f' % wait_s
-
-
-def parse_found(line: bytes, count: int) -> tuple[list[bytes | None], dict[str, Any]]:
-    """Decode a ``Found`` reply: the copies, and its other fields. Raises BadMessage."""
-    paths, found, rest = line.removeprefix(_FOUND_STARTS).partition(b"]")
-    if not found or not line.startswith(_FOUND_STARTS):
-        raise BadMessage("not a reply to a lookup")
-    items = paths.split(b",")
-    if len(items) != count:
-        raise BadMessage(f"{len(items)} copies of {count} files")
-    fields: dict[str, Any] = {}
-    # Without ``json``, whose import needs file descriptors.
-    for name in ("fetched", "read", "read_bytes"):
-        start = b',"%s":[' % name.encode()
-        if rest.startswith(start):
-            numbers, _, rest = rest.removeprefix(start).partition(b"]")
-            if not numbers.replace(b",", b"").isdigit():
-                raise BadMessage("an index that is not a number")
-            fields[name] = [int(number) for number in numbers.split(b",") if number]
-    if rest != b"}":
-        fields |= parse_answer(b"{" + rest[1:])
-    return [None if item == b"null" else path_of(item[1:-1]) for item in items], fields
+def _finite(wait_s: float | None) -> float | None:
+    """None in place of infinity, which JSON cannot express."""
+    return None if wait_s == float("inf") else wait_s

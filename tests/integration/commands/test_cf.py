@@ -480,7 +480,7 @@ def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> 
 
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
     assert "swarmcache.commands.cf.main" in modules
-    heavy = {"typer", "rich", "msgspec", "asyncio", "json", "socket", "logging", "argparse"}
+    heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
     assert (heavy | {"swarmcache.commands.cf.actions", "swarmcache.config"}) & modules == set()
 
 

@@ -350,7 +350,7 @@ def test_a_get_imports_no_slow_module(
     assert "not cached" not in imports
     assert "swarmcache.client.route" in modules
     assert not {"swarmcache.client.lanes", "swarmcache.client.branches"} & modules
-    heavy = {"typer", "rich", "msgspec", "asyncio", "json", "socket", "logging", "argparse"}
+    heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
     assert heavy & modules == set()
 
 

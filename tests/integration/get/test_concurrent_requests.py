@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.client.connection.local_socket import Connection, release_line
+from swarmcache.client.connection.local_socket import Connection, request_line
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.messages import get_line
 from testbed.box import wait_until
@@ -104,7 +104,7 @@ def test_a_client_that_disconnects_during_the_lookup_does_not_affect_others(
     source = tmp_path / "source"
     source.write_bytes(b"content")
     # The daemon checks for a disconnect only after it has handled all requests.
-    ask(node, source, 1000 * release_line(1)).close()
+    ask(node, source, 1000 * request_line("release", hold=1)).close()
     with Client(bytes(node.socket)) as client:
         client.get(source, strict=True)
     assert "Traceback" not in node.said()

@@ -101,7 +101,7 @@ def test_a_client_that_disconnects_leaks_no_file_descriptors(pair: Pair) -> None
     sources = [open_source(bytes(file)) for file in pair.files[:LOOK_UP_FILES]]
     with Client(bytes(pair.cold.socket)) as client:
         connection, _ = client.connections.send(
-            look_up_line(len(sources), None, None), *(source.fd for source in sources)
+            look_up_line(len(sources), None), *(source.fd for source in sources)
         )
         connection.close()
     for source in sources:

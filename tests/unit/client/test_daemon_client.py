@@ -504,12 +504,12 @@ def test_open_waits_for_a_kernel_lease_on_the_source(daemon: ScriptedDaemon, sou
         assert get(daemon, source).cached
 
 
-def test_a_hit_imports_neither_json_nor_socket(daemon: ScriptedDaemon, source: Path) -> None:
+def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> None:
     get(daemon, source)
     program = (
         "import sys; from swarmcache.client.daemon_client import Client;"
         f"assert Client({str(daemon.path)!r}).get({str(source)!r}).hit;"
-        "print(sorted({'json', 're', 'socket', 'typing', 'pathlib', 'enum'} & set(sys.modules)))"
+        "print(sorted({'msgspec', 'socket', 'typing', 'pathlib', 'tomllib'} & set(sys.modules)))"
     )
 
     found = subprocess.run(

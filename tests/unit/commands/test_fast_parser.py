@@ -1,12 +1,10 @@
 """The hand-written parsers and codecs of a cache hit agree with the general ones."""
 
 import inspect
-import json
 import math
 import os
 import subprocess
 import sys
-import tomllib
 from importlib import import_module
 
 import pytest
@@ -15,19 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.client import directory_options as options
-from swarmcache.client.archives.get import open_extraction_line, parse_complete
-from swarmcache.client.connection.local_socket import parse_answer, plain_socket_setting
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse
 from swarmcache.protocol import directories as trees
-from swarmcache.protocol.local import (
-    ExtractionAt,
-    OpenExtraction,
-    Progress,
-    decode_request,
-    encode_answer,
-)
 
 VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
 VALUES += ["30s", "1h 30m", "never", "soon"]
@@ -104,39 +93,6 @@ def test_no_command_that_jobs_wait_for_imports_typer():
 )
 def test_a_timeout_is_a_duration(text, timeout_s):
     assert parse(["get", "--timeout", text, "file"])["timeout"] == timeout_s
-
-
-LINES = [
-    *("[daemon]", "[daemon] # x", "[ daemon ]", "[cache]", "# socket = 1", "", "a = '''", "'''"),
-    *('socket = "/a"', 'socket="/b#c" # "d"', 'socket = "a"', 'socket = "/a/"', "socket = '/c'"),
-    *('socket = "/\\u0061"', 'daemon.socket = "/d"', '"socket" = "/e"', 'dir = "/socket"'),
-]
-
-
-@settings(max_examples=300, derandomize=True)
-@given(st.lists(st.sampled_from(LINES), max_size=4), st.sampled_from(["", "[daemon]\n"]))
-def test_the_socket_setting_is_found_as_toml_finds_it_or_declined(lines, start):
-    text = start + "\n".join(lines)
-    found = plain_socket_setting(text.encode())
-    try:
-        expected = tomllib.loads(text).get("daemon", {}).get("socket", "")
-    except tomllib.TOMLDecodeError:
-        return
-    assert found in (None, expected.encode())
-
-
-@given(st.binary(min_size=1, max_size=20).filter(lambda name: b"\0" not in name), st.booleans())
-def test_the_codec_for_an_unpacked_archive_agrees_with_the_protocol(name, complete):
-    assert decode_request(open_extraction_line(name, 7, b"/a")) == OpenExtraction(name, 7, b"/a")
-    line = encode_answer(ExtractionAt(b"/" + name, complete)).rstrip()
-    assert parse_complete(line) == (b"/" + name if complete else None)
-
-
-@settings(max_examples=300, derandomize=True)
-@given(st.text('a ,":}\\é', max_size=6), st.integers(0, 2**63), st.sampled_from([None, True]))
-def test_the_codec_for_progress_agrees_with_json(text, size_bytes, queued):
-    line = encode_answer(Progress(size_bytes, 1, 0, 2, 3, text, True, queued)).rstrip()
-    assert parse_answer(line) == json.loads(line)
 
 
 def test_the_client_and_the_protocol_allow_as_many_writable_patterns():

@@ -1,66 +1,59 @@
-"""The client's hand-written decoder for the daemon's replies."""
+"""The client's requests and replies as plain JSON, and its reading of the socket setting."""
 
-from __future__ import annotations
-
-import json
-import sys
-from unittest.mock import patch
+import math
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.client.connection.local_socket import is_progress, parse_answer, path_of
-from swarmcache.errors import BadMessage
-from swarmcache.protocol.local import Answer, Cached, Original, Progress, encode_answer
+from swarmcache.client.connection.local_socket import configured_socket, parse_answer, path_of
+from swarmcache.client.files.messages import get_line
+from swarmcache.errors import BadMessage, DaemonUnavailable
+from swarmcache.protocol.local import Cached, Get, decode_request, encode_answer
 
 paths = st.binary().filter(lambda path: b"\0" not in path).map(lambda path: b"/" + path)
-sizes_bytes = st.integers(0, (1 << 63) - 1)
 
 
-@given(
-    st.builds(
-        Cached,
-        path=paths,
-        hit=st.booleans(),
-        from_peers_bytes=sizes_bytes,
-        from_file_server_bytes=sizes_bytes,
-        held=st.booleans(),
-    )
-)
-def test_the_fast_parser_agrees_with_the_json_parser(answer: Cached) -> None:
-    line = encode_answer(answer).rstrip(b"\n")
+@given(paths, st.none() | st.floats(min_value=0), st.none() | paths, st.none() | st.integers(0, 9))
+def test_the_daemon_decodes_the_clients_request(path, wait_s, tree, call):
+    decoded = decode_request(get_line(path, wait_s, tree=tree, call=call))
 
-    with patch.dict(sys.modules, json=None):  # its import fails
-        message = parse_answer(line)
-
-    assert path_of(message["path"]) == answer.path
-    assert message == json.loads(line)
+    assert decoded == Get(path, True, None if wait_s == math.inf else wait_s, tree=tree, call=call)
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        b'{"answer":"cached","path":"Lw==","hit":true,"more":"text"}',
-        b'{"answer":"cached","path":"Lw==","hit":true,"more":[1,false]}',
-        b'{"answer":"cached","path":"Lw==","hit":true,"more":-1.5}',
-        b'{"answer":"cached","path":"Lw==","hit":true,"more":%d}' % (1 << 70),
-        b'{"answer":"cached","path":"Lw=="}',
-        b'{"answer": "cached", "hit": true}',
-    ],
-)
-def test_unknown_fields_of_a_newer_daemon_are_accepted(line: bytes) -> None:
-    assert parse_answer(line) == json.loads(line)
+@given(paths)
+def test_the_client_decodes_the_daemons_path(path):
+    assert path_of(parse_answer(encode_answer(Cached(path, True)))["path"]) == path
 
 
-@pytest.mark.parametrize("line", [b'{"answer":"cached","path":"', b'{"answer":"cached","path":"x"'])
-def test_a_truncated_reply_is_rejected(line: bytes) -> None:
+@pytest.mark.parametrize("line", [b'{"answer":"cached","path":"', b"[]", b'{"a":"\xff"}'])
+def test_a_malformed_reply_is_rejected(line):
     with pytest.raises(BadMessage):
         parse_answer(line)
 
 
 @pytest.mark.parametrize(
-    ("answer", "progress"), [(Progress(1, 0, 0, 0, 0), True), (Original("progress"), False)]
+    ("text", "expected"),
+    [
+        ("[daemon]\nsocket = '/a/d.sock' # here", b"/a/d.sock"),
+        ('daemon = { rack = "#1", socket = "/\\u0061" }', b"/a"),
+        ("daemon.socket = '~/d.sock'", b"/home/ann/d.sock"),
+        ("[daemon]\n # socket = '/a'\nthis is not parsed", None),
+        ("cache.dir = '/socket'", None),
+    ],
 )
-def test_progress_is_distinguished_from_the_final_reply(answer: Answer, progress: bool) -> None:
-    assert is_progress(encode_answer(answer)) == progress
+def test_the_socket_setting_is_found_in_any_form(tmp_path, monkeypatch, text, expected):
+    monkeypatch.setenv("HOME", "/home/ann")
+    (file := tmp_path / "config.toml").write_text(text)
+
+    assert configured_socket(bytes(file)) == expected
+
+
+@pytest.mark.parametrize(
+    "text", ["daemon.socket = 7", "daemon = 'socket'", "[daemon\nsocket = '/a'"]
+)
+def test_an_invalid_socket_setting_is_reported_with_its_file(tmp_path, text):
+    (file := tmp_path / "config.toml").write_text(text)
+
+    with pytest.raises(DaemonUnavailable, match=r"config\.toml"):
+        configured_socket(bytes(file))
