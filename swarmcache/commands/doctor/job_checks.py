@@ -58,7 +58,7 @@ def _obstacle_to_run(config: Config) -> str | None:
 
 def _cache_places(setting: str | None, job: str) -> list[places.Place]:
     """The places that ``run`` considers for its cache, best first, also unusable ones."""
-    found = places.best_first(places.cache_candidates(job, os.environ), keep=False)
+    found = places.ranked(places.cache_candidates(job, os.environ), job, os.environ, keep=False)
     if setting is not None:
         found.insert(0, _place_of(setting, job))
     return found

@@ -91,6 +91,33 @@ def test_find_enters_a_directory_however_it_was_spelt(spelling, tmp_path):
     )
 
 
+@pytest.mark.parametrize("copy_name", ["part", "other"])
+def test_the_path_of_data_keeps_the_partitions_above_it(copy_name, tmp_path):
+    original = tmp_path / "nfs/year=2024/raw/=x/month=1/part"
+    copy, directory = tmp_path / "cache" / copy_name, tmp_path / "links"
+    for each in (original, copy, directory):
+        each.mkdir(parents=True)
+    inputs = [Input(Kind.DATA, bytes(original), "D")]
+    path = links.path_for_job(bytes(directory), inputs[0])
+
+    links.point_at_originals(bytes(directory), inputs)
+    assert os.path.samefile(path, original)
+    links.point_at_copy(bytes(directory), inputs, {0: bytes(copy)}, 0)
+
+    assert os.path.samefile(path, copy)
+    assert os.path.relpath(path, bytes(directory)).split(b"/")[1:] == [
+        b"year=2024",
+        b"month=1",
+        b"part",
+    ]
+
+
+def test_the_path_of_a_url_keeps_its_partitions_but_not_its_patterns():
+    each = Input(Kind.DATA, b"s3://sales/year=2024/daily/?include=day=1/*", "D")
+
+    assert links.path_for_job(b"/links", each).split(b"/", 3)[3] == b"year=2024/daily/"
+
+
 def test_a_stored_path_never_leads_to_another_input_of_the_same_name():
     paths = [b"/nfs/a/train", b"/nfs/a/./train", b"/nfs/b/train"]
 
