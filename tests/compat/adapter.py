@@ -9,6 +9,7 @@ from unittest import mock
 
 import msgspec
 
+from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL
 from swarmcache.chunks import chunk_digests
 from swarmcache.client.archives.names import extraction_name
 from swarmcache.client.buckets import objects, urls
@@ -54,7 +55,6 @@ from swarmcache.core.gossip.records import (
     pack_rumour,
     pack_status,
     profile_tag,
-    read_body,
     ring_id,
     status_body,
 )
@@ -65,31 +65,10 @@ from swarmcache.daemon.sources import claims
 from swarmcache.fs.user_tree import User
 from swarmcache.net.chunk_connections import Connection
 from swarmcache.net.encrypted_data import send_encrypted
+from swarmcache.protocol import control, local, noise, relay, run, status
 from swarmcache.protocol import directories as trees
-from swarmcache.protocol import noise, relay, status
 from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
-from swarmcache.protocol.control import (
-    AboutReplicas,
-    BetweenNodes,
-    FromAdmin,
-    FromPlaced,
-    FromTracker,
-    NodeAddress,
-    PlaceReplica,
-    StandsIn,
-    ToAdmin,
-    ToTracker,
-    decode_about_replicas,
-    decode_between_nodes,
-    decode_from_admin,
-    decode_from_placed,
-    decode_from_tracker,
-    decode_stands_in,
-    decode_to_admin,
-    decode_to_placed,
-    decode_to_tracker,
-    encode,
-)
+from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.data import (
     ABSENT,
     BUSY,
@@ -99,28 +78,37 @@ from swarmcache.protocol.data import (
     ChunkRequest,
     FilesRequest,
 )
-from swarmcache.protocol.local import Answer, AnyRequest, decode_request, encode_answer
-from swarmcache.protocol.local import encode_request as encode_local_request
 from swarmcache.protocol.path_digests import path_digest
+from swarmcache.protocol.release import Release
 from swarmcache.storage.lease_journal import LeaseJournal
 from swarmcache.storage.meeting_place import MeetingPlace
 
-# Channel -> (message types, decoder, encoder). The channel names are keys in the fixtures.
-CHANNELS = {
-    "to_tracker": (ToTracker, decode_to_tracker, encode),
-    "from_tracker": (FromTracker, decode_from_tracker, encode),
-    "stand_in": (StandsIn, decode_stands_in, encode),
-    "peer": (BetweenNodes, decode_between_nodes, encode),
-    "holder": (AboutReplicas, decode_about_replicas, encode),
-    "from_admin": (FromAdmin, decode_from_admin, encode),
-    "to_admin": (ToAdmin, decode_to_admin, encode),
-    "prefetch_request": (PlaceReplica, decode_to_placed, encode),
-    "prefetch_reply": (FromPlaced, decode_from_placed, encode),
-    "local_request": (AnyRequest, decode_request, encode_local_request),
-    "local_reply": (Answer, msgspec.json.Decoder(Answer).decode, encode_answer),
+
+def _encode_frame(message):
+    return trees.encode_frame(message, 7)
+
+
+# Channel -> message types and their encoder.
+NETWORK_CHANNELS = {
+    "to_tracker": (control.ToTracker, control.encode),
+    "from_tracker": (control.FromTracker, control.encode),
+    "stand_in": (control.StandsIn, control.encode),
+    "peer": (control.BetweenNodes, control.encode),
+    "holder": (control.AboutReplicas, control.encode),
+    "from_admin": (control.FromAdmin, control.encode),
+    "to_admin": (control.ToAdmin, control.encode),
+    "prefetch_request": (control.PlaceReplica, control.encode),
+    "prefetch_reply": (control.FromPlaced, control.encode),
+    "to_agent": (run.Plan | run.Order, run.encode),
+    "from_agent": (run.Report, run.encode),
 }
-# The session of a directory. Its messages travel in frames.
-DIRECTORY_CHANNELS = {"from_client": trees.FromClient, "from_daemon": trees.FromDaemon}
+LOCAL_CHANNELS = {
+    "request": (local.AnyRequest, local.encode_request),
+    "reply": (local.Answer, local.encode_answer),
+    "session_from_client": (trees.FromClient, _encode_frame),
+    "session_from_daemon": (trees.FromDaemon, _encode_frame),
+}
+PROTOCOL_NUMBERS = {"local": LOCAL_PROTOCOL, "network": NETWORK_PROTOCOL}
 STATUS_DOCUMENT = status.Document
 SENDER, RECEIVER = "node1:7381", "node2:7381"
 
@@ -179,7 +167,9 @@ def digest_of_path(path):
 
 
 def keyring(encryption):
-    return Keyring([ClusterKey.from_secret(b"the secret of the fixtures", "compat")], encryption)
+    keys = Keyring([ClusterKey.from_secret(b"the secret of the fixtures", "compat")], encryption)
+    keys.release = Release("0.15.0", 5)  # so that the handshake's bytes never change
+    return keys
 
 
 def node_identity():
@@ -187,7 +177,11 @@ def node_identity():
     return msgspec.msgpack.encode(NodeAddress(SENDER, 7382, "node1", "rack1"))
 
 
-def handshake_sides(purpose, identity, modes=("off", "off")):
+def refusal():
+    return control.encode(control.Refused("problem", remedy="remedy"))
+
+
+def handshake_sides(purpose, identity, modes):
     return (
         Initiator(keyring(modes[0]), purpose, bytes(range(32)), identity),
         Acceptor(keyring(modes[1]), purpose, bytes(range(32, 64)), b"acceptor"),
@@ -269,19 +263,6 @@ def permit_of(source):
     return {"content": permit, "id": source.permit_version(bytes(32), len(permit)).version_id}
 
 
-def encode_frame(message, payload):
-    return trees.encode_frame(message, len(payload)) + payload
-
-
-def decode_frame(channel, frame):
-    """The message and the payload."""
-    message_bytes, payload_bytes = trees.HEADER.unpack_from(frame)
-    body = frame[trees.HEADER.size :]
-    assert len(body) == message_bytes + payload_bytes
-    message = msgspec.msgpack.decode(body[:message_bytes], type=DIRECTORY_CHANNELS[channel])
-    return message, body[message_bytes:]
-
-
 def snapshot_of(rows, sparse=None):
     """Encode entries that are given as their fields in order."""
     return encode_snapshot((Entry(name, Kind(kind), *rest) for name, kind, *rest in rows), sparse)
@@ -353,17 +334,8 @@ def encrypt_datagram(payload, time_us):
     return sender.datagrams(payload, RECEIVER, time_us)
 
 
-def open_datagram(datagram, time_us, encryption):
-    """The id of the sender and the payload, or None."""
-    return DatagramAuth(keyring(encryption), RECEIVER, time_us - 1).open(datagram, time_us)
-
-
 def gossip_sections(payload):
     return decode_payload(payload)
-
-
-def gossip_status(body):
-    return read_body(body)
 
 
 def gossip_status_bodies():

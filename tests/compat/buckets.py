@@ -41,12 +41,14 @@ def stored_names(object_claim, prefix_claim):
     )
 
 
-def samples():
+def stored():
     packets = claims()
     return {
-        "claims": {name: packet.hex() for name, packet in packets.items()},
         "stored_names": stored_names(packets["object"], packets["prefix"]),
         "source_paths": wire.plain([adapter.source_path_of_url(ENDPOINT, *url) for url in URLS]),
         "entries": wire.plain(adapter.entries_of_prefix(PREFIX, OBJECTS)),
-        "reads": wire.plain(adapter.relay_frames(offset=3 << 30, size_bytes=8 << 20)),
     }
+
+
+def relay():
+    return wire.plain(claims() | adapter.relay_frames(offset=3 << 30, size_bytes=8 << 20))

@@ -24,7 +24,7 @@ def _each_release_since(version):
 
 release = _each_release_since("0.2.0")
 release_with_directories = _each_release_since("0.3.0")  # 0.2.0 cached their files singly
-release_since_0_4 = _each_release_since("0.4.0")  # encryption, ``run --share`` and ``hf://`` names
+release_since_0_4 = _each_release_since("0.4.0")  # ``run --share`` and ``hf://`` names
 release_since_0_6 = _each_release_since("0.6.0")  # site copies and the roster
 release_since_0_7 = _each_release_since("0.7.0")  # the site list
 release_since_0_13 = _each_release_since("0.13.0")  # buckets

@@ -1,4 +1,4 @@
-"""A sample snapshot with its packs, and the frames of a directory's session."""
+"""A sample snapshot with its packs."""
 
 import lzma
 
@@ -7,7 +7,6 @@ from blake3 import blake3
 from tests.compat import adapter, wire
 
 TIME_NS = 1_700_000_000_123_456_789
-PAYLOAD = b"payload"
 DIRECTORY, FILE, HARD_LINK, SYMLINK, ORIGINAL = range(5)
 SOURCES = {
     "directory": (b"/nfs/corpus\xff", 1000, "", "name:12", b""),
@@ -16,15 +15,6 @@ SOURCES = {
     "base Python": (b"/nfs/python", 1000, "", "name:12", b"", (b"lib/site-packages",)),
 }
 SPARSE = {b"a/large": 4096}  # the bytes of data
-
-
-def frames():
-    found = {}
-    for channel, types in adapter.DIRECTORY_CHANNELS.items():
-        for name, message in wire.samples_of(types):
-            frame = adapter.encode_frame(message, PAYLOAD)
-            found[f"{channel} {name}"] = {"frame": frame.hex(), "values": wire.plain(message)}
-    return found
 
 
 def content(name, size_bytes):

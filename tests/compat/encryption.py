@@ -14,7 +14,7 @@ PAYLOAD_BYTES = (0, 65_518, 65_519, 65_520, 400_000)
 
 def _shake_hands(modes):
     """Both sides, and the frames that they have exchanged."""
-    sides = adapter.handshake_sides("data", b"initiator", modes)
+    sides = adapter.handshake_sides("tracker", adapter.node_identity(), modes)
     frames = [sides[0].first()]
     with adapter.fixed_ephemeral_keys():
         while (reply := sides[len(frames) % 2].handle(frames[-1])) is not None:
@@ -33,7 +33,7 @@ def handshake(modes):
     try:
         ends = [initiator.session_keys(), acceptor.session_keys()]
     except EncryptionMismatch:
-        return [*frames, acceptor.seal_refusal(b"refused")]
+        return [*frames, acceptor.seal_refusal(adapter.refusal())]
     for sending, receiving in (ends, reversed(ends)):
         frames.append(sending.seal(b"message"))
         assert receiving.open(frames[-1]) == b"message"
@@ -63,8 +63,4 @@ def records():
 def datagram():
     """The time is not round, since the nonce of a plain copy is."""
     sealed, copy = adapter.encrypt_datagram(adapter.gossip_payloads()["ping"], wire.TIME_US + 1)
-    return {"sealed": sealed.hex(), "copy": copy.hex(), "values": wire.opened(sealed, "require")}
-
-
-def samples():
-    return wire.plain({"handshakes": handshakes(), "records": records(), "datagram": datagram()})
+    return {"sealed": sealed, "copy": copy}

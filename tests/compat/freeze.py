@@ -23,7 +23,6 @@ def main():
         buckets,
         directories,
         disk_image,
-        encryption,
         interfaces,
         jobs,
         live,
@@ -40,13 +39,8 @@ def main():
     target.mkdir(parents=True)
     shutil.copy(HERE / "settings.toml", target)
     documents = {
-        "messages": wire.messages(),
-        "handshakes": wire.handshakes(),
-        "gossip": wire.gossip(),
-        "encodings": wire.encodings(),
-        "encryption": encryption.samples(),
-        "buckets": buckets.samples(),
-        "directory_frames": directories.frames(),
+        "encodings": wire.stored_ids(),
+        "buckets": buckets.stored(),
         "snapshots": directories.write_snapshot(target),
         "disk_image": disk_image.write(target / "disk.img.xz"),
         "commands": interfaces.commands(),

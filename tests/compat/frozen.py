@@ -4,7 +4,8 @@ import json
 
 from tests.compat.releases import LISTED
 
-RELEASES = [release.fixtures for release in LISTED]
+# Its interfaces include those of all earlier releases.
+LATEST = LISTED[-1].fixtures
 
 
 def load(release, name):

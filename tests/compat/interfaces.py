@@ -14,10 +14,10 @@ import msgspec
 import typer.main
 
 import simulations
+import swarmcache
 from swarmcache import config
 from tests.compat import adapter, processes
 
-MODULES = ("aio", "api", "errors", "config", "cli", "cf", "tracker", "peer", "chunks", "disk")
 SPECIAL_METHODS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__fspath__", "__call__"}
 SIMULATION_RUNS = {
     "": "flash_crowd --nodes 3 --size 1MiB",
@@ -113,23 +113,25 @@ def settings(options=None, environ=None, file=os.devnull):
     return tables
 
 
+def documented_names(top_names):
+    """The Python API by module, given the names of ``swarmcache``."""
+    return {
+        "swarmcache": set(top_names),
+        "swarmcache.api": set(top_names),  # as far as they are there
+        "swarmcache.errors": set(top_names),
+        "swarmcache.aio": {"Client"},
+        "swarmcache.cf": {"run_cf"},  # this and the next two for the scripts of ``install-cf``
+        "swarmcache.cli": {"run", "main"},
+    }
+
+
 def python_api():
     found = {}
-    for name in ("swarmcache", *(f"swarmcache.{each}" for each in MODULES)):
-        module = importlib.import_module(name)
-        names = {*getattr(module, "__all__", ()), *_defined_names(module)}
-        found[name] = {each: describe(getattr(module, each)) for each in sorted(names)}
+    for module_name, names in documented_names(swarmcache.__all__).items():
+        module = importlib.import_module(module_name)
+        there = sorted(name for name in names if hasattr(module, name))
+        found[module_name] = {name: describe(getattr(module, name)) for name in there}
     return found
-
-
-def _defined_names(module):
-    pattern = r"^(?:(?:async def|def|class) ([a-zA-Z]\w*)|([a-zA-Z]\w*)(?::[^=\n]+)? = )"
-    names = {a or b for a, b in re.findall(pattern, inspect.getsource(module), re.MULTILINE)}
-    return {
-        name
-        for name in names - {"log", "TYPE_CHECKING"}
-        if hasattr(module, name) and type(getattr(module, name)).__name__ != "TypeVar"
-    }
 
 
 def describe(value):

@@ -11,12 +11,18 @@ class Release(NamedTuple):
     version: str
     commit: str
     fixtures: Path
+    protocols: dict[str, int]
 
 
 def _read():
     table = tomllib.loads(Path(__file__).with_name("releases.toml").read_text())
     return [
-        Release(version, entry.get("commit", entry["fixtures"]), FIXTURES / entry["fixtures"])
+        Release(
+            version,
+            entry.get("commit", entry["fixtures"]),
+            FIXTURES / entry["fixtures"],
+            entry.get("protocols", {}),
+        )
         for version, entry in table.items()
     ]
 

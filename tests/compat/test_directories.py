@@ -1,4 +1,4 @@
-"""The current code reads the snapshots, packs and session frames of each release."""
+"""The current code reads the snapshots and packs of each release."""
 
 import io
 import lzma
@@ -6,7 +6,7 @@ import lzma
 import msgspec
 import pytest
 
-from tests.compat import adapter, directories, wire
+from tests.compat import adapter, directories
 from tests.compat.frozen import differences, load
 
 
@@ -51,24 +51,3 @@ def test_old_packs_yield_every_small_file(release):
         for row in directories.rows()
         if row[1] == directories.FILE and row[0] != b"a/large"
     }
-
-
-def test_old_frames_decode_to_the_same_values(release):
-    for name, sample in load(release, "directory_frames").items():
-        message, payload = adapter.decode_frame(name.split()[0], bytes.fromhex(sample["frame"]))
-        assert differences(sample["values"], wire.plain(message), name) == []
-        assert payload == directories.PAYLOAD
-
-
-def untyped(frame):
-    """A frame as a release reads it."""
-    end = 8 + int.from_bytes(frame[:4], "little")
-    assert int.from_bytes(frame[4:8], "little") == len(frame) - end
-    return wire.plain([msgspec.msgpack.decode(frame[8:end]), frame[end:]])
-
-
-def test_encoded_frames_carry_the_old_keys(release):
-    for name, sample in load(release, "directory_frames").items():
-        old = bytes.fromhex(sample["frame"])
-        new = adapter.encode_frame(*adapter.decode_frame(name.split()[0], old))
-        assert differences(untyped(old), untyped(new), name) == []

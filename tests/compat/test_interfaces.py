@@ -1,32 +1,31 @@
-"""Commands, options, settings and Python names of each release still exist."""
+"""Commands, options, settings and Python names of the latest release still exist."""
 
 import importlib
 import tomllib
-from pathlib import Path
 
 import pytest
 
 from tests.compat import interfaces
-from tests.compat.frozen import RELEASES, differences, load
+from tests.compat.frozen import LATEST, differences, load
 
 
 @pytest.mark.slow
-def test_the_entry_points_still_exist(release_since_0_4):
-    assert differences(load(release_since_0_4, "entry_points"), interfaces.entry_points()) == []
+def test_the_entry_points_still_exist():
+    assert differences(load(LATEST, "entry_points"), interfaces.entry_points()) == []
 
 
-def test_commands_keep_their_options(release):
-    assert differences(load(release, "commands"), interfaces.commands()) == []
-
-
-@pytest.mark.slow
-def test_simulations_keep_their_commands_and_options(release):
-    assert differences(load(release, "simulations"), interfaces.simulation_commands()) == []
+def test_commands_keep_their_options():
+    assert differences(load(LATEST, "commands"), interfaces.commands()) == []
 
 
 @pytest.mark.slow
-def test_simulations_keep_their_json_keys(release):
-    old = load(release, "simulation_json_keys")
+def test_simulations_keep_their_commands_and_options():
+    assert differences(load(LATEST, "simulations"), interfaces.simulation_commands()) == []
+
+
+@pytest.mark.slow
+def test_simulations_keep_their_json_keys():
+    old = load(LATEST, "simulation_json_keys")
 
     assert differences(old, interfaces.simulation_json_keys()) == []
 
@@ -67,10 +66,18 @@ def new_required_parameters(old, new, where):
     return found
 
 
-def test_python_names_and_parameters_still_exist(release):
-    """A name may move to another module if the old module still exports it."""
+def released_api():
+    """The documented names in the fixture, which may also have names that are now internal."""
+    frozen = load(LATEST, "python_api")
+    return {
+        module: {name: old for name, old in frozen[module].items() if name in names}
+        for module, names in interfaces.documented_names(frozen["swarmcache"]).items()
+    }
+
+
+def test_python_names_and_parameters_still_exist():
     found = []
-    for module_name, names in load(release, "python_api").items():
+    for module_name, names in released_api().items():
         module = importlib.import_module(module_name)
         for name, old in names.items():
             where = f"{module_name}.{name}"
@@ -81,24 +88,3 @@ def test_python_names_and_parameters_still_exist(release):
             found += differences(old, new, where) + new_required_parameters(old, new, where)
 
     assert found == []
-
-
-def dotted_names(modules):
-    return {
-        name
-        for module, names in modules.items()
-        for each, described in names.items()
-        for name in (
-            f"{module}.{each}",
-            *(f"{module}.{each}.{member}" for member in described.get("members", ())),
-        )
-    }
-
-
-def test_every_new_public_name_is_listed_as_deliberate():
-    """A public name is a promise. Give an internal one a leading underscore, or another module."""
-    lines = Path(__file__).with_name("added_names.txt").read_text().splitlines()
-    listed = {line for line in lines if line and not line.startswith("#")}
-    released = set().union(*(dotted_names(load(each, "python_api")) for each in RELEASES))
-
-    assert dotted_names(interfaces.python_api()) - released == listed

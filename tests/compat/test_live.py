@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat import live, processes
-from tests.compat.frozen import differences, load
+from tests.compat.frozen import LATEST, differences, load
 from tests.support.json_reference import OUTPUTS, keys_of, undescribed
 
 pytestmark = pytest.mark.slow
@@ -27,15 +27,15 @@ def current_json_documents():
 
 
 @pytest.mark.smoke
-def test_metrics_keep_their_names_types_and_labels(release, running):
-    assert differences(load(release, "metrics"), live.metrics(*running[:2])) == []
+def test_metrics_keep_their_names_types_and_labels(running):
+    assert differences(load(LATEST, "metrics"), live.metrics(*running[:2])) == []
 
 
 @pytest.mark.smoke
 @pytest.mark.parametrize("as_root", [False, pytest.param(True, marks=pytest.mark.as_root)])
-def test_json_outputs_keep_their_keys(release, as_root):
+def test_json_outputs_keep_their_keys(as_root):
     """The fixtures were made by root, and ``cached_by`` is sent to no other user."""
-    found = differences(load(release, "json_keys"), live.json_keys(current_json_documents()))
+    found = differences(load(LATEST, "json_keys"), live.json_keys(current_json_documents()))
 
     assert [each for each in found if as_root or not each.endswith(".cached_by is missing")] == []
 
@@ -62,8 +62,8 @@ def test_the_manual_describes_the_further_keys_of_a_watch(running):
 
 
 @pytest.mark.smoke
-def test_http_routes_still_accept_connections(release, running):
-    assert differences(load(release, "routes"), live.routes(*running[:2])) == []
+def test_http_routes_still_accept_connections(running):
+    assert differences(load(LATEST, "routes"), live.routes(*running[:2])) == []
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat import adapter, processes, stored
+from tests.compat import adapter, processes, stored, wire
 from tests.compat.frozen import load, restore
 
 
@@ -95,3 +95,9 @@ def test_the_old_journal_yields_its_roster(release_since_0_6, tmp_path):
 
     with closing(adapter.open_journal(tmp_path)) as journal:
         assert journal.roster == {"node1:7381", "a name%:7381"}
+
+
+def test_replicas_have_the_same_ids_and_digests(release):
+    old, new = load(release, "encodings"), wire.stored_ids()
+
+    assert {key: old[key] for key in new} == new

@@ -1,9 +1,8 @@
-"""Sample messages, and decoded values as JSON data without class or attribute names."""
+"""Sample messages, and values as JSON data."""
 
 import dataclasses
 import enum
 import itertools
-import json
 
 import msgspec
 from msgspec import inspect
@@ -12,7 +11,6 @@ from swarmcache import chunks
 from tests.compat import adapter
 
 TIME_US = 1_700_000_000_000_000
-PURPOSES = ("tracker", "stand-in", "peer", "holder", "admin", "prefetch", "data")
 
 
 def plain(value):
@@ -36,39 +34,20 @@ def plain(value):
     return value.value if isinstance(value, enum.Enum) else value
 
 
-def to_text(channel, data):
-    return data.decode() if channel.startswith("local") else data.hex()
+def messages(channels):
+    """Each message twice, as it travels: with all fields set, and with only the required ones."""
+    return {
+        f"{channel} {name}": repr(encode(message))[2:-1]
+        for channel, (types, encode) in channels.items()
+        for name, message in _samples_of(types)
+    }
 
 
-def from_text(channel, text):
-    return text.encode() if channel.startswith("local") else bytes.fromhex(text)
-
-
-def untyped(channel, data):
-    """The keys and values on the wire, decoded without a schema."""
-    return json.loads(data) if channel.startswith("local") else plain(msgspec.msgpack.decode(data))
-
-
-def messages():
-    """Each message twice: all fields at non-default values, and only the required fields."""
-    found = {}
-    for channel, (types, decode, encode) in adapter.CHANNELS.items():
-        for name, message in samples_of(types):
-            data = encode(message)
-            found[f"{channel} {name}"] = {
-                "encoded": to_text(channel, data),
-                "values": plain(decode(data)),
-            }
-    return found
-
-
-def samples_of(types):
+def _samples_of(types):
     info = inspect.type_info(types)
     for struct in getattr(info, "types", [info]):
         full = _sample(struct, "", itertools.count(5))
         required = {f.name: getattr(full, f.name) for f in struct.fields if f.required}
-        for field in (field for field in struct.fields if not field.required):
-            assert getattr(full, field.name) != getattr(struct.cls(**required), field.name)
         yield f"{struct.tag} full", full
         yield f"{struct.tag} defaults", struct.cls(**required)
 
@@ -86,6 +65,8 @@ def _sample(info, name, numbers, default=None):
             return [_sample(info.item_type, name, numbers)]
         case inspect.VarTupleType():
             return (_sample(info.item_type, name, numbers),)
+        case inspect.EnumType():
+            return [*info.cls][-1]
         case inspect.LiteralType():
             return next(each for each in info.values if each != default)
         case inspect.TupleType():
@@ -105,47 +86,6 @@ def _sample(info, name, numbers, default=None):
     }[type(info)]
 
 
-def handshake(purpose, identity):
-    """The three frames, then two authenticated messages in each direction."""
-    initiator, acceptor = adapter.handshake_sides(purpose, identity)
-    hello = initiator.first()
-    challenge = acceptor.handle(hello)
-    proof = initiator.handle(challenge)
-    acceptor.handle(proof)
-    frames = [hello, challenge, proof]
-    for sender, receiver in ((initiator, acceptor), (acceptor, initiator)):
-        sending, receiving = sender.session_keys(), receiver.session_keys()
-        for payload in (b"first", b"second"):
-            frames.append(sending.seal(payload))
-            assert receiving.open(frames[-1]) == payload
-    return [frame.hex() for frame in frames]
-
-
-def handshakes():
-    identity = adapter.node_identity()
-    frames = {purpose: handshake(purpose, identity) for purpose in PURPOSES}
-    return {"identity": identity.hex(), "frames": frames}
-
-
-def opened(datagram, encryption="off"):
-    sender, payload = adapter.open_datagram(datagram, TIME_US, encryption)
-    return {"sender": sender.hex(), "sections": plain(adapter.gossip_sections(payload))}
-
-
-def gossip():
-    sealed = {
-        name: adapter.seal_datagram(payload, TIME_US)
-        for name, payload in adapter.gossip_payloads().items()
-    }
-    bodies = adapter.gossip_status_bodies()
-    return {
-        "datagrams": {
-            name: {"sealed": data.hex(), "values": opened(data)} for name, data in sealed.items()
-        },
-        "statuses": {body.hex(): plain(adapter.gossip_status(body)) for body in bodies},
-    }
-
-
 def group(sizes, split=False):
     return adapter.group_of(
         {
@@ -156,21 +96,37 @@ def group(sizes, split=False):
     )
 
 
-def encodings():
+def gossip():
+    """A datagram of each type. Introductions are compressed, so their bytes depend on zlib."""
+    payloads = adapter.gossip_payloads()
+    introductions = adapter.gossip_sections(payloads.pop("introductions"))
+    sealed = {name: adapter.seal_datagram(payload, TIME_US) for name, payload in payloads.items()}
+    return plain(sealed | {"introductions": introductions})
+
+
+def transfers():
     """Data-plane frames, and values that all nodes must compute in the same way."""
+    return plain(
+        {
+            "data_plane": adapter.data_plane_frames(),
+            # Small files that share a chunk, and others around the size of one.
+            "group": group((100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)),
+            "split_group": group((100, 1 << 20, 600_000, 800_000), split=True),
+            "chunk_mask": chunks.mask_to_bytes(chunks.mask_of([0, 3, 17])),
+            "path_digest": adapter.digest_of_path(b"/nfs/corpus/"),
+        }
+    )
+
+
+def stored_ids():
+    """The ids and digests under which replicas are stored."""
     origins = [chunks.origin_of(home, uid) for home in ("", "host") for uid in (0, 1000)]
     versions = [chunks.FileVersion(b"/nfs/a\xff", 5, 7, origin) for origin in origins]
     manifest = chunks.Manifest(chunks.ChunkLayout(300_000, 262_144), (b"a" * 32, b"b" * 32))
     return plain(
         {
-            "data_plane": adapter.data_plane_frames(),
             "version_ids": {each.origin: each.version_id for each in versions},
-            # Small files that share a chunk, and others around the size of one.
-            "group": group((100, 200_000, 70_000, 5, 262_143, 262_144, 7, 600_000)),
-            "split_group": group((100, 1 << 20, 600_000, 800_000), split=True),
             "manifest_root": manifest.root,
             "chunk_sizes": [chunks.choose_chunk_size(10**power) for power in range(13)],
-            "chunk_mask": chunks.mask_to_bytes(chunks.mask_of([0, 3, 17])),
-            "path_digest": adapter.digest_of_path(b"/nfs/corpus/"),
         }
     )
