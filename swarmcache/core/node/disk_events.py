@@ -15,6 +15,7 @@ from swarmcache.core.node.fetching_parts.phases import Phase, Step
 from swarmcache.core.node.session import Session
 from swarmcache.core.node.torrenting.download import Download
 from swarmcache.core.node.torrents import Torrents
+from swarmcache.errors import ReasonCode
 from swarmcache.protocol import control
 
 # Retries after a disk error. A disk that is lost or unexpectedly full may be replaced by one that
@@ -111,6 +112,11 @@ class DiskEvents:
         assert fetching.download is not None, "recovered chunks before space is reserved"
         fetching.download.recovered(event.digests)
         fetching.take(Step.CHUNKS_RECOVERED)
+        if self._session.is_loss_lasting and not fetching.download.complete:
+            reason, code = self._session.reason, ReasonCode.NO_TRACKER
+            self._downloads.abandon(event.version_id, reason, now_s, effects, code, keep=True)
+            return
+
         if self._session.connected and not fetching.download.complete:
             self._downloads.join(fetching, effects)
         self._torrents.greet_all(event.version_id, now_s, effects)

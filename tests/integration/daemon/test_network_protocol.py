@@ -46,6 +46,7 @@ def test_a_job_on_a_refused_node_gets_the_original_with_both_releases(site, tmp_
 
     assert (done.returncode, done.stdout) == (0, bytes(tmp_path / "export/file") + b"\n")
     assert f"the other side is {LATER}, and this is {OWN}: {REMEDY}" in done.stderr.decode()
+    assert b"no progress" not in done.stderr  # it has not waited for get.stall
 
 
 def test_the_tracker_lists_a_refused_node_with_both_releases(site, tmp_path):
