@@ -47,7 +47,13 @@ class BundleAnswer(Answer):
 
     def complaints(self) -> list[str]:
         missing = [member for member in self.members if not member.cached]
-        lines = [f"cannot cache bundle content: {each.path!r}: {each.reason}" for each in missing]
+        refused = [each for each in missing if each.reason_code == ReasonCode.PROTOCOL_MISMATCH]
+        lines = refused[0].complaints() if refused else []
+        lines += [
+            f"cannot cache bundle content: {each.path!r}: {each.reason}"
+            for each in missing
+            if each.reason_code != ReasonCode.PROTOCOL_MISMATCH
+        ]
         lines += [line for each in self.members if each.cached for line in each.complaints()]
         if len(lines) > REPORTED_MAX:
             lines[REPORTED_MAX:] = [f"and {len(lines) - REPORTED_MAX} more files of {self.asked!r}"]

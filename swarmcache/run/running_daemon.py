@@ -8,7 +8,7 @@ from typing import Any
 
 from swarmcache.base.locations import find_config_file
 from swarmcache.client.connection.local_socket import Connection, connect, standing_sockets
-from swarmcache.errors import ConfigError, DaemonUnavailable, SwarmcacheError
+from swarmcache.errors import ConfigError, DaemonUnavailable, LocalProtocolMismatch, SwarmcacheError
 
 UNCOVERED = (
     "--encrypt does not cover the permanent daemon there, which commands use unless they have the"
@@ -32,12 +32,21 @@ def has_permanent_daemon() -> bool:
 
 
 def finds_daemon() -> bool:
-    """Whether a client finds any daemon: a permanent one, or that of ``start``."""
+    """Whether a client finds a daemon that it can use: a permanent one, or that of ``start``."""
     try:
-        connect(None, None).close()
+        connect(None, None).check_protocol()
     except DaemonUnavailable:
         return False
     return True
+
+
+def protocol_mismatch() -> LocalProtocolMismatch | None:
+    """The error of a client here, if the daemon that it finds has another protocol number."""
+    try:
+        connect(None, None).check_protocol()
+    except DaemonUnavailable as error:
+        return error if isinstance(error, LocalProtocolMismatch) else None
+    return None
 
 
 def settings_require_encryption() -> bool:

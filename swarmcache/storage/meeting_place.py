@@ -1,10 +1,10 @@
 """The meeting place of the jobs that share a swarm: a private directory on the file server.
 
-    ROOT/secret          random, and the same for all of the user's names
-    ROOT/NAME.swarm/N    term N: a symbolic link whose text is its tracker's address, or "vacant"
+    ROOT/secret            random, and the same for all of the user's names
+    ROOT/NAME@P.swarm/N    term N: a symbolic link whose text is its tracker's address, or "vacant"
 
-Jobs that require encryption cannot exchange anything with the others, so they meet in
-``NAME@encrypted.swarm``.
+Jobs that cannot exchange anything meet in different places: P is their network protocol number,
+followed by ``@encrypted`` if they require encryption.
 
 ``core/sharing.py`` decides what to do with the terms. A symbolic link is created together with its
 text in one exclusive operation, so there are no locks and no partial entries. Only the server can
@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.base.locations import SHARE_NAME_PATTERN
+from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.errors import DirectoryUnusable
 
@@ -67,7 +68,8 @@ class MeetingPlace:
     def __init__(self, root: str, name: str, *, encrypted: bool = False) -> None:
         assert NAME.fullmatch(name), "the name was not checked"
         self.root = root
-        plain_path, encrypted_path = (f"{root}/{name}{tag}{_SUFFIX}" for tag in ("", "@encrypted"))
+        stem = f"{root}/{name}@{NETWORK_PROTOCOL}"
+        plain_path, encrypted_path = (f"{stem}{tag}{_SUFFIX}" for tag in ("", "@encrypted"))
         self.path = encrypted_path if encrypted else plain_path
         self._twin = plain_path if encrypted else encrypted_path
 

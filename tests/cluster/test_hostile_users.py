@@ -32,6 +32,7 @@ from tests.support.local_daemons import (
     LocalDaemons,
     LocalNode,
 )
+from tests.support.scripted_daemon import HELLO
 
 ANN, BEN, EVE = 6001, 6002, 6003
 
@@ -412,6 +413,7 @@ ASK_RAW = """
 def ask(request, *fds):
     daemon = socket.socket(socket.AF_UNIX)
     daemon.connect({socket!r})
+    daemon.sendall({hello!r})
     rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
     daemon.sendmsg([json.dumps(request).encode() + b"\\n"], rights)
     return json.loads(daemon.makefile("rb").readline())
@@ -440,7 +442,7 @@ def test_a_user_who_cannot_read_the_source_cannot_locate_it(node: LocalNode, fil
         done = node.run(command, file, uid=EVE)
         assert (done.returncode, done.stdout) == (1, b""), command
         assert b"Permission denied" in done.stderr
-    assert attack(EVE, file, ASK_RAW.format(socket=str(node.socket)))
+    assert attack(EVE, file, ASK_RAW.format(hello=HELLO, socket=str(node.socket)))
     assert not (node.cache_dir / str(EVE)).exists(), "asking makes nothing"
 
     done = node.run("locate", "--json", file, uid=BEN)

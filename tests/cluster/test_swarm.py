@@ -18,6 +18,7 @@ import pytest
 
 from swarmcache.peer import THREADS_PER_OWNER
 from testbed.box import Box, wait_until
+from tests.support.scripted_daemon import HELLO
 from tests.support.swarm_helpers import (
     CHUNK_BYTES,
     FLIPPING_DAEMON,
@@ -380,7 +381,7 @@ def test_a_daemon_stays_responsive_with_a_file_open_on_a_hung_server(
 
 
 # Opens a file many times, stops the file server, and sends a request for each descriptor.
-ASKS_FOR_WHAT_HANGS = """
+ASKS_FOR_WHAT_HANGS = f"""
 import os, signal, socket, subprocess, sys
 path, connections = sys.argv[1], []
 fds = [os.open(path, os.O_RDONLY) for _ in range(int(sys.argv[2]))]
@@ -388,7 +389,8 @@ subprocess.run(["sh", "-c", "kill -STOP $(pidof sshfs)"], check=True)
 for fd in fds:
     connections.append(socket.socket(socket.AF_UNIX))
     connections[-1].connect(os.environ["SWARMCACHE_SOCKET"])
-    socket.send_fds(connections[-1], [b'{"op": "get", "path": "L25mcy9m"}\\n'], [fd])
+    connections[-1].sendall({HELLO!r})
+    socket.send_fds(connections[-1], [b'{{"op": "get", "path": "L25mcy9m"}}\\n'], [fd])
 print("asked", file=sys.stderr, flush=True)
 signal.pause()
 """

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL
 from swarmcache.protocol.directories import HEADER, Fallback, Message, Open, encode_frame
 from swarmcache.protocol.local import (
     LOOK_UP_MAX,
@@ -32,8 +33,10 @@ from swarmcache.protocol.local import (
     Release,
     decode_request,
     encode_answer,
+    protocol_of,
 )
 
+HELLO = b'{"op":"hello","protocol":%d}\n' % LOCAL_PROTOCOL  # for tests that use a plain socket
 HANG_UP = b""  # as a reply: close the connection
 
 
@@ -140,6 +143,8 @@ class ScriptedDaemon:
     def _serve_line(
         self, connection: socket.socket, number: int, line: bytes, descriptors: list[int]
     ) -> bool:
+        if protocol_of(line) == LOCAL_PROTOCOL:
+            return True
         request = decode_request(line)
         if isinstance(request, CheckMounts | Detach):
             return True

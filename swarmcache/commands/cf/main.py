@@ -97,7 +97,7 @@ def _run(arguments: Arguments) -> int:
 
 def _ping() -> int:
     try:
-        connect(None, None).close()
+        connect(None, None).check_protocol()
     except DaemonUnavailable as error:
         log_not_connected(str(error))
         return EXIT_FAILED

@@ -50,6 +50,7 @@ from swarmcache.errors import (
     DaemonRefused,
     DaemonUnavailable,
     DirectoryUnusable,
+    LocalProtocolMismatch,
     SwarmcacheError,
 )
 from swarmcache.protocol.status import Document
@@ -100,6 +101,8 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             return report
         # A listening socket means that the daemon runs, or that systemd failed to start it.
         remedy = _start_remedy(config, may_be_head) if listener_uid is None else "check its log"
+        if isinstance(error, LocalProtocolMismatch):
+            remedy = error.remedy
         report.add([Finding(error.problem, str(config.daemon.socket), remedy)])
         report.add(check_tracker(config))
     else:

@@ -106,6 +106,7 @@ def print_answers(
     """Call ``answers`` with the callback of a progress bar, print them and return the exit code."""
     bar = _Bar(progress)
     unusable = not_cached = False
+    reported: set[str] = set()
     read = []  # from a file server, by this node
     try:
         for answer in answers(bar.on_progress):
@@ -113,7 +114,9 @@ def print_answers(
             unusable |= not answer.usable
             not_cached |= not answer.cached
             for warning in answer.complaints():
-                report(warning)
+                if warning not in reported:
+                    reported.add(warning)
+                    report(warning)
             if answer.from_file_server_bytes:
                 read.append(answer)
             _print_answer(answer, end)

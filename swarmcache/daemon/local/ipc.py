@@ -26,12 +26,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmcache.base.clock import now_s
+from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL, describe_release
 from swarmcache.base.side_by_side import parallel_map
 from swarmcache.base.socket_owners import process_behind
+from swarmcache.base.version import software_version
 from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.daemon.local.user_names import UserNames
-from swarmcache.errors import BadMessage, LocalError, NoThread
+from swarmcache.errors import BadMessage, LocalError, LocalProtocolMismatch, NoThread
 from swarmcache.fs.own_directory import checked_path
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
@@ -47,6 +49,7 @@ from swarmcache.protocol.local import (
     decode_request,
     encode_answer,
     encode_request,
+    protocol_of,
 )
 from swarmcache.runtime.executor import BulkheadPool
 
@@ -109,6 +112,7 @@ class LocalConnection:
         self.is_open = True
         self.client_left = False  # the client closed the connection, not the daemon
         self._detached: AnyRequest | None = None
+        self._is_greeted = False  # the client has stated the right protocol number
         self._listening = False
         self._scheduled = False  # ``_take_next`` is scheduled
 
@@ -317,6 +321,8 @@ class LocalConnection:
     def _take_next(self) -> None:
         """Handle one request. Further ones wait for the next iteration of the event loop."""
         self._scheduled = False
+        if self.is_open and self._lines and not self._is_greeted:
+            self._take_hello(self._lines.popleft())
         if self.is_open and self._lines and not self._backlogged:
             self._take(self._lines.popleft())
         self._resume()
@@ -351,6 +357,15 @@ class LocalConnection:
         elif not self._descriptors and self._timeout is not None:
             self._timeout.cancel()
             self._timeout = None
+
+    def _take_hello(self, line: bytes) -> None:
+        """Check the first line, and refuse a client that has another protocol number."""
+        protocol, version = protocol_of(line), self._server.version
+        self._is_greeted = protocol == LOCAL_PROTOCOL
+        if not self._is_greeted:
+            releases = describe_release("", protocol), describe_release(version, LOCAL_PROTOCOL)
+            self.send(Failed(str(LocalProtocolMismatch(*releases)), version=version))
+            self.close()
 
     def _take(self, line: bytes) -> None:
         """Decode one request, and pass it to the handler with its descriptors."""
@@ -388,6 +403,7 @@ class LocalServer:
         disconnected clients. ``passed``: the socket at ``path``, if systemd holds it.
         """
         self.handler = handler
+        self.version = software_version()  # read now, since an upgrade replaces it on disk
         self.own_pids: Container[int] = ()  # the clients that the daemon has started itself
         self.observer = observer
         # One thread per user, kept when idle: starting one for each small file would be slow.

@@ -9,6 +9,7 @@ from contextlib import suppress
 import msgspec
 
 from swarmcache.base.bucket_settings import bucket_variables, with_absolute_paths
+from swarmcache.base.console import report
 from swarmcache.base.locations import (
     job_of,
     sockets_meant_by,
@@ -25,6 +26,7 @@ from swarmcache.run.coordinator.resolving import recent_work, resolved
 from swarmcache.run.coordinator.share import advice_to_array, shared
 from swarmcache.run.running_daemon import (
     has_permanent_daemon,
+    protocol_mismatch,
     settings_require_encryption,
 )
 
@@ -34,6 +36,9 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
     uid = os.geteuid()
     drop_other_jobs_socket(os.environ)
     daemons = not _has_daemon()
+    if not daemons and (mismatch := protocol_mismatch()):
+        report(f"this job starts daemons of its own, because {mismatch}")
+        daemons = True
     if daemons and settings_require_encryption():  # the other nodes may have other settings
         options = msgspec.structs.replace(options, encrypt=True)
 

@@ -11,6 +11,7 @@ from swarmcache.run.coordinator.checks import encrypts_if_asked, may_start
 from swarmcache.run.coordinator.planning import coordinator_for, prepare
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.processes import allow_descriptors
+from swarmcache.run.running_daemon import protocol_mismatch
 
 
 def start_swarm(hosts: str | None, options: Options, start_timeout_s: float) -> int:
@@ -18,6 +19,9 @@ def start_swarm(hosts: str | None, options: Options, start_timeout_s: float) -> 
 
     Returns the exit code.
     """
+    if mismatch := protocol_mismatch():  # the job's commands would not find another daemon
+        report(f"cannot start a swarm, so use 'swarmcache run': {mismatch}")
+        return EXIT_FAILED
     plan, launchers = prepare(hosts, options)
     if not encrypts_if_asked(plan):
         return EXIT_FAILED

@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S
 from tests.support.run_site import copies_in, site_with, wait_for_text
@@ -51,5 +52,5 @@ def test_an_array_reads_one_copy_although_its_first_task_is_cancelled(tmp_path):
         assert all("is on a local disk" in text and "alone" not in text for text in texts), texts
         assert site.box.file_server.bytes_read(file) <= 1.1 * SIZE_BYTES, texts
         assert len(set(nodes)) > 1
-        assert len(os.listdir(state / "swarmcache/share/sweep.swarm")) <= 2
+        assert len(os.listdir(state / f"swarmcache/share/sweep@{NETWORK_PROTOCOL}.swarm")) <= 2
         site.wait_until_clean()

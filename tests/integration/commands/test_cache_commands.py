@@ -35,7 +35,7 @@ from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
-from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
+from tests.support.scripted_daemon import HANG_UP, HELLO, ScriptedDaemon
 from tests.support.users import ANN, BEN, OWN_NAME
 
 pytestmark = pytest.mark.slow
@@ -434,6 +434,7 @@ def test_a_held_file_is_not_evicted_until_the_connection_closes(
     first, second, third = write(sources, "first", "second", "third", size_bytes=2 * MIB)
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(node.socket))
+        connection.sendall(HELLO)
         for hit in (False, True):  # held twice, which counts once
             answer = held_get(connection, first)
             assert answer.get("held") is True and answer["hit"] is hit, answer

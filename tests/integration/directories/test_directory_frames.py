@@ -31,6 +31,7 @@ from swarmcache.protocol.directories import (
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import LocalDaemons
+from tests.support.scripted_daemon import HELLO
 
 pytestmark = pytest.mark.slow
 
@@ -107,6 +108,7 @@ class Session:
         fd = os.open(directory, os.O_RDONLY)
         with theirs, socket.socket(socket.AF_UNIX) as connection:
             connection.connect(os.fspath(node.server.socket))
+            connection.sendall(HELLO)
             socket.send_fds(connection, [b'{"op":"get_tree"}\n'], [fd, theirs.fileno()])
             os.close(fd)
             assert b"end" in connection.recv(100)

@@ -28,6 +28,7 @@ from swarmcache.protocol.local import OpenExtraction, decode_extraction_answer, 
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
+from tests.support.scripted_daemon import HELLO
 
 pytestmark = pytest.mark.slow
 
@@ -405,6 +406,7 @@ def test_verify_notices_an_edit(node, client, tmp_path):
 def test_the_directory_of_a_client_that_dies_is_removed(node):
     with socket.socket(socket.AF_UNIX) as sock, sock.makefile("rb") as replies:
         sock.connect(str(node.socket))
+        sock.sendall(HELLO)
         sock.sendall(encode_request(OpenExtraction(b"unfinished", 1)))
         directory = Path(os.fsdecode(decode_extraction_answer(replies.readline()).path))
         (directory / "file").touch()

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.commands.app import run
 from swarmcache.protocol.run import Options, Plan
 from swarmcache.run.coordinator import share
 from swarmcache.storage import meeting_place
 from tests.support.closing_report import without_report
 
+PLACE = f"sweep@{NETWORK_PROTOCOL}.swarm"
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
 PLAN = Plan("swarm", "7", b"own secret", Options([], None, False, None), True, [], None, 1)
 
@@ -50,7 +52,7 @@ def end(job):
 
 @pytest.mark.slow
 def test_jobs_on_one_node_share_and_the_tracker_ends_before_its_members(environ, tmp_path):
-    file, place = tmp_path / "corpus", tmp_path / "state/swarmcache/share/sweep.swarm"
+    file, place = tmp_path / "corpus", tmp_path / "state/swarmcache/share" / PLACE
     file.write_bytes(os.urandom(1 << 20))
     unused = place.with_name("unused.swarm")
     place.parent.mkdir(0o700, parents=True)
@@ -91,14 +93,13 @@ def test_a_job_that_cannot_bid_for_a_term_runs_alone_and_says_so(environ, tmp_pa
     file, root = tmp_path / "corpus", tmp_path / "state/swarmcache/share"
     file.write_bytes(b"data")
     root.mkdir(0o700, parents=True)
-    (root / "sweep.swarm").touch()
+    (root / PLACE).touch()
 
     with ExitStack() as stack:
         warning, summary = end(start_job(stack, environ, "--share=sweep", f"--prefetch={file}"))
 
     assert warning.endswith(
-        f"this job runs alone until it can use the meeting place {root}/sweep.swarm:"
-        " Not a directory"
+        f"this job runs alone until it can use the meeting place {root}/{PLACE}: Not a directory"
     )
     assert "got 4 B from the file server" in summary
 

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.core.sharing import VACANT, Term
 from swarmcache.errors import DirectoryUnusable
 from swarmcache.storage import meeting_place
@@ -157,9 +158,9 @@ def test_only_what_is_long_out_of_use_is_pruned(home, place):
         MeetingPlace(str(home), name).bid(Term(1, "a:1"))
     for name in ("secret.0123456789abcdef", "notes"):
         (home / name).touch()
-    for name in set(os.listdir(home)) - {"recent.swarm"}:
+    for name in set(os.listdir(home)) - {f"recent@{NETWORK_PROTOCOL}.swarm"}:
         os.utime(home / name, (0, time.time() - UNUSED_S - 60))
 
     place.prune()
 
-    assert sorted(os.listdir(home)) == ["notes", "recent.swarm", "secret"]
+    assert sorted(os.listdir(home)) == ["notes", f"recent@{NETWORK_PROTOCOL}.swarm", "secret"]

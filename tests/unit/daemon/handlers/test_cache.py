@@ -55,6 +55,7 @@ from swarmcache.storage.index.cache_index import LISTED_ROWS
 from swarmcache.storage.index.rows import Replica, Trust
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
+from tests.support.scripted_daemon import HELLO
 from tests.unit.storage.directories.test_directories import Tree
 
 DEADLINE_S = 20.0
@@ -141,7 +142,9 @@ class Client:
 
     @classmethod
     async def connect(cls, daemon: Daemon) -> Client:
-        return cls(*await asyncio.open_unix_connection(str(daemon.socket), limit=1 << 16))
+        reader, writer = await asyncio.open_unix_connection(str(daemon.socket), limit=1 << 16)
+        writer.write(HELLO)
+        return cls(reader, writer)
 
     def ask(self, *requests: AboutCache) -> None:
         for request in requests:

@@ -30,6 +30,7 @@ from swarmcache.disk import Cache
 from swarmcache.protocol.local import AnyRequest, Cached, StatusOf
 from swarmcache.storage.cache_dir import CacheDir
 from tests.support.daemon_context import a_context
+from tests.support.scripted_daemon import HELLO
 
 DEADLINE_S = 20.0
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
@@ -50,6 +51,7 @@ class Connections:
     async def connect(self) -> tuple[LocalConnection, asyncio.StreamWriter]:
         """Both ends of a new connection."""
         _, writer = await asyncio.open_unix_connection(str(self._path))
+        writer.write(HELLO)
         writer.write(b'{"op":"status"}\n')
         async with asyncio.timeout(DEADLINE_S):
             return await self._newest.get(), writer
@@ -175,6 +177,7 @@ class Asking:
 
     async def ask(self, count: int = 1) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await asyncio.open_unix_connection(str(self._path))
+        writer.write(HELLO)
         writer.write(b'{"op":"status"}\n' * count)
         return reader, writer
 

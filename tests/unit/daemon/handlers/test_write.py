@@ -58,6 +58,7 @@ from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.loop_disks import loop_disk
+from tests.support.scripted_daemon import HELLO
 
 pytestmark = pytest.mark.slow
 
@@ -245,6 +246,7 @@ async def test_one_write_or_offer_at_a_time_on_a_connection(tmp_path: Path) -> N
     path = tmp_path / "run/daemon.sock"
     with writing(path, events) as (context, server), socket.socket(socket.AF_UNIX) as client:
         client.connect(os.fspath(path))
+        client.sendall(HELLO)
         reader, writer = await asyncio.open_unix_connection(sock=client.dup())
 
         async def answer() -> Any:
@@ -279,6 +281,7 @@ async def test_a_slot_outlives_a_connection_that_the_daemon_closed(
     path = tmp_path / "run/daemon.sock"
     with writing(path, events) as (context, server), socket.socket(socket.AF_UNIX) as client:
         client.connect(os.fspath(path))
+        client.sendall(HELLO)
         fd = os.open(tmp_path, os.O_PATH)
         socket.send_fds(client, [b'{"op":"write_slot"}\n'], [fd])
         os.close(fd)

@@ -37,6 +37,7 @@ from swarmcache.protocol.local import (
 )
 from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
+from tests.support.scripted_daemon import HELLO
 
 GET = b'{"op": "get", "path": "L25mcy9m"}\n'
 STATUS = b'{"op": "status"}\n'
@@ -87,6 +88,7 @@ class Client:
         self.socket = socket.socket(socket.AF_UNIX)
         self.socket.setblocking(False)
         self.socket.connect(os.fspath(path))
+        self.socket.send(HELLO)
 
     def send(self, data: bytes, fds: tuple[int, ...] = ()) -> None:
         if fds:
