@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import time
+from functools import partial
 
-from swarmcache.client.calls.threads import (
-    CLEANUP_S,
-    Call,
-    Wakeup,
-    check_cancelled,
-    note_exit,
-    start_thread,
-)
+from swarmcache.client.calls.threads import CLEANUP_S, Call, Wakeup, check_cancelled
+from swarmcache.client.directories.workers import Workers
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
@@ -34,20 +28,20 @@ class Branches:
     ) -> None:
         self._request = request
         self._parts = parts
-        self._waiting = iter(parts)  # shared by the threads
         self._call = Call.for_branches(supervises=supervises)
-        self._running: set[int] = set()
         self._ready: dict[int, Answer] = {}
         self._events: list[Progress | BaseException] = []
         self._posted = Wakeup()
 
     def run(self, threads_max: int) -> Iterator[Answer]:
         """Yield the answers in order. Progress and exceptions arrive in the calling thread."""
+        workers = Workers(threads_max)
         try:
-            thread_count = min(threads_max, len(self._parts))
-            started = [self._start(number) for number in range(thread_count)]
-            if not any(started):  # the process limit allows no thread at all
-                self._get_parts(self._request)
+            for part in self._parts:
+                workers.submit(partial(self._work, *part))
+            if not workers.has_threads:  # the process limit allows none
+                for part in self._parts:
+                    self._get_part(self._request, *part)
 
             for index in range(len(self._request.paths)):
                 while index not in self._ready:
@@ -59,10 +53,8 @@ class Branches:
         except BaseException:
             self._call.cancel()
             raise
-        finally:  # give the threads time to clean up
-            end_s = time.monotonic() + CLEANUP_S
-            while self._running and time.monotonic() < end_s:
-                self._posted.wait(end_s)
+        finally:
+            workers.join(CLEANUP_S)
 
     def _deliver(self) -> None:
         """Report the progress that the threads have posted, and raise their first exception."""
@@ -74,34 +66,23 @@ class Branches:
             if self._request.on_progress is not None:
                 self._request.on_progress(event)
 
-    def _start(self, number: int) -> bool:
-        """Start a worker thread, and return whether that was possible."""
-        self._running.add(number)
-        if not (started := start_thread(self._work, number)):
-            self._running.remove(number)
-        return started
-
-    def _work(self, number: int) -> None:
-        """The body of a worker thread. It posts progress and exceptions to the caller."""
+    def _work(self, indexes: list[int], stage: Stage) -> None:
+        """Get a part in a thread, and post its progress and exceptions to the caller."""
         try:
             report = self._request.on_progress
             if report:  # it must run in the calling thread
                 report = self._post
-            self._call.run_here(self._get_parts, self._request.replace(on_progress=report))
+            request = self._request.replace(on_progress=report)
+            self._call.run_here(self._get_part, request, indexes, stage)
         except BaseException as error:
             if not self._call.cancelled:
                 self._post(error)
-        note_exit()
-        self._running.remove(number)
-        self._posted.set()
 
-    def _get_parts(self, request: Request) -> None:
-        """Take parts from the shared queue and store their answers, until none is left."""
-        for indexes, stage in self._waiting:
-            check_cancelled()
-            for index, answer in zip(indexes, stage(request.part(indexes)), strict=True):
-                self._ready[index] = answer
-                self._posted.set()
+    def _get_part(self, request: Request, indexes: list[int], stage: Stage) -> None:
+        check_cancelled()
+        for index, answer in zip(indexes, stage(request.part(indexes)), strict=True):
+            self._ready[index] = answer
+            self._posted.set()
 
     def _post(self, event: Progress | BaseException) -> None:
         self._events.append(event)

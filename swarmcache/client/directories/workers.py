@@ -1,23 +1,29 @@
-"""Threads that keep many file server operations in flight.
+"""The thread pool of the client and of ``run``.
 
 ``ThreadPoolExecutor`` joins its threads at exit, so a hung file server would keep the process from
-ending after its timeout. These are daemon threads.
+ending after its timeout. It also fails at the job's process limit, where this pool uses fewer
+threads, or none.
 """
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TypeVar
+
+from swarmcache.client.calls.threads import Wakeup, note_exit, start_thread
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from swarmcache.base.side_by_side import Item
 
 # A task costs as much Python as a few files. Several for each thread let the threads end together.
 TASKS_PER_THREAD = 4
 TASK_ITEMS_MAX = 256  # a task runs to its end even if another has failed
-
-_Item = TypeVar("_Item")
 
 
 class Workers:
@@ -25,7 +31,9 @@ class Workers:
 
     def __init__(self, threads_max: int) -> None:
         self._threads_max = threads_max
-        self._threads = 0
+        self.has_threads = False
+        self._running: set[int] = set()  # the numbers of the threads
+        self._thread_ended = Wakeup()
         self._closed = False
         self._lock = threading.Lock()
         self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
@@ -38,21 +46,25 @@ class Workers:
         with self._lock:
             if self._closed:
                 raise RuntimeError("the request has ended")
-            if self._threads < self._threads_max:
-                try:
-                    threading.Thread(target=self._work, name="swarmcache", daemon=True).start()
-                    self._threads += 1
-                except RuntimeError:  # the job's process limit
-                    self._threads_max = self._threads
+            if len(self._running) < self._threads_max:
+                self._start(len(self._running))
             self._queue.put(task)
+
+    def _start(self, number: int) -> None:
+        self._running.add(number)
+        if start_thread(self._work, number):
+            self.has_threads = True
+        else:
+            self._running.remove(number)
+            self._threads_max = number
 
     def run_unless_threads(self) -> None:
         """Run the queued tasks in this thread, if the pool has no thread."""
         with suppress(Empty):
-            while not self._threads and (task := self._queue.get_nowait()):
+            while not self.has_threads and (task := self._queue.get_nowait()):
                 task()
 
-    def batches(self, items: list[_Item], items_min: int) -> Iterator[list[_Item]]:
+    def batches(self, items: list[Item], items_min: int) -> Iterator[list[Item]]:
         """Divide work into tasks, which grow only while there are enough to occupy all threads."""
         share = len(items) // (TASKS_PER_THREAD * max(self._threads_max, 1))
         size = max(items_min, min(share, TASK_ITEMS_MAX))
@@ -62,13 +74,25 @@ class Workers:
         """Let the threads end after the queued tasks, without waiting for them."""
         with self._lock:
             self._closed = True
-            for _ in range(self._threads):
-                self._queue.put(None)
+            self._queue.put(None)
 
-    def _work(self) -> None:
-        while (task := self._queue.get()) is not None:
-            task()
-            del task
+    def join(self, timeout_s: float = math.inf) -> None:
+        """Close the pool, and wait until its threads have ended."""
+        self.close()
+        end_s = time.monotonic() + timeout_s
+        while self._running and time.monotonic() < end_s:
+            self._thread_ended.wait(end_s)
+
+    def _work(self, number: int) -> None:
+        try:
+            while (task := self._queue.get()) is not None:
+                task()
+                del task
+            self._queue.put(None)  # for the next thread
+        finally:
+            note_exit()
+            self._running.remove(number)
+            self._thread_ended.set()
 
 
 class TaskGroup:

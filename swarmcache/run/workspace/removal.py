@@ -11,11 +11,12 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
+from swarmcache.client.directories.workers import Workers
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
@@ -101,13 +102,15 @@ def _unlink_concurrently(batches: Iterator[_Batch]) -> None:
                 return
             _unlink(batch)
 
-    with ExitStack() as stack:
-        stack.callback(threading.stack_size, threading.stack_size(_STACK_BYTES))
-        with suppress(RuntimeError):  # a limit on processes or memory is reached
-            for _ in first_batches[1:]:
-                (thread := threading.Thread(target=unlink_batches, daemon=True)).start()
-                stack.callback(thread.join)
+    workers = Workers(_THREADS - 1)
+    former_stack_bytes = threading.stack_size(_STACK_BYTES)
+    try:
+        for _ in first_batches[1:]:
+            workers.submit(unlink_batches)
         unlink_batches()
+    finally:
+        workers.join()
+        threading.stack_size(former_stack_bytes)
 
 
 def _batches(top: Path, device: int, on_progress: Callable[[], None]) -> Iterator[_Batch]:

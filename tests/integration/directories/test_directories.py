@@ -1,5 +1,6 @@
 """Directories as snapshots and packs, with real daemons that take ``SOURCES`` for a file server."""
 
+import _thread
 import itertools
 import math
 import os
@@ -387,11 +388,8 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
     for number in range(6):
         put(tree / f"below/{number}/small", 1000)
     put(tree / "large", LARGE)
-    read_file, start, allowed = (
-        operations._read_source,
-        threading.Thread.start,
-        iter(range(threads)),
-    )
+    read_file, allowed = operations._read_source, iter(range(threads))
+    start, start_worker = threading.Thread.start, _thread.start_new_thread
 
     def read_slowly(*arguments):
         time.sleep(GRANT_S / 4)
@@ -402,8 +400,12 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
             raise RuntimeError("can't start new thread")
         start(thread)
 
+    def start_few_workers(function, *arguments):
+        return next(allowed, None) is not None and bool(start_worker(function, arguments))
+
     monkeypatch.setattr(operations, "_read_source", read_slowly)
     monkeypatch.setattr(threading.Thread, "start", start_few)
+    monkeypatch.setattr("swarmcache.client.directories.workers.start_thread", start_few_workers)
     refuse_call_threads(monkeypatch)
     answer = cluster.a.get(tree, strict=True)
     monkeypatch.undo()

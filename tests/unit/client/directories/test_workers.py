@@ -1,8 +1,12 @@
-"""The division of a scan or a pack into tasks."""
+"""The thread pool, and its division of work into tasks."""
+
+import threading
 
 import pytest
 
-from swarmcache.client.directories.workers import Workers
+from swarmcache.client.directories.workers import TaskGroup, Workers
+from tests.support.local_daemons import PATIENCE_S
+from tests.support.no_threads import refuse_call_threads
 
 
 @pytest.mark.parametrize(
@@ -15,3 +19,34 @@ def test_tasks_grow_only_while_each_thread_gets_several(threads, count, size):
 
     assert [item for batch in batches for item in batch] == items
     assert max(map(len, batches)) == size
+
+
+def test_join_waits_for_all_queued_tasks():
+    workers, together, done = Workers(3), threading.Barrier(3, timeout=PATIENCE_S), []
+    for _ in range(9):
+        workers.submit(lambda: done.append(together.wait()))
+
+    workers.join()
+
+    assert sorted(done) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+
+
+def test_join_abandons_a_hung_task_at_its_timeout():
+    workers, ended = Workers(1), threading.Event()
+    workers.submit(lambda: ended.wait(PATIENCE_S) or ended.set())
+
+    workers.join(0.01)
+
+    assert not ended.is_set()
+    ended.set()
+    workers.join()
+
+
+def test_at_the_process_limit_the_waiting_thread_runs_the_tasks(monkeypatch):
+    refuse_call_threads(monkeypatch)
+    group, threads = TaskGroup(Workers(3)), []
+    group.submit(lambda: threads.append(threading.get_ident()))
+
+    group.wait()
+
+    assert threads == [threading.get_ident()]

@@ -9,8 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from swarmcache.client.calls.threads import await_exiting_threads
 from swarmcache.run.workspace import removal
 from swarmcache.run.workspace.removal import remove_tree
+from tests.support.no_threads import refuse_call_threads
 
 MIB = 1 << 20
 
@@ -34,15 +36,8 @@ def test_a_deep_and_closed_tree_is_removed_without_following_its_links(tmp_path)
     assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
 
 
-@pytest.fixture
-def no_threads(monkeypatch):
-    def at_the_process_limit(_):
-        raise RuntimeError("can't start new thread")
-
-    monkeypatch.setattr(threading.Thread, "start", at_the_process_limit)
-
-
-def test_a_tree_is_removed_at_the_limit_of_processes(tmp_path, no_threads):
+def test_a_tree_is_removed_at_the_limit_of_processes(tmp_path, monkeypatch):
+    refuse_call_threads(monkeypatch)
     (tmp_path / "top").mkdir()
     for number in range(2 * removal._BATCH_FILES):  # enough for a second thread
         (tmp_path / f"top/{number}").touch()
@@ -76,7 +71,7 @@ def test_a_random_tree_is_removed_whole_and_nothing_else(tmp_path, seed):
     outside.mkdir()
     (outside / "file").write_bytes(bytes(2 * MIB))
     top.mkdir()
-    directories, threads = [top], set(threading.enumerate())
+    directories, threads = [top], set(os.listdir("/proc/self/task"))
     for number in range(300):
         path = rng.choice(directories) / os.fsdecode(b"\xff\n%d" % number)
         match rng.choice(["directory", "file", "file", "file", "link", "hard link", "pipe"]):
@@ -99,7 +94,8 @@ def test_a_random_tree_is_removed_whole_and_nothing_else(tmp_path, seed):
 
     assert sorted(tmp_path.rglob("*")) == [outside, outside / "file"]
     assert (outside / "file").stat().st_size == 2 * MIB
-    assert set(threading.enumerate()) <= threads  # the caller may fork next
+    await_exiting_threads()  # as a fork does
+    assert set(os.listdir("/proc/self/task")) <= threads
 
 
 def test_the_threads_fit_where_stacks_are_as_large_as_the_memory_limit(tmp_path):
@@ -108,9 +104,10 @@ def test_the_threads_fit_where_stacks_are_as_large_as_the_memory_limit(tmp_path)
     for number in range(removal._THREADS * removal._BATCH_FILES):
         (top / str(number)).touch()
     program = (
-        "import pathlib, sys, threading\n"
+        "import _thread, pathlib, sys\n"
         "from swarmcache.run.workspace.removal import remove_tree\n"
-        "threading.setprofile(lambda *_: (sys.setprofile(None), print('thread')))\n"
+        "start = _thread.start_new_thread\n"
+        "_thread.start_new_thread = lambda *task: (start(*task), print('thread'))\n"
         "remove_tree(pathlib.Path(sys.argv[1]))"
     )
     limited = ["bash", "-c", 'ulimit -s 1000000 -v 1000000; exec "$@"', "-"]
