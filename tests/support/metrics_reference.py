@@ -131,7 +131,7 @@ or an archive that cannot be unpacked is an error, and does not count.
 No metric counts the fallbacks of a client that cannot connect to the daemon. If the daemon is down,
 the alerts `SwarmcacheDaemonDown` and `SwarmcacheNodesLost` show that. Otherwise only the job can
 tell: `get --strict` fails, and in Python the result of `Client.get` has `reason_code ==
-"no_daemon"`.
+"no_daemon"`, or `"protocol_mismatch"` if client and daemon refuse each other.
 """
 ALERT_NOTES = """\
 The alerts of the group `swarmcache-daemon` need the daemons' metrics. If you scrape those,

@@ -16,6 +16,7 @@ from swarmcache.base.version import software_version
 from swarmcache.client.connection import slot
 from swarmcache.errors import LocalProtocolMismatch
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.mock_bucket import MockBucket
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
 
 pytestmark = pytest.mark.slow
@@ -123,6 +124,18 @@ def test_the_error_names_both_releases_and_survives_pickling(later):
 
     error = pickle.loads(pickle.dumps(raised.value))
     assert (error.client_release, error.daemon_release) == (OWN, "swarmcache 9.1.0 (protocol 99)")
+
+
+def test_a_url_fails_with_the_cause(later, monkeypatch):
+    with MockBucket() as bucket, swarmcache.Client(later.socket) as client:
+        for name, value in bucket.environ().items():
+            monkeypatch.setenv(name, value)
+        bucket.put("set/object", b"content")
+
+        for key in ("set/object", "set/"):
+            with pytest.raises(swarmcache.NotCached, match="protocol 99") as raised:
+                client.get(bucket.url(key))
+            assert raised.value.reason_code == "protocol_mismatch"
 
 
 def test_cp_copies_without_waiting_for_a_restart(later, files, tmp_path, monkeypatch):
