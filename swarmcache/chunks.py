@@ -70,10 +70,13 @@ class FileVersion:
     mtime_ns: int
     origin: str = ""  # tells apart files that agree in all else; see ``origin_with_identity``
 
-    # The other fields say how to store a copy, and are not part of the identity. The first two
+    # The other fields say how to store a copy, and are not part of the identity. The first four
     # have their defaults if the source was not examined.
     executable: bool | None = field(default=None, compare=False, kw_only=True)
     mode: int = field(default=0, compare=False, kw_only=True)
+    group: int = field(default=-1, compare=False, kw_only=True)
+    # The one user who gets this version from root's daemon, and owns its replica; -1 if none.
+    sole_reader: int = field(default=-1, compare=False, kw_only=True)
     # The allocated bytes of a sparse file; see ``sparse_data_bytes``.
     data_bytes: int | None = field(default=None, compare=False, kw_only=True)
 
@@ -115,7 +118,7 @@ class FileVersion:
 
     @cached_property
     def origin_fields(self) -> Origin:
-        """``origin``, parsed. Further fields, as a later release may add, are ignored."""
+        """``origin``, parsed. Further fields, such as a reader's uid, are ignored."""
         return Origin(*self.origin.split(" ")[: len(Origin._fields)])
 
     @cached_property

@@ -99,15 +99,16 @@ class Follower:
                 pending.append(below)
 
     def _new_directories_in(self, directory: bytes) -> list[bytes]:
-        """The daemon's directories, which are sticky, that have neither all entries nor links."""
+        """The directories that stand for an original, and have neither all entries nor links."""
         if any(above in self._paths[WHOLE] for above in with_ancestors(directory)):
             return []
 
         known = self._paths[LINKED].keys() | self._paths[WHOLE].keys()
         with suppress(FileNotFoundError), os.scandir(directory) as entries:
             found = [entry for entry in entries if entry.is_dir(follow_symlinks=False)]
-            new = [entry for entry in found if entry.path not in known]
-            return [entry.path for entry in new if entry.stat().st_mode & stat.S_ISVTX]
+            new = [entry.path for entry in found if entry.path not in known]
+            top = user_directory_of(directory)
+            return [path for path in new if os.path.isdir(path.removeprefix(top))]
         return []
 
 

@@ -1,63 +1,163 @@
-"""Decides the permission bits of a copy.
+"""Decides the mode, group and owner of a copy, so that ``cp`` or ``rsync`` of it changes no rights.
 
-Invariant: the owner can read every copy, and none is setuid, setgid or sticky.
+A copy has its original's mode and group. Root's daemon keeps a file as its own wherever those two
+let the reader in, so that users can share it. Any other file belongs to its one reader.
+
+Invariant: apart from its owner, who can always read it, a copy admits nobody whom its original
+keeps out. No file is setuid, setgid or sticky.
 """
 
 from __future__ import annotations
 
+import stat
+from collections.abc import Collection
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
-UNKNOWN = 0  # as the mode of a source
-_READ_BY_OWNER = 0o400
-_WRITE_BY_OWNER = 0o200
-_EXECUTE_BY_OWNER = 0o100
+UNKNOWN = 0  # as the mode of an original
+NO_ID = -1  # as a uid or gid: unknown, or as for ``chown``, whichever the copy has
 _READ_BY_ALL = 0o444
 _WRITE_BY_ALL = 0o222
 _EXECUTE_BY_ALL = 0o111
+_OF_FILES = 0o777
+_OF_DIRECTORIES = 0o3777
+
+
+class Rights(NamedTuple):
+    """The mode and group of an original. The group's bits are its own, not the mask of an ACL."""
+
+    mode: int = UNKNOWN
+    group: int = NO_ID
+
+    def admit(self, groups: Collection[int]) -> bool:
+        """Whether a member of these groups can read a copy that belongs to somebody else."""
+        if self.mode == UNKNOWN:
+            return True
+        mode = self.mode if self.group != NO_ID else without_group(self.mode)
+        return bool(mode & (stat.S_IRGRP if self.group in groups else stat.S_IROTH))
+
+    @property
+    def are_private(self) -> bool:
+        """Whether only its owner could read a copy."""
+        return not (self.admit(()) or self.admit([self.group]))
+
+
+class Account(NamedTuple):
+    """A user and all their groups."""
+
+    uid: int
+    groups: Collection[int] = ()
+
+    def can_set(self, group: int) -> bool:
+        """Whether this user can give a group to a file."""
+        return group != NO_ID and (self.uid == 0 or group in self.groups)
+
+
+class _Status(Protocol):
+    """The part of a file's status that ``Attributes`` describes."""
+
+    @property
+    def st_mode(self) -> int: ...
+    @property
+    def st_uid(self) -> int: ...
+    @property
+    def st_gid(self) -> int: ...
+
+
+class Attributes(NamedTuple):
+    """What a copy gets. Without an ``owner``, a new one is the daemon's."""
+
+    mode: int
+    group: int = NO_ID
+    owner: int = NO_ID
+
+    def are_those_of(self, status: _Status) -> bool:
+        return (
+            stat.S_IMODE(status.st_mode) == self.mode
+            and self.group in (NO_ID, status.st_gid)
+            and self.owner in (NO_ID, status.st_uid)
+        )
+
+    def open_alike(self, status: _Status) -> bool:
+        """``are_those_of``, but any group will do if it has the same rights as others."""
+        is_indifferent = without_group(self.mode) == self.mode
+        return (self._replace(group=NO_ID) if is_indifferent else self).are_those_of(status)
 
 
 def source_mode(st_mode: int) -> int:
-    """The bits of a source that a copy can have; never ``UNKNOWN``."""
-    return st_mode & 0o777 | _READ_BY_OWNER
+    """The bits of an original that a copy can have; never ``UNKNOWN``."""
+    kept = _OF_DIRECTORIES if stat.S_ISDIR(st_mode) else _OF_FILES
+    return st_mode & kept | stat.S_IRUSR
+
+
+def without_group(mode: int) -> int:
+    """The mode for a copy in another group: that and others get only what both of them had."""
+    common = mode >> 3 & mode & stat.S_IRWXO
+    return mode & (stat.S_ISVTX | stat.S_IRWXU) | common << 3 | common
+
+
+def needs_own_version(rights: Rights, owner_uid: int, reader: Account) -> bool:
+    """Whether root's daemon must keep a reader's replica apart from that of all others.
+
+    The replica of a private file belongs to the original's owner. That of any other is root's.
+    """
+    if rights.are_private:
+        return reader.uid != owner_uid
+    return reader.uid != 0 and not rights.admit(reader.groups)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyModes:
-    """The modes in one cache.
+    """The attributes of the copies in the cache of ``daemon``.
 
-    By default all users share one read-only file of the daemon's, so it is readable by all and
-    their directories keep others out. The cache of a job has one user. There a copy can be
-    ``like_source``, so that ``cp`` of it makes nothing public, and ``editable`` by its owner.
+    Jobs share a cache's files, so those lack write permission. In the cache of a single job they
+    are ``editable``, and keep it.
     """
 
-    like_source: bool = False
+    daemon: Account
     editable: bool = False
 
-    def of(self, executable: bool | None, source_mode: int = UNKNOWN) -> int:
-        """The mode of a new copy."""
-        if self._follows(source_mode):
-            mode = source_mode | _READ_BY_OWNER | (_EXECUTE_BY_OWNER if executable else 0)
-        else:
-            mode = _READ_BY_ALL | (_EXECUTE_BY_ALL if executable else 0)
+    def owner_for(self, rights: Rights, reader: Account) -> int:
+        """The user who must own a file to read it; ``NO_ID`` if it can stay the daemon's."""
+        return NO_ID if rights.admit(reader.groups) else self._as_owner(reader)
 
-        if self.editable:
-            return mode | _WRITE_BY_OWNER
-        return mode & ~_WRITE_BY_ALL
+    def of_file(self, rights: Rights, executable: bool | None, owner: int = NO_ID) -> Attributes:
+        """The attributes of a cached file. ``owner``: see ``owner_for``."""
+        mode, group, _ = self._like(_of_file(rights, executable))
+        return Attributes(mode if self.editable else mode & ~_WRITE_BY_ALL, group, owner)
 
-    def of_earlier_copies(self, executable: bool, source_mode: int) -> set[int]:
-        """The modes that an unchanged copy may have, if other jobs have kept the cache."""
-        modes = {self.of(executable, source_mode), self.of(executable)}
-        return modes | {mode & ~_WRITE_BY_ALL for mode in modes}
+    def of_writable_file(self, rights: Rights, executable: bool, reader: Account) -> Attributes:
+        """The attributes of a file that its one reader may write, whatever its original allows."""
+        mode, group, _ = self._like(_of_file(rights, executable))
+        return Attributes(mode | stat.S_IWUSR, group, self._as_owner(reader))
 
-    def is_right(self, st_mode: int, executable: bool | None, source_mode: int) -> bool:
-        """Whether a copy needs no ``chmod``. ``executable`` is None if that is unknown."""
-        if self._follows(source_mode):
-            return st_mode & 0o7777 == self.of(executable, source_mode)
-        return executable is None or executable == bool(st_mode & _EXECUTE_BY_OWNER)
+    def of_directory(self, rights: Rights, reader: Account) -> Attributes:
+        """The attributes of a directory. Its reader owns it, and can add files."""
+        mode, group, _ = self._like(rights)
+        if not reader.can_set(group):  # new files would get a group that their owner is not in
+            mode &= ~stat.S_ISGID
+        return Attributes(mode | stat.S_IRWXU, group, self._as_owner(reader))
 
-    def _follows(self, source_mode: int) -> bool:
-        """Whether a copy takes its mode from its source."""
-        return self.like_source and source_mode != UNKNOWN
+    def may_be_of_copy(self, st_mode: int, executable: bool) -> bool:
+        """Whether a regular file with this mode may be a copy, if only by an earlier release."""
+        forbidden = ~_OF_FILES if self.editable else ~_OF_FILES | _WRITE_BY_ALL
+        mode = st_mode ^ stat.S_IFREG  # leaves just the permission bits only for a regular file
+        owners = stat.S_IRUSR | (stat.S_IXUSR if executable else 0)
+        return not mode & forbidden and mode & (stat.S_IRUSR | stat.S_IXUSR) == owners
+
+    def _like(self, rights: Rights) -> Attributes:
+        if self.daemon.can_set(rights.group):
+            return Attributes(rights.mode, rights.group)
+        return Attributes(without_group(rights.mode))
+
+    def _as_owner(self, reader: Account) -> int:
+        """Only root can give a file away."""
+        return reader.uid if self.daemon.uid == 0 != reader.uid else NO_ID
 
 
-OWN_MODES = CopyModes(like_source=True, editable=True)  # of a copy that one user has and may edit
+def _of_file(rights: Rights, executable: bool | None) -> Rights:
+    """A file's rights, with those that the owner of a copy needs."""
+    if rights.mode == UNKNOWN:
+        return Rights(_READ_BY_ALL | stat.S_IWUSR | (_EXECUTE_BY_ALL if executable else 0))
+    needed = stat.S_IRUSR | (stat.S_IXUSR if executable else 0)
+    return Rights(rights.mode & _OF_FILES | needed, rights.group)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from swarmcache.core.copy_modes import CopyModes
 from swarmcache.fs.durability import Durability
 from swarmcache.storage.meeting_place import MeetingPlace
 
@@ -12,14 +11,14 @@ from swarmcache.storage.meeting_place import MeetingPlace
 class JobOptions(NamedTuple):
     """The options that ``run`` gives its daemon.
 
-    ``keeps_used``: never evict a copy that the job has used; any other may go at once. ``modes``:
-    the permissions that copies get. ``meeting_place``: where jobs that share a swarm find their
-    tracker. ``start_s``: when the oldest job of the cache began, since the epoch; by default, now.
-    ``durability``: whether the cache must survive a power cut.
+    ``keeps_used``: never evict a copy that the job has used; any other may go at once.
+    ``editable``: copies keep the write permission of their originals. ``meeting_place``: where jobs
+    that share a swarm find their tracker. ``start_s``: when the oldest job of the cache began,
+    since the epoch; by default, now. ``durability``: whether the cache must survive a power cut.
     """
 
     keeps_used: bool = False
-    modes: CopyModes = CopyModes()
+    editable: bool = False
     meeting_place: MeetingPlace | None = None
     start_s: float | None = None
     durability: Durability = Durability.LASTING

@@ -19,8 +19,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from swarmcache.base.ids import Digest, VersionId
 from swarmcache.base.linux import O_PATH
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
-from swarmcache.core.copy_modes import CopyModes, source_mode
+from swarmcache.core.copy_modes import NO_ID, UNKNOWN, Attributes, CopyModes, Rights
 from swarmcache.errors import LocalError
+from swarmcache.fs.attributes import own_account, set_attributes
 from swarmcache.fs.disk_calls import OPEN_READ, Stamp, disk_errors, unlink_if_there
 from swarmcache.fs.process_scan import FileId
 from swarmcache.fs.quiet_read import digest_quietly, open_quietly
@@ -50,7 +51,7 @@ class ObjectFiles:
         self.fd = fd
         # Set for the cache of one job, whose copies are writable: when that job began.
         self.editable_since_ns: int | None = None
-        self.modes = CopyModes()
+        self.modes = CopyModes(own_account())
 
     # --- metadata ---------------------------------------------------------------------------------
 
@@ -103,33 +104,49 @@ class ObjectFiles:
             with disk_errors("change the times of a replica"):
                 os.utime(object_name(version_id), ns=times_ns, dir_fd=self.fd)
 
-    def has_mode(self, status: os.stat_result, version: FileVersion) -> bool:
-        """Whether an object has the mode for its source, as far as that is known."""
-        return self.modes.is_right(status.st_mode, version.executable, version.mode)
+    def attributes_for(self, version: FileVersion) -> Attributes:
+        """The mode, group and owner of a version's replica."""
+        rights = Rights(version.mode, version.group)
+        return self.modes.of_file(rights, version.executable, version.sole_reader)
 
-    def correct_mode(self, version: FileVersion) -> None:
-        """Give an object the mode for its source. Changes its ctime if the mode differs."""
+    def has_attributes(self, status: os.stat_result, version: FileVersion) -> bool:
+        """Whether an object has the attributes for its source, as far as those are known."""
+        if version.mode == UNKNOWN:
+            return version.executable in (None, bool(status.st_mode & stat.S_IXUSR))
+        return self.attributes_for(version).are_those_of(status)
+
+    def correct_attributes(self, version: FileVersion) -> None:
+        """Give an object the attributes for its source. Changes its ctime if they differ."""
         status = self.status(version.version_id)
-        if status is not None and not self.has_mode(status, version):
-            with disk_errors("change the mode of a replica"):
-                mode = self.modes.of(version.executable, version.mode)
-                os.chmod(object_name(version.version_id), mode, dir_fd=self.fd)
+        if status is None or self.has_attributes(status, version):
+            return
+        with ExitStack() as stack, disk_errors("change the mode of a replica"):
+            if not status.st_mode & stat.S_IRUSR:  # after a job's chmod
+                os.chmod(object_name(version.version_id), stat.S_IRUSR, dir_fd=self.fd)
+            fd, stamp = self.open_in(stack, version.version_id)
+            if stamp is not None:
+                set_attributes(fd, self.attributes_for(version))
 
     def finish(self, fd: int, mtime_ns: int, version: FileVersion | None = None) -> None:
-        """Give a complete file the mtime of its source and the mode of a copy. Raises OSError.
+        """Give a complete file its source's mtime and the attributes of a copy. Raises OSError.
 
-        If the source was not examined, the file's present mode stands for that of the source.
+        If the source was not examined, the file's present rights stand for those of the source.
         """
         status = os.fstat(fd)
         if status.st_mtime_ns != mtime_ns:
             os.utime(fd, ns=(status.st_atime_ns, mtime_ns))
 
         if version is None or version.executable is None:
-            mode = self.modes.of(bool(status.st_mode & stat.S_IXUSR), source_mode(status.st_mode))
+            present = Rights(stat.S_IMODE(status.st_mode) | stat.S_IRUSR, status.st_gid)
+            set_attributes(fd, self.modes.of_file(present, executable=None))
         else:
-            mode = self.modes.of(version.executable, version.mode)
-        if stat.S_IMODE(status.st_mode) != mode:
-            os.fchmod(fd, mode)
+            set_attributes(fd, self.attributes_for(version))
+
+    def owner(self, version_id: VersionId) -> int:
+        """The user to whom the daemon has given an object; ``NO_ID`` if it is its own."""
+        status = self.status(version_id)
+        is_given = status is not None and status.st_uid != self.modes.daemon.uid
+        return status.st_uid if status is not None and is_given else NO_ID
 
     def manifest(self, version_id: VersionId) -> tuple[FileVersion, Manifest] | None:
         """The decoded manifest; None if it is missing, corrupt or another file's."""

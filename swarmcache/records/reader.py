@@ -8,16 +8,19 @@ to itself. Its entries are recognised by their owner instead.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from functools import cached_property
 from glob import escape, glob
 
 from swarmcache.base.ids import VersionId
+from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.provenance import Provenance
 from swarmcache.errors import LocalError
+from swarmcache.fs.attributes import birth_of
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, Stamp
 from swarmcache.fs.user_tree import User
 from swarmcache.records.object_files import VERSION_ID_NAME, ObjectFiles
@@ -62,6 +65,22 @@ class RecordReader:
         with suppress(LocalError):
             return (self._user, path.removeprefix(self._top)) in self._copies
         return True
+
+    def has_made(self, directory: bytes) -> bool:
+        """Whether the daemon has made a directory, even under another name. Raises OSError.
+
+        It is sticky until it gets its original's mode, and recorded from then on.
+        """
+        fd = os.open(directory, O_PATH | os.O_NOFOLLOW)
+        try:
+            return bool(os.fstat(fd).st_mode & stat.S_ISVTX) or birth_of(fd) in self._births
+        finally:
+            os.close(fd)
+
+    @cached_property
+    def _births(self) -> set[int]:
+        records = (cached.record for cached in self._copies.by_id.values())
+        return {birth for record in records for birth in record.births.values()}
 
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""

@@ -18,6 +18,7 @@ from msgspec import field as stored_as
 from swarmcache.base.globs import Globs
 from swarmcache.base.ids import NO_DIGEST, NO_VERSION, Digest, DirectoryId, VersionId
 from swarmcache.base.paths import is_within
+from swarmcache.core.copy_modes import Account
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.core.directories.recency import PassedCheck
@@ -94,6 +95,8 @@ class Record(Struct, omit_defaults=True):
     originals: list[tuple[bytes, str]] = []  # the names that link to the source, with the reasons
     writable: list[bytes] = []  # the globs of ``--writable``
     lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
+    groups: tuple[int, ...] = ()  # of the user, at the last request
+    has_users_files: bool = False  # root's daemon has had to give files to the user
     snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
     permit_id: VersionId = NO_VERSION  # the same for the permit of its last build
 
@@ -116,11 +119,13 @@ class Record(Struct, omit_defaults=True):
     loans: dict[int, list[Loan]] = {}
     unlinked_files: int = 0  # the large files of a staged copy that are not in ``large_files``
     large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
+    twins: dict[bytes, VersionId] = {}  # by name: the further hard links of large files
     # The version ids of replicas that requests for single files have put into the copy, or that a
     # prefetch has brought for it.
     guests: list[VersionId] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
+    births: dict[bytes, int] = {}  # likewise, and of leftovers too; see ``birth_of``
     # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
     marks: dict[bytes, bytes] = {}
     contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
@@ -135,6 +140,10 @@ class Record(Struct, omit_defaults=True):
     @property
     def directory_id(self) -> DirectoryId:
         return directory_id(self.user, self.root, self.selection)
+
+    @property
+    def reader(self) -> Account:
+        return Account(self.user.uid, self.groups)
 
     @property
     def snapshot_name(self) -> str:

@@ -1,4 +1,7 @@
-"""File attributes as the file server has them now, bypassing the client's attribute cache."""
+"""File attributes as the file server has them now, bypassing the client's attribute cache.
+
+Also the birth time, which only ``statx`` tells.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,8 @@ _AT_STATX_DONT_SYNC = 0x4000
 _STATX_MTIME_CTIME_SIZE = 0x40 | 0x80 | 0x200
 # stx_mask, stx_size, stx_ctime and stx_mtime of struct statx, which is equal on all architectures.
 _STATX = struct.Struct("=I36xQ48xqI4xqI132x")
+_STATX_BTIME = 0x800
+_STATX_BIRTH = struct.Struct("=I76xqI")  # stx_mask and stx_btime
 _statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)  # glibc 2.28, musl 1.2.5
 
 
@@ -63,6 +68,15 @@ def _stat(fd: int, flags: int) -> Attributes:
             raise OSError(code, os.strerror(code))
     status = os.fstat(fd)
     return Attributes(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+
+def birth_ns(fd: int) -> int:
+    """When an open file was created; 0 if its file system or the kernel does not tell."""
+    buffer = ctypes.create_string_buffer(_STATX.size)
+    if _statx is None or _statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+        return 0
+    mask, seconds, nanoseconds = _STATX_BIRTH.unpack_from(buffer.raw)
+    return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else 0
 
 
 def refresh_attributes(path: bytes, dir_fd: int) -> None:

@@ -34,6 +34,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from enum import Enum
 from itertools import chain
 from pathlib import Path
@@ -42,7 +43,6 @@ from swarmcache.base.clock import boot_id
 from swarmcache.base.ids import CopyId, VersionId
 from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
-from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
@@ -149,18 +149,18 @@ class CacheDir:
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
-        self, *, keeps_used: bool, modes: CopyModes, start_s: float | None = None
+        self, *, keeps_used: bool, editable: bool, start_s: float | None = None
     ) -> None:
         """Apply the options of a job's own daemon (``JobOptions``), before the first request.
 
         ``keeps_used``: do not evict what was used since ``start_s``, which is now by default.
-        ``modes``: the permissions that copies get.
+        ``editable``: copies keep the write permission of their originals.
         """
-        self._objects.modes = modes
+        self._objects.modes = replace(self._objects.modes, editable=editable)
         self.editor.is_for_run = True
         start_s = time.time() if start_s is None else start_s
         self.evictor.hooks.job_start_s = start_s if keeps_used else None
-        self._objects.editable_since_ns = int(start_s * 1e9) if modes.editable else None
+        self._objects.editable_since_ns = int(start_s * 1e9) if editable else None
 
     def _check_new_index(self) -> None:
         """Mark the index complete if there are no objects; otherwise ``list_objects`` will."""
@@ -271,7 +271,7 @@ class CacheDir:
     def _is_in_place(self, path: bytes, stamp: Stamp, version: FileVersion) -> bool:
         """Whether the user's link leads to the unmodified replica, which has the right mode."""
         status = self.root.status_with(path, stamp)
-        return status is not None and self._objects.has_mode(status, version)
+        return status is not None and self._objects.has_attributes(status, version)
 
     def lookup_many(
         self, versions: Sequence[FileVersion], user: User, seen_s: float | None = None

@@ -22,7 +22,8 @@ from swarmcache.client.connection.local_socket import (
 )
 from swarmcache.client.files.messages import get_line
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
-from swarmcache.fs.user_tree import ACL_NAME, User, acl_for
+from swarmcache.fs.attributes import ACL_NAME
+from swarmcache.fs.user_tree import User, acl_for
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import (

@@ -75,9 +75,9 @@ def open_cache(
 def a_file(
     size_bytes: int, path: bytes = b"/nfs/corpus/train.hdf", seed: int = 1
 ) -> tuple[FileVersion, bytes]:
-    return FileVersion(path, size_bytes, 1_234_567_890_123_456_789 + seed), Random(seed).randbytes(
-        size_bytes
-    )
+    return FileVersion(
+        path, size_bytes, 1_234_567_890_123_456_789 + seed, executable=False
+    ), Random(seed).randbytes(size_bytes)
 
 
 def write(partial: Partial, data: bytes, chunk: int) -> None:

@@ -180,7 +180,7 @@ class Extraction:
                 show_at_s = now_s() + PROGRESS_S
 
         file = ArchiveFile(fd, Limits(self._limit_bytes, on_step))
-        unpacker = Unpacker(file, directory, self._reserve)
+        unpacker = Unpacker(file, directory, self._reserve, editable=self._variant.editable)
         unpacker.unpack()
         return unpacker
 

@@ -26,6 +26,8 @@ class NoArchive(ArchiveRefused):
 class Variant:
     """The read-only extraction that all jobs of a user share."""
 
+    editable = False  # whether members keep their write permission
+
     def name(self, source: Source) -> bytes:
         return extraction_name(source)
 
@@ -41,12 +43,14 @@ class Writable(Variant):
     """An extraction for one call, in which the files that match a glob may be written.
 
     No other call gets it, so none sees the edits of a job that overlaps with it or was killed.
-    ``shared``: it takes the place of the read-only one instead, in the cache of a single job.
+    ``editable``: it is in the cache of a single job. Without globs, it then takes the place of the
+    read-only one.
     """
 
-    def __init__(self, globs: Sequence[bytes], *, shared: bool = False) -> None:
+    def __init__(self, globs: Sequence[bytes], *, editable: bool = False) -> None:
+        self.editable = editable
         self._globs = globs
-        self._token = b"" if shared else os.urandom(16)
+        self._token = os.urandom(16) if globs else b""
 
     def name(self, source: Source) -> bytes:
         return extraction_name(source, self._token)
@@ -56,7 +60,7 @@ class Writable(Variant):
             from swarmcache.base.globs import Globs
 
         writable = Globs(self._globs)
-        for file in regular_files(directory):
+        for file in regular_files(directory) if self._globs else ():
             if writable.match_name(file.path[len(directory) + 1 :]):
                 os.chmod(file, stat.S_IMODE(file.stat().st_mode) | stat.S_IWUSR)
 

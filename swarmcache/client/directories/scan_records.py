@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Callable, Iterator
+from functools import cache
 
 import msgspec
 
@@ -18,6 +19,7 @@ from swarmcache.core.directories.snapshot import (
     Entry,
     Kind,
 )
+from swarmcache.fs.attributes import known_group, may_hide_acl
 from swarmcache.runtime.file_workers.operations import StatusFields
 
 FILE_KEY_BYTES = 16
@@ -26,12 +28,18 @@ ENTRIES_PER_STEP = 4096
 Examined = tuple[bytes, StatusFields]  # with the name in the tree
 
 _UNIQUE = bytes(FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
-_TYPE_AND_READ_BITS = 0o170444
-_READABLE_FILE = stat.S_IFREG | 0o444
+_READABLE_BY_ALL = 0o444
 _TIME_END_NS = 2**63
 _TOO_DEEP = f"it is nested too deeply: a path in it has more than {ENTRY_PATH_MAX_BYTES:,} bytes"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
+
+
+@cache
+def _is_ordinary(st_mode: int) -> bool:
+    """Whether a mode is that of a file that all can read, and whose ACL need not be read."""
+    is_public = st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL
+    return stat.S_ISREG(st_mode) and is_public and not may_hide_acl(st_mode)
 
 
 class ScanRecords:
@@ -47,19 +55,21 @@ class ScanRecords:
     def add_ordinary(
         self, examined: list[Examined], root_device: int, stable_inodes: bool
     ) -> list[Examined]:
-        """Record the small files on a device that have one name and are world-readable.
+        """Record the small files on a device that have one name and an ordinary mode.
 
         These are most files of most trees, so this is one loop. Returns the other entries.
         """
         file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
+        group_of = cache(known_group)
         records, others = [], []
         for name, fields in examined:
-            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns = fields
-            is_ordinary = mode & _TYPE_AND_READ_BITS == _READABLE_FILE and links == 1
+            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns, gid = fields
+            is_ordinary = _is_ordinary(mode) and links == 1
             in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
             if is_ordinary and in_range and device == root_device:
                 marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
-                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", mode & 0o777)
+                rights = (mode & 0o777, group_of(gid))
+                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", *rights)
                 records.append(name + separator + _encode(entry))
             else:
                 others.append((name, fields))

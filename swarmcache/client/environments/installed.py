@@ -11,7 +11,6 @@ from __future__ import annotations
 import csv
 import os
 import shutil
-import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -23,12 +22,20 @@ _SUFFIX = b".dist-info"
 _PACKAGES = b"python*/site-packages/*" + _SUFFIX
 
 
-def is_missing(source: bytes, name: bytes) -> bool:
-    try:
-        os.lstat(os.path.join(source, name))
-    except (FileNotFoundError, NotADirectoryError):
-        return True
-    return False
+def missing_from(source: bytes) -> Callable[[bytes], bool]:
+    """A function that tells whether a source lacks a name. It raises OSError.
+
+    One listing of site-packages answers for all its packages.
+    """
+
+    @cache
+    def names_in(directory: bytes) -> set[bytes]:
+        try:
+            return set(os.listdir(os.path.join(source, directory)))
+        except (FileNotFoundError, NotADirectoryError):
+            return set()
+
+    return lambda name: os.path.basename(name) not in names_in(os.path.dirname(name))
 
 
 def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> list[str]:
@@ -42,7 +49,7 @@ def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> li
         (top, name)
         for top in (layer.copy, layer.path)  # site-packages may be a real directory of the layer
         for name in in_libraries(top, _PACKAGES)
-        if _is_of_a_job(os.path.join(top, name)) and is_added(name)
+        if _is_real_directory(os.path.join(top, name)) and is_added(name)
     ]
 
     names = {each for top, package in packages for each in _recorded(top, package)}
@@ -53,16 +60,8 @@ def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> li
     return sorted({os.fsdecode(os.path.basename(n).removesuffix(_SUFFIX)) for _, n in packages})
 
 
-def _is_of_a_job(path: bytes) -> bool:
-    """Whether a job has made this directory. The daemon's directories are sticky.
-
-    This test saves asking the file server about each package.
-    """
-    try:
-        mode = os.lstat(path).st_mode
-    except FileNotFoundError:
-        return False
-    return stat.S_ISDIR(mode) and not mode & stat.S_ISVTX
+def _is_real_directory(path: bytes) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
 
 
 def _recorded(top: bytes, package: bytes) -> Iterator[bytes]:

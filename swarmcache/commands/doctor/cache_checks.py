@@ -38,10 +38,11 @@ from swarmcache.errors import (
     CacheDirUnusable,
     LocalError,
 )
+from swarmcache.fs.attributes import ACL_NAME
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, reserve
 from swarmcache.fs.in_use import UseCheck
 from swarmcache.fs.own_directory import check_ours
-from swarmcache.fs.user_tree import ACL_NAME, acl_for
+from swarmcache.fs.user_tree import acl_for
 from swarmcache.protocol.status import Document
 from swarmcache.records.record_files import RecordFiles, read_records
 from swarmcache.storage.index.rows import Trust

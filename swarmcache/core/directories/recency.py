@@ -23,6 +23,7 @@ from swarmcache.core.directories.snapshot import Entry, Kind
 
 # Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
 MARKS_MAX = 16384
+_SOME_DIRECTORY = Entry(b"", Kind.DIRECTORY)
 
 
 class Owner(Enum):
@@ -47,13 +48,12 @@ class Sighting:
     entry: Callable[[bytes], Entry | None]
     began_s: float
     ended_s: float
-    root_mtime_ns: int = 0
+    root_entry: Entry = _SOME_DIRECTORY
 
     def state(self, path: bytes) -> Entry | None:
         """What the scan saw at a path. For a hard link, that is the file."""
         if is_within(self.root, path):
-            mtime_ns = self.root_mtime_ns if path == self.root else 0
-            return Entry(b"", Kind.DIRECTORY, mtime_ns=mtime_ns)
+            return self.root_entry if path == self.root else _SOME_DIRECTORY
         if not is_within(path, self.root):
             return None
         entry = self.entry(path[len(self.root) + 1 :])
@@ -176,13 +176,13 @@ def owner_among(sighting: Sighting, rivals: list[Sighting], path: bytes) -> Owne
     )
 
 
-def latest_mtime_ns(sighting: Sighting, rivals: list[Sighting], path: bytes) -> int:
-    """The mtime of a directory by the scan that began last; 0 if none has recorded it."""
+def latest_directory(sighting: Sighting, rivals: list[Sighting], path: bytes) -> Entry:
+    """A directory's mtime and rights by the scan that began last, of those that recorded any."""
     for each in sorted([sighting, *rivals], key=lambda each: each.began_s, reverse=True):
         state = each.state(path)
-        if state is not None and state.kind is Kind.DIRECTORY and state.mtime_ns:
-            return state.mtime_ns
-    return 0
+        if state is not None and state.kind is Kind.DIRECTORY and (state.mtime_ns or state.mode):
+            return state
+    return _SOME_DIRECTORY
 
 
 def _agree(ours: Sighting, theirs: Sighting, path: bytes) -> bool:

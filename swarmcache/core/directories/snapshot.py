@@ -33,6 +33,7 @@ from msgspec import Meta, Struct
 
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
+from swarmcache.core.copy_modes import NO_ID, Rights
 from swarmcache.errors import BadMessage
 
 MAGIC = b"swcSnap1"
@@ -79,7 +80,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     An ORIGINAL that a portion leaves out has the latest mtime at or below it.
     ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
     of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
-    ``mode`` has the permission bits of a FILE. It is 0 in scans by 0.5.0, which ignores it.
+    ``mode`` and ``group`` are the ``Rights`` of a FILE or DIRECTORY. Older snapshots lack them.
     """
 
     name: _Path
@@ -91,7 +92,12 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     executable: bool = False
     target: _Path = b""
     source: _Path = b""
-    mode: Annotated[int, Meta(ge=0, le=0o777)] = 0
+    mode: Annotated[int, Meta(ge=0, le=0o3777)] = 0
+    group: Annotated[int, Meta(ge=NO_ID, lt=2**32 - 1)] = NO_ID
+
+    @property
+    def rights(self) -> Rights:
+        return Rights(self.mode, self.group)
 
     @property
     def packed(self) -> bool:
@@ -121,9 +127,10 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
     return [e for e in entries if e.kind is _FILE and e.size_bytes <= PACKED_FILE_MAX_BYTES]
 
 
-# What identifies the state of an entry. A new mode shows in the ctime, and not all scans have one.
-state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name != "mode"))
+# What identifies the state of an entry. New rights show in the ctime, and not all scans have any.
+state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name not in Rights._fields))
 _size_of = attrgetter("size_bytes")
+_rights_of = attrgetter(*Rights._fields)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
 _decode_sparse = msgspec.msgpack.Decoder(dict[bytes, Annotated[int, Meta(ge=0)]])
@@ -170,7 +177,8 @@ class Snapshot:
     Names are unique, sorted bytewise and free of ``.`` and ``..``; the parent of each is the root
     or an earlier DIRECTORY. ``files`` and ``size_bytes`` count FILE entries, large ones included.
     ``originals`` are the ORIGINAL entries. Hard link targets are safe names but may not exist.
-    ``sparse``: the ``FileVersion.data_bytes`` of large files, by name.
+    ``sparse``: the ``FileVersion.data_bytes`` of large files, by name. ``rights``: all that its
+    packed files have.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -180,6 +188,7 @@ class Snapshot:
         self.segments: list[Segment] = []
         self.originals: list[Entry] = []
         self.sparse: dict[bytes, int] = {}
+        self.rights: set[Rights] = set()
         self.entry_count = self.files = self.size_bytes = 0
         names = _NameCheck()
         for compressed in _split_segments(data):
@@ -204,6 +213,7 @@ class Snapshot:
             Segment(compressed, digest, pack_bytes, len(packed), identifying, first)
         )
         self.originals += [entry for entry in entries if entry.kind is _ORIGINAL]
+        self.rights.update(map(Rights._make, set(map(_rights_of, packed))))
         self.files += len(files)
         self.size_bytes += sum(map(_size_of, files))
 
@@ -223,6 +233,7 @@ class DirectorySource:
     ``unneeded``: globs of entries that its scans skip, and that its copy links to. It is the same
     copy as that of the whole directory. So is the copy of a portion (``portion.py``), which
     ``is_portion`` keeps from answering a request for the whole.
+    ``rights`` are those of the root, and ``groups`` those of the user.
     """
 
     root: bytes
@@ -234,12 +245,20 @@ class DirectorySource:
     mtime_ns: int = field(default=0, compare=False)
     unneeded: tuple[bytes, ...] = ()
     is_portion: bool = False
+    rights: Rights = field(default=Rights(), compare=False)
+    groups: tuple[int, ...] = field(default=(), compare=False)
 
     @cached_property
     def key(self) -> bytes:
         """The 32 bytes under which the tracker coordinates scans."""
         parts = (self.root, self._origin, self.identity, self.selection, *self.unneeded)
         return blake3(_encode((*parts, True) if self.is_portion else parts)).digest()
+
+    @property
+    def root_entry(self) -> Entry:
+        """What a snapshot of the parent would say of the root."""
+        mode, group = self.rights
+        return Entry(b"", Kind.DIRECTORY, mtime_ns=self.mtime_ns, mode=mode, group=group)
 
     def snapshot_version(self, digest: Digest, size_bytes: int) -> FileVersion:
         return self._version(b"snapshot", digest, size_bytes)

@@ -1,7 +1,7 @@
 """Makes the duplicates that are mounted in place of shared copies (``core/run/mount_modes.py``).
 
 A *duplicate* is one job's own copy of a small file, with the original's mode. A permanent daemon's
-copies are read-only and readable by all, and ``cp`` would pass that mode on.
+copies are read-only, and ``cp`` would pass that mode on.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmcache.core.copy_modes import OWN_MODES, source_mode
+from swarmcache.core.copy_modes import CopyModes, Rights
 from swarmcache.core.run.mount_modes import duplicable
+from swarmcache.fs.attributes import known_group, own_account, set_attributes
 from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 
 _DIRECTORY = b".swarmcache-duplicates"
+_READ_BY_ALL = 0o444
 
 
 class Duplicates:
@@ -53,14 +55,18 @@ def _duplicate(copy: bytes, duplicate: bytes, original: os.stat_result) -> None:
     """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
     os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
     status = os.stat(copy)
-    mode = OWN_MODES.of(bool(status.st_mode & stat.S_IXUSR), source_mode(original.st_mode))
+    # The copy's mode respects the original's ACL, so only those who can read it may write.
+    readers = status.st_mode & _READ_BY_ALL
+    mode = stat.S_IMODE(status.st_mode) | original.st_mode & readers >> 1
+    rights = Rights(mode, known_group(status.st_gid))
+    attributes = CopyModes(own_account(), editable=True).of_file(rights, executable=None)
 
     with open(duplicate, "xb") as target:  # an existing one may be mounted
         try:
             with open(copy, "rb") as source:
                 shutil.copyfileobj(source, target)
             target.flush()
-            os.fchmod(target.fileno(), mode)
+            set_attributes(target.fileno(), attributes)
             os.utime(target.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
         except OSError:
             with suppress(OSError):

@@ -20,7 +20,6 @@ from swarmcache.base.units import HostPort, rounded_size
 from swarmcache.config import Config, load
 from swarmcache.config.loading import load_with_origins
 from swarmcache.core import sharing
-from swarmcache.core.copy_modes import CopyModes
 from swarmcache.core.run.networks import Interface
 from swarmcache.daemon.job_options import JobOptions
 from swarmcache.errors import LocalError
@@ -181,8 +180,8 @@ async def _start(
     place: MeetingPlace | None,
 ) -> Daemon:
     """Start the daemon. ``given`` has the keys of the settings that the user has set."""
-    modes = CopyModes(like_source=True, editable=plan.editable)
-    job = JobOptions("cache.min_age" not in given, modes, place, durability=directories.durability)
+    keeps_used = "cache.min_age" not in given
+    job = JobOptions(keeps_used, plan.editable, place, durability=directories.durability)
     if directories.shared is not None:
         job = job._replace(start_s=min(directories.shared.starts_s(), default=0.0))
     daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)

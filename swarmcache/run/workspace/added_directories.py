@@ -7,7 +7,6 @@ of a renamed directory under both names.
 from __future__ import annotations
 
 import os
-import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 
@@ -32,23 +31,19 @@ def added_directories(copies: Iterable[Copy], on_progress: Callable[[], object])
 
         parent = os.path.dirname(copy.path)
         with suppress(OSError), closing(RecordReader(user_directory_of(parent))) as records:
-            beside = [path for path in _subdirectories(parent) if not _is_daemons(path)]
+            beside = [path for path in _subdirectories(parent) if not records.has_made(path)]
             pending = [*beside, *_subdirectories(copy.path)]
             while pending:
                 on_progress()
                 path = pending.pop()
                 is_added = os.lstat(path).st_ctime_ns > copy.since_ns and not records.lists(path)
-                if is_added and _is_daemons(path):
+                if is_added and records.has_made(path):
                     found += _tree_of(path)
                     continue
                 if is_added:
                     found.append(path)
                 pending += _subdirectories(path)
     return sorted(found, reverse=True)
-
-
-def _is_daemons(directory: bytes) -> bool:
-    return bool(os.lstat(directory).st_mode & stat.S_ISVTX)
 
 
 def _subdirectories(directory: bytes) -> list[bytes]:

@@ -29,8 +29,10 @@ if TYPE_CHECKING:
 
     Operation = Callable[..., Iterator[Any]]
 
-# Mode, inode, device, links, owner, size, blocks, mtime and ctime.
-StatusFields = tuple[int, int, int, int, int, int, int, int, int]
+# Mode, inode, device, links, owner, size, blocks, mtime, ctime and group.
+StatusFields = tuple[int, int, int, int, int, int, int, int, int, int]
+# Name, offset, size, mtime, and the mode, group and owner of ``Attributes``.
+NewFile = tuple[bytes, int, int, int, tuple[int, int, int]]
 Marks = tuple[int, int, int, int]  # see ``Entry.marks``
 
 CHANGED = -1  # the result of ``read_sources`` for a file that lacks its marks
@@ -92,6 +94,7 @@ def fields_of(status: os.stat_result) -> StatusFields:
         status.st_blocks,
         status.st_mtime_ns,
         status.st_ctime_ns,
+        status.st_gid,
     )
 
 
@@ -177,20 +180,18 @@ def _fill(fd: int, unfilled: memoryview) -> bool:
     return True
 
 
-def create(
-    directory_fd: int, buffer: memoryview, files: list[tuple[bytes, int, int, int, int]]
-) -> Iterator[bool]:
-    """Create files, given as name, offset, size, mode and mtime. Yield whether each was created.
+def create(directory_fd: int, buffer: memoryview, files: list[NewFile]) -> Iterator[bool]:
+    """Create files, and yield whether each was created.
 
     A file is written without a name and then linked, so no process sees a part of it. It is not
-    created if its name exists, or if the file system cannot do this.
+    created if its name exists, or if the file system cannot do this or refuses its group.
     """
     now_ns = time.time_ns()
-    unmasked: set[int] = set()  # the modes that the umask leaves as they are
+    by_default: set[tuple[int, int, int]] = set()  # the attributes that need no further call
 
-    for name, offset, size_bytes, mode, mtime_ns in files:
+    for name, offset, size_bytes, mtime_ns, attributes in files:
         try:
-            fd = os.open(b".", _NAMELESS, mode, dir_fd=directory_fd)
+            fd = os.open(b".", _NAMELESS, attributes[0], dir_fd=directory_fd)
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR):
                 raise
@@ -201,11 +202,10 @@ def create(
             written = 0
             while written < size_bytes:
                 written += os.pwrite(fd, buffer[offset + written : offset + size_bytes], written)
-            if mode not in unmasked:
-                _set_mode(fd, mode, unmasked)
             os.utime(fd, ns=(now_ns, mtime_ns))
-            link_descriptor(fd, name, directory_fd)
-            created = True
+            created = attributes in by_default or _set_attributes(fd, attributes, by_default)
+            if created:
+                link_descriptor(fd, name, directory_fd)
         except FileExistsError:
             created = False
         finally:
@@ -213,12 +213,25 @@ def create(
         yield created
 
 
-def _set_mode(fd: int, mode: int, unmasked: set[int]) -> None:
-    """Give a new file its mode, or note that it has that already."""
-    if stat.S_IMODE(os.fstat(fd).st_mode) == mode:
-        unmasked.add(mode)
-    else:
+def _set_attributes(
+    fd: int, attributes: tuple[int, int, int], by_default: set[tuple[int, int, int]]
+) -> bool:
+    """Give a new file its attributes, or note that it has them already. False if it cannot."""
+    mode, group, owner = attributes
+    status = os.fstat(fd)
+    has_mode = stat.S_IMODE(status.st_mode) == mode
+    has_ids = group in (-1, status.st_gid) and owner in (-1, status.st_uid)
+    if has_mode and has_ids:
+        by_default.add(attributes)
+
+    if not has_mode:
         os.fchmod(fd, mode)
+    if not has_ids:
+        try:
+            os.fchown(fd, owner, group)
+        except OSError:  # the slower way to create it deals with that
+            return False
+    return True
 
 
 BY_NAME: dict[str, Operation] = {

@@ -14,12 +14,15 @@ import itertools
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 
 from swarmcache.base import clock
 from swarmcache.base.copies import REPLACED_DIRECTORY
 from swarmcache.base.ids import VersionId
 from swarmcache.base.paths import parent_of, with_ancestors
+from swarmcache.chunks import FileVersion
+from swarmcache.core.copy_modes import NO_ID
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.core.provenance import Provenance, has_mtime
 from swarmcache.errors import CacheDirUnusable, LocalError
@@ -106,6 +109,41 @@ class TreeEditor:
         """Whether the user's file at a path is a link to a replica."""
         return self.replica_at(path, files.status(path)) is not None
 
+    def twin_at(self, user: User, path: bytes, status: os.stat_result | None) -> VersionId | None:
+        """The version id of the replica of another path, if a file is a further hard link to it."""
+        if status is None or not stat.S_ISREG(status.st_mode) or status.st_nlink < 2:
+            return None
+        inode, objects = Stamp.of(status).inode, self._replicas.objects
+        twin_ids = self._copies.twin_ids(user, path)
+        return next((each for each in twin_ids if objects.inode(each) == inode), None)
+
+    def linked_replica(self, files: UserFiles, path: bytes) -> VersionId | None:
+        """The version id of the replica at a path, under its own name or a further one."""
+        status = files.status(path)
+        return self.replica_at(path, status) or self.twin_at(files.user, path, status)
+
+    @contextmanager
+    def changing_links(self, files: UserFiles, path: bytes) -> Iterator[None]:
+        """Let the block add or remove a further name of the file at a path, even of a replica."""
+        with self._replicas.lock, ExitStack() as stack:
+            if version_id := self.linked_replica(files, path):
+                stack.enter_context(self.links.restamping(version_id))
+            yield
+
+    @contextmanager
+    def _removing_twins(self, files: UserFiles, paths: Iterable[bytes]) -> Iterator[None]:
+        """Let the block replace or remove paths that may be further names of replicas."""
+        found = {self.twin_at(files.user, path, files.status(path)) for path in paths}
+        with self._replicas.lock, ExitStack() as stack:
+            for version_id in sorted(filter(None, found)):
+                stack.enter_context(self.links.restamping(version_id))
+            yield
+
+    def remove_twin(self, files: UserFiles, path: bytes) -> None:
+        """Remove the file at a path if it is a further name of a replica."""
+        if self.twin_at(files.user, path, files.status(path)):
+            self._discard(files, path)
+
     def _rescue(self, files: UserFiles, path: bytes) -> None:
         """Give an entry that is about to go a further name, if it is a job's."""
         is_wanted = self.is_for_run or self._copies.covering(files.user, path)
@@ -143,7 +181,7 @@ class TreeEditor:
             return
         if status.st_size != entry.size_bytes or not has_mtime(status.st_mtime_ns, entry.mtime_ns):
             return
-        if files.user.uid != os.geteuid() or status.st_ctime_ns < clock.booted_ns():
+        if status.st_uid != files.user.uid or status.st_ctime_ns < clock.booted_ns():
             return
 
         if not self.replica_at(path, status) and files.read(path, entry.size_bytes) != content():
@@ -165,13 +203,13 @@ class TreeEditor:
     ) -> tuple[dict[int, str], dict[int, LocalError]]:
         """Link a replica for these users; returns the paths and the errors, each by uid.
 
-        With ``seen``, it also corrects the replica's mode.
+        With ``seen``, it also corrects the replica's attributes.
         """
         paths: dict[int, str] = {}
         failed: dict[int, LocalError] = {}
         with self.links.linking(replica, users) as linked:
             if seen is not None:
-                self._replicas.objects.correct_mode(seen[0])
+                self._correct_attributes(replica, seen[0])
             for user in users:
                 try:
                     paths[user.uid] = self._link_one(replica, user)
@@ -180,19 +218,35 @@ class TreeEditor:
                     failed[user.uid] = error
         return paths, failed
 
+    def _correct_attributes(self, replica: Replica, version: FileVersion) -> None:
+        """Its owner can change a replica. So the others lose their links before it gets one."""
+        index, tree = self._replicas.index, self._replicas.tree
+        if self._replicas.objects.owner(replica.version_id) not in (NO_ID, version.sole_reader):
+            return
+
+        for user in index.links(replica.version_id):
+            if version.sole_reader not in (NO_ID, user.uid):
+                tree.unlink(user, replica.path, replica.stamp.inode)
+                index.unlink(replica.version_id, user)
+        self._replicas.objects.correct_attributes(version)
+
     def _link_one(self, replica: Replica, user: User) -> str:
         """Create one user's link, in place of any other version, and return its path."""
         tree, path = self._replicas.tree, replica.path
         shown = os.fsdecode(tree.path(user, path))
-        with disk_errors(f"link {shown}"), self.files(user) as files:
-            replaceable = self._release(files, replica)
+        if self._replicas.objects.owner(replica.version_id) not in (NO_ID, user.uid):
+            raise CacheDirUnusable("its copy belongs to another user, who could change it")
 
         object_at = (object_name(replica.version_id), self._replicas.objects.fd)
         scratch = replica.version_id.hex() + ".link"
         scratch_at = (scratch, self._replicas.partials.fd)
         self.clear_scratch()
         self._half_linked.add(scratch)
-        self._put(user, path, lambda: tree.link(user, path, object_at, scratch_at, replaceable))
+        with disk_errors(f"link {shown}"), self.files(user) as files:
+            replaceable = self._release(files, replica)
+            with self._removing_twins(files, [path]):
+                link = partial(tree.link, user, path, object_at, scratch_at, replaceable)
+                self._put(user, path, link)
         self._half_linked.discard(scratch)
         return shown
 
@@ -267,7 +321,7 @@ class TreeEditor:
         """Rename a scratch file to a path, in place of anything but a directory."""
         with self._replicas.lock:
             self._rescue(files, path)
-            with self._unlinking(files, [path]):
+            with self._removing_twins(files, [path]), self._unlinking(files, [path]):
                 files.rename(scratch, path)
 
     def link_to_original(
@@ -309,8 +363,8 @@ class TreeEditor:
         for name in found:
             self._rescue(files, name)
 
-        linked = [name for name in found if self.is_link(files, name)]
-        with self._replicas.lock, self._unlinking(files, linked):
+        linked = [name for name in found if self.linked_replica(files, name)]
+        with self._removing_twins(files, linked), self._unlinking(files, linked):
             files.exchange(aside, path)
             for link in linked:
                 with files.new_symlink(link) as scratch:
@@ -345,7 +399,8 @@ class TreeEditor:
             version_id = self.replica_at(path, files.status(path))
             replica = self._replicas.index.find(version_id) if version_id else None
             if replica is None:
-                files.unlink(path)
+                with self._removing_twins(files, [path]):
+                    files.unlink(path)
                 return
 
             self._replicas.index.unpin(replica.version_id, files.user.uid)

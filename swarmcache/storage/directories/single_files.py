@@ -167,7 +167,7 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
     if not all(seen and is_version(owner.entry_at(path), seen[0]) for owner in owners):
         disk.owners.mark(user, path)
         with disk.visiting(user, f"replace the copy of {os.fsdecode(path)!r}") as files:
-            if disk.editor.is_link(files, path):  # the twins of other files are real hard links
+            if disk.editor.is_link(files, path):  # only a replica's twins can be symbolic links
                 redirect_twins(disk, files, path)
 
     # New files from ``cp`` are not held: a job's checkpoints would fill the cache.
@@ -175,7 +175,9 @@ def _make_way(disk: Registry, user: User, replica: Replica, seen: Seen | None) -
     former = _held_versions(disk, path) - {replica.version_id}
     holders = dict.fromkeys(hosts, disk) | _holders_of(disk, user, former)
     for cached, its_disk in holders.items():
-        _hold_guest(its_disk, cached, replica, former & cached.kept)
+        # A further hard link keeps showing the version that it was made for.
+        released = former.difference(cached.record.twins.values()) & cached.kept
+        _hold_guest(its_disk, cached, replica, released)
 
 
 def _rescue_hidden_edit(

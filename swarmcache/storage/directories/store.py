@@ -127,6 +127,9 @@ class DirectoryStore:
         if record.key != source.key or record.writable != sorted(set(writable)):
             return None
 
+        if source.groups and source.groups != record.groups:  # they decide which files it can read
+            record.groups, cached.saved, cached.last_check = source.groups, False, None
+
         # Unless the copy's own scan is recent enough, the request is exact and gets a view.
         view = None
         if scanned_after_s is None or not scanned_after_s <= record.scanned_s <= now_s:
@@ -134,7 +137,7 @@ class DirectoryStore:
             if not (later or record.digest == digest):
                 return None
             began_s = record.scanned_s if later or scanned_s is None else scanned_s
-            view = disk.owners.view(record, cached.listing, began_s, source.mtime_ns)
+            view = disk.owners.view(record, cached.listing, began_s, source.root_entry)
 
         # Check the files, unless another request's check is recent enough for this one.
         with cached.checking:

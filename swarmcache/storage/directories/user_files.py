@@ -24,9 +24,10 @@ from typing import Self
 from swarmcache.base import procfs
 from swarmcache.base.confined import UNREACHABLE, link_descriptor, open_within, status_within
 from swarmcache.base.paths import with_ancestors
-from swarmcache.core.copy_modes import OWN_MODES, CopyModes
+from swarmcache.core.copy_modes import Account, Attributes, CopyModes, Rights
 from swarmcache.core.directories.snapshot import Entry, PackedFile
 from swarmcache.core.provenance import has_mtime
+from swarmcache.fs.attributes import birth_of, own_account, set_attributes
 from swarmcache.fs.disk_calls import (
     OPEN_DIRECTORY,
     exchange,
@@ -49,7 +50,9 @@ _NOT_REMOVED = (
     errno.ENOTEMPTY,
     errno.EPERM,
 )
-_SHARED_MODES = CopyModes()
+
+# Takes the mode, group and ``executable`` of an entry.
+AttributesOf = Callable[[int, int, bool], Attributes]
 
 
 class UserFiles:
@@ -66,10 +69,10 @@ class UserFiles:
         user: User,
         *,
         chmod: bool = True,
-        modes: CopyModes = _SHARED_MODES,
+        modes: CopyModes | None = None,
     ) -> None:
         """``chmod``: if false, ``make_removable`` does nothing."""
-        self.modes = modes
+        self.modes = modes or CopyModes(own_account())
         self._root = root
         self._chmod = chmod
         self._tree = tree
@@ -148,6 +151,12 @@ class UserFiles:
             return not any(point.startswith(below) for point in points)
         return False
 
+    def birth(self, directory: bytes) -> int:
+        """``birth_of`` a directory; 0 if there is none."""
+        with _Ignoring(*UNREACHABLE):
+            return birth_of(self.directory(directory))
+        return 0
+
     def link_text(self, path: bytes) -> bytes | None:
         with _Ignoring(errno.EINVAL, *UNREACHABLE):
             name, parent_fd = self._locate(path)
@@ -201,13 +210,22 @@ class UserFiles:
         return True
 
     def is_copy(self, status: os.stat_result | None, entry: Entry) -> bool:
-        """Whether this is a file of the daemon's with the entry's mode, size and mtime."""
-        modes = self.modes.of_earlier_copies(entry.executable, entry.mode)
-        # The XOR leaves just the permission bits only for a regular file.
-        if status is None or status.st_mode ^ stat.S_IFREG not in modes:
+        """Whether this is a file with the entry's size and mtime, and a copy's mode and owner."""
+        if status is None or not self.modes.may_be_of_copy(status.st_mode, entry.executable):
             return False
-        same = (status.st_uid, status.st_size) == (self._daemon_uid, entry.size_bytes)
-        return same and has_mtime(status.st_mtime_ns, entry.mtime_ns)
+        if status.st_uid not in (self._daemon_uid, self.user.uid):
+            return False
+        return status.st_size == entry.size_bytes and has_mtime(status.st_mtime_ns, entry.mtime_ns)
+
+    def attributes_for(self, reader: Account) -> AttributesOf:
+        """A quick function that gives the attributes of a read-only file for this reader."""
+
+        @cache
+        def attributes_of(mode: int, group: int, executable: bool) -> Attributes:
+            rights = Rights(mode, group)
+            return self.modes.of_file(rights, executable, self.modes.owner_for(rights, reader))
+
+        return attributes_of
 
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
@@ -243,7 +261,9 @@ class UserFiles:
 
     # --- writing ------------------------------------------------------------------------------
 
-    def create(self, top: bytes, pack: memoryview, files: list[PackedFile]) -> set[bytes]:
+    def create(
+        self, top: bytes, pack: memoryview, files: list[PackedFile], attributes_of: AttributesOf
+    ) -> set[bytes]:
         """Write files of a pack without a name, and then link them. It needs no lock or rename.
 
         Returns the names of the files that were created. A file is skipped if its name exists, and
@@ -260,23 +280,10 @@ class UserFiles:
         created: set[bytes] = set()
         for parent, siblings in by_parent.items():
             parent_fd = self.directory(top + b"/" + parent if parent else top, make=True)
-            outcomes = self._create_in(parent_fd, len(parent) + bool(parent), pack, siblings)
+            prefix_bytes = len(parent) + bool(parent)
+            outcomes = _create_in(parent_fd, prefix_bytes, pack, siblings, attributes_of)
             created.update(compress([entry.name for _, entry in siblings], outcomes))
         return created
-
-    def _create_in(
-        self, parent_fd: int, prefix_bytes: int, pack: memoryview, files: list[PackedFile]
-    ) -> list[bool]:
-        """``create`` for files in one directory, whose name has ``prefix_bytes`` with its slash."""
-        start, end = files[0][0], files[-1][0] + files[-1][1].size_bytes
-        mode_of = cache(self.modes.of)
-        items = []
-        for offset, entry in files:
-            name, mode = entry.name[prefix_bytes:], mode_of(entry.executable, entry.mode)
-            items.append((name, offset - start, entry.size_bytes, mode, entry.mtime_ns))
-
-        slices = file_workers().run(create, parent_fd, items, buffer=pack[start:end])
-        return list(chain.from_iterable(slices))
 
     def link_open_file(self, fd: int, path: bytes) -> bool:
         """Give an open file a further name; False if that name exists."""
@@ -286,38 +293,20 @@ class UserFiles:
             return True
         return False
 
-    def correct_mode(self, path: bytes, status: os.stat_result, entry: Entry) -> None:
-        """Give a file for which ``is_copy`` holds the mode that a new copy would get."""
-        if not self.modes.is_right(status.st_mode, entry.executable, entry.mode):
-            with self.opened(path) as fd:
-                os.fchmod(fd, self.modes.of(entry.executable, entry.mode))
-
     @contextmanager
     def new_file(
-        self, entry: Entry, fill: Callable[[int], None], *, writable: bool
+        self, entry: Entry, fill: Callable[[int], None], attributes: Attributes
     ) -> Iterator[str]:
         """A complete file under a scratch name, for ``rename``. ``fill`` writes its content."""
         with self._scratch() as scratch:
             fd = os.open(scratch, _CREATE, 0o400, dir_fd=self._root.partial_fd)
             try:
                 fill(fd)
-                self._finish(fd, entry, writable)
+                os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
+                set_attributes(fd, attributes)
             finally:
                 os.close(fd)
             yield scratch
-
-    def _finish(self, fd: int, entry: Entry, writable: bool) -> None:
-        """Set a new file's times and mode, and give a writable one to the user if possible."""
-        mode = self.modes.of(entry.executable, entry.mode)
-        can_give = self._daemon_uid in (0, self.user.uid)
-        if writable and can_give:
-            mode = OWN_MODES.of(entry.executable, entry.mode)
-        elif writable:
-            mode |= 0o222  # the directory's ACL keeps other users out
-        os.utime(fd, ns=(time.time_ns(), entry.mtime_ns))
-        os.fchmod(fd, mode)
-        if writable and can_give:
-            os.fchown(fd, self.user.uid, -1)
 
     @contextmanager
     def new_symlink(self, text: bytes, mtime_ns: int = 0, *, give: bool = False) -> Iterator[str]:
@@ -419,6 +408,25 @@ class UserFiles:
             closed = status.st_mode & stat.S_IRWXU != stat.S_IRWXU
             if is_directory(status) and status.st_uid == self._daemon_uid and closed:
                 os.chmod(name, status.st_mode | stat.S_IRWXU, dir_fd=parent_fd)
+
+
+def _create_in(
+    parent_fd: int,
+    prefix_bytes: int,
+    pack: memoryview,
+    files: list[PackedFile],
+    attributes_of: AttributesOf,
+) -> list[bool]:
+    """``create`` for files in one directory, whose name has ``prefix_bytes`` with its slash."""
+    start, end = files[0][0], files[-1][0] + files[-1][1].size_bytes
+    items = []
+    for offset, entry in files:
+        attributes = tuple(attributes_of(entry.mode, entry.group, entry.executable))
+        name = entry.name[prefix_bytes:]
+        items.append((name, offset - start, entry.size_bytes, entry.mtime_ns, attributes))
+
+    slices = file_workers().run(create, parent_fd, items, buffer=pack[start:end])
+    return list(chain.from_iterable(slices))
 
 
 def is_writable(status: os.stat_result | None) -> bool:

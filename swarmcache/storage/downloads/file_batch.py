@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import logging
 import os
-import stat
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
+from swarmcache.fs.attributes import set_attributes
 from swarmcache.fs.disk_calls import Stamp, disk_errors, write_all, write_file
 from swarmcache.fs.user_tree import User, UserTree
 from swarmcache.records.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
@@ -149,15 +149,15 @@ class FileBatch:
         """Stage a file; returns its row."""
         version, layout = self._wanted[file.version_id]
         name = file.version_id.hex()
-        mode = self._objects.modes.of(version.executable, version.mode)
-        fd = os.open(name, _NEW, mode, dir_fd=self._partial_fd)
+        attributes = self._objects.attributes_for(version)
+        fd = os.open(name, _NEW, attributes.mode, dir_fd=self._partial_fd)
         try:
             write_all(fd, file.data, 0)
             now_s = time.time()
             os.utime(fd, ns=(int(now_s * 1e9), version.mtime_ns))
             status = os.fstat(fd)
-            if stat.S_IMODE(status.st_mode) != mode:  # a strict umask
-                os.fchmod(fd, mode)
+            if not attributes.are_those_of(status):
+                set_attributes(fd, attributes)
         finally:
             os.close(fd)
         return Replica(

@@ -21,9 +21,10 @@ from swarmcache.core.directories.recency import (
     Owner,
     Recency,
     Sighting,
-    latest_mtime_ns,
+    latest_directory,
     owner_among,
 )
+from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import Listing, Record, Scope
@@ -55,14 +56,14 @@ class Owners:
             ]
 
     def view(
-        self, record: Record, listing: Listing, scanned_s: float, root_mtime_ns: int
+        self, record: Record, listing: Listing, scanned_s: float, root_entry: Entry
     ) -> ScanView:
         """Make the view for a snapshot that has just arrived; its scan began at ``scanned_s``."""
         now_s = time.monotonic()
         began_s = now_s - max(0.0, time.time() - scanned_s)
         whole = record.scope is Scope.DIRECTORY
         sighting = Sighting(
-            record.root, whole, record.digest, listing.get, began_s, now_s, root_mtime_ns
+            record.root, whole, record.digest, listing.get, began_s, now_s, root_entry
         )
         with self.lock:
             recency = self._by_user[record.user]
@@ -132,9 +133,9 @@ class ScanView:
         with self._lock:
             return self._recency.may_copy_target(self._sighting, entry)
 
-    def mtime_ns(self, path: bytes) -> int:
-        """The mtime that a directory should have; 0 if it is not known."""
-        return latest_mtime_ns(self._sighting, self._current_rivals(), path)
+    def directory(self, path: bytes) -> Entry:
+        """The mtime and rights that a directory should have, as far as they are known."""
+        return latest_directory(self._sighting, self._current_rivals(), path)
 
 
 def outdated(path: bytes) -> SourceChanged:

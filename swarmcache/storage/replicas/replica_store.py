@@ -111,7 +111,9 @@ class ReplicaStore:
         )
         if is_by_job:
             self.touched[version_id] = self.index.links(version_id)
-        self.quarantine(replica)
+        # Any user can change the ctime, by removing their own link. That must not harm the others.
+        is_shared = len({user.uid for user in self.index.links(version_id)}) > 1
+        self.quarantine(replica, keeps_links=is_shared and stamp is not None and not changed)
         return None
 
     def _leave_to_job(self, version_id: VersionId) -> None:
@@ -175,6 +177,8 @@ class ReplicaStore:
         if status is not None and status.st_nlink > 1:
             # A rebuilt index may not know all links.
             users += self.tree.unlink_all(replica.path, Stamp.of(status).inode)
+            for user, path in self.copies.twins_of(replica.version_id):
+                self.tree.unlink(user, path, replica.stamp.inode)
         return users
 
     def _remove_files(self, replica: Replica) -> None:
@@ -186,12 +190,15 @@ class ReplicaStore:
 
     # --- quarantine -------------------------------------------------------------------------------
 
-    def quarantine(self, replica: Replica) -> None:
-        """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError."""
+    def quarantine(self, replica: Replica, *, keeps_links: bool = False) -> None:
+        """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError.
+
+        ``keeps_links``: the users' links stay unless the check finds a corrupt chunk.
+        """
         version_id = replica.version_id
         self.sources.withhold(version_id)
         stamp = self.objects.stamp(version_id)
-        users = self.unlink_all(replica)
+        users = self.index.links(version_id) if keeps_links else self.unlink_all(replica)
         # Nothing can be salvaged from a replaced or resized file.
         same_file = stamp is not None and (stamp.inode, stamp.size_bytes) == (
             replica.stamp.inode,

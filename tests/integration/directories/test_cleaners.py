@@ -69,7 +69,7 @@ def test_a_copy_keeps_holes_and_execute_bits_but_not_setuid(node, tmp_path):
 
     copy = copy_of(node, source)
 
-    assert stat.S_IMODE(copy.stat().st_mode) == 0o555
+    assert stat.S_IMODE(copy.stat().st_mode) == 0o550
     assert copy.stat().st_blocks <= source.stat().st_blocks + 8
     assert copy.read_bytes() == source.read_bytes()
     assert subprocess.run([copy], check=False).returncode == 7

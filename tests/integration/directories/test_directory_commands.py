@@ -195,7 +195,7 @@ def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
         return not subprocess.run(["sh", "-c", command], cwd=copy, user=uid, check=False).returncode
 
     assert can(USER, "cat config weights >/dev/null && echo >lock.mdb && mkdir c && echo >c/added")
-    assert not any(can(USER, each) for each in ("echo >config", "rm -f config", "mv sub other"))
+    assert not any(can(USER, each) for each in ("echo >config", "chmod u+w config weights"))
     assert not can(OTHER, "cat config")
     assert cluster.a.run("rm", model, uid=OTHER).returncode == 1
     assert get(cluster.a, model, USER) == copy and (copy / "c/added").exists()

@@ -187,12 +187,16 @@ def test_a_user_cannot_change_a_shared_file(site, tree):
     prefetch(site, tree)
     copy, _ = get(site.a, tree, ANN)
 
-    for script in ("echo >>a/0", "chmod u+w a/0", "touch a/0", "rm -f a/0", "mv a/0 a/new"):
+    for script in ("echo >>a/0", "chmod u+w a/0", "touch a/0"):
         as_ann = {"user": ANN, "group": ANN, "extra_groups": []}
         done = subprocess.run(["sh", "-c", script], cwd=copy, check=False, **as_ann)
 
         assert done.returncode != 0, script
-    assert contents(get(site.a, tree, BEN)[0]) == contents(tree)
+
+    bens, _ = get(site.a, tree, BEN)
+    subprocess.run(["sh", "-c", "rm -f a/0 && echo mine >a/0"], cwd=copy, check=True, **as_ann)
+    assert contents(bens) == contents(get(site.a, tree, BEN)[0]) == contents(tree)
+    assert contents(get(site.a, tree, ANN)[0]) == contents(tree)
 
 
 def deny_by_acl(path):

@@ -141,7 +141,7 @@ class Build:
         self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
         segments = snapshot.segments
         self._listing = Listing(record.firsts, lambda index: segments[index].data)
-        self._view = disk.owners.view(record, self._listing, scanned_s, source.mtime_ns)
+        self._view = disk.owners.view(record, self._listing, scanned_s, source.root_entry)
         self._allowance: Allowance | None = None
         self._lock = threading.Lock()
         self.ended = False
@@ -523,6 +523,8 @@ class Build:
             raise SourceChanged("the copy of a large file was removed or replaced")
 
         record.guests, record.leftovers = guests, []
+        record.twins = writer.twins
+        record.births = {name: record.births.get(name, 0) for name in record.stamps}
         disk.holds.keep_only(self._cached, held_replicas(record))
         disk.holds.note_given(held_replicas(record))
         large_bytes = self._large_bytes()

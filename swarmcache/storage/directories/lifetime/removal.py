@@ -37,6 +37,9 @@ def remove_copy(
         added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
         return not (added or is_directory(status) or cached.owns(path))
 
+    for path in map(record.path_of, list(record.twins)):
+        if not stays(path):
+            editor.remove_twin(files, path)
     editor.erase(files, aside_path(record))
     editor.erase_rescued(files, record.root, [other.record.root for other in others])
     if record.scope is Scope.SELECTION:
@@ -56,7 +59,7 @@ def remove_plain_files(editor: TreeEditor, files: UserFiles, record: Record) -> 
 
     def stays(path: bytes) -> bool:
         status = files.status(path)
-        if status is None or status.st_uid != os.geteuid():
+        if status is None or status.st_uid not in (os.geteuid(), record.user.uid):
             return True
         return editor.is_work_file(files, path, status) or bool(editor.replica_at(path, status))
 

@@ -82,7 +82,7 @@ def random_files(seed):
     for number in range(rng.randint(4, 40)):
         size_bytes = rng.choice([0, 1, 4096, rng.randrange(200_000)])
         mode, mtime_ns = rng.choice([0o444, 0o555, 0o666]), rng.randrange(10**18)
-        items.append((b"\xff%d" % number, offset, size_bytes, mode, mtime_ns))
+        items.append((b"\xff%d" % number, offset, size_bytes, mtime_ns, (mode, -1, -1)))
         offset += size_bytes
     buffer = own_buffer(offset + 77)[77:]
     buffer[:] = rng.randbytes(offset)
@@ -104,7 +104,7 @@ def test_files_are_created_examined_and_read_back(request, tmp_path, monkeypatch
 
         assert all(results(workers, create, fd, items, buffer=content))
         assert not any(results(workers, create, fd, items, buffer=content))
-        for name, offset, size_bytes, mode, mtime_ns in items:
+        for name, offset, size_bytes, mtime_ns, (mode, _, _) in items:
             status = paths[name].stat()
             assert paths[name].read_bytes() == content[offset : offset + size_bytes]
             assert (status.st_mode & 0o7777, status.st_mtime_ns) == (mode, mtime_ns)

@@ -9,6 +9,7 @@ import pytest
 
 from swarmcache.base import clock
 from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.editor import rescued_path
 from swarmcache.storage.downloads.partial import EditedByJob
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, open_cache, publish
@@ -65,7 +66,7 @@ def test_only_a_file_of_the_user_with_other_content_is_rescued(cache, copy, monk
         if case == "reboot":
             patch.setattr(clock, "booted_ns", lambda: time.time_ns() + 10**9)
         elif case == "other user":
-            patch.setattr(os, "geteuid", lambda: ME.uid + 1)
+            files.user = User(ME.uid + 1, ME.name)
         cache.editor.rescue_hidden_edit(files, VERSION.path, entry, lambda: DATA)
 
     assert rescued(cache) == (EDITED if case == "edit" else False)
