@@ -23,7 +23,7 @@ import typer.main
 from rich.console import Console
 
 import swarmcache
-from swarmcache.cli import plain_get, put_pythonpath_last
+from swarmcache.cli import put_pythonpath_last
 from swarmcache.client.answers import Progress
 from swarmcache.commands.app import COMMANDS, GROUPS, build_app
 from swarmcache.protocol.directories import Done
@@ -352,22 +352,6 @@ def test_a_get_imports_no_slow_module(
     assert not {"swarmcache.client.lanes", "swarmcache.client.branches"} & modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
     assert heavy & modules == set()
-
-
-@pytest.mark.parametrize(
-    ("arguments", "names"),
-    [
-        (["get", "a", "b"], ["a", "b"]),
-        (["get", "a", "--", "-b", "--"], ["a", "-b", "--"]),
-        (["get", "-0", "a"], []),
-        (["get", "a", "--strict"], []),
-        (["get"], []),
-        (["status"], []),
-        ([], []),
-    ],
-)
-def test_only_a_get_without_options_is_plain(arguments: list[str], names: list[str]) -> None:
-    assert plain_get(arguments) == names
 
 
 # --- get: on a terminal --------------------------------------------------------------------------
