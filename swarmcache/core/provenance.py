@@ -48,7 +48,7 @@ class State(NamedTuple):
 def provenance_of(found: State, recorded: Iterable[State], *, is_protected: bool) -> Provenance:
     """Compare an entry with the records of its path.
 
-    ``is_protected``: it belongs to a daemon under another account, and the user cannot write it.
+    ``is_protected``: it belongs to a daemon under another account, whose records are not at hand.
     """
     if found.link_text:
         # No record lists the links of requests for single files. They have a reserved mtime.

@@ -95,7 +95,7 @@ class Record(Struct, omit_defaults=True):
     originals: list[tuple[bytes, str]] = []  # the names that link to the source, with the reasons
     writable: list[bytes] = []  # the globs of ``--writable``
     lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
-    groups: tuple[int, ...] = ()  # of the user, at the last request
+    groups: tuple[int, ...] = ()  # of the user, at the last build
     has_users_files: bool = False  # root's daemon has had to give files to the user
     snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
     permit_id: VersionId = NO_VERSION  # the same for the permit of its last build
@@ -169,6 +169,10 @@ class Record(Struct, omit_defaults=True):
         """The loans that it has made or taken, as ``loans.Ledger`` wants them."""
         borrowed = [loan for loans in list(self.loans.values()) for loan in loans]
         return [*map(Loan.whole, list(self.lots.values())), *borrowed]
+
+    def has_lost_group(self, groups: tuple[int, ...]) -> bool:
+        """Whether the user, who now has these groups if they are known, may be unable to read."""
+        return bool(groups) and not set(self.groups) <= set(groups)
 
     def ids_of_pack(self, index: int) -> list[VersionId]:
         alias = self.aliases.get(index)

@@ -119,7 +119,7 @@ class CacheDir:
         with ExitStack() as stack:
             self.root = CacheRoot(stack, os.fspath(root), make=make, durability=durability)
             self.path = os.fsdecode(self.root.path)
-            copies = CopyTable(os.geteuid())
+            copies = CopyTable()
             with disk_errors(f"open {self.path}"):
                 self._tree = UserTree(self.root.path, self.root.fd, copies)
             self.index = CacheIndex(f"{self.root.own}/{INDEX_NAME}", durability)

@@ -61,7 +61,7 @@ class ObjectSiblings(Siblings):
     def _may_be_outdated(self, entry: os.stat_result) -> bool:
         return entry.st_ctime_ns <= self._new.changed_ns + _SECOND_NS
 
-    def _renew(self, names: Iterable[bytes]) -> bool:
+    def _renew(self, names: Iterable[bytes], *, fetch: bool = True) -> bool:
         """Renew these files in batches, and return whether the others are worth a check too."""
         siblings = self._oldest_first(names)
         has_renewed = False

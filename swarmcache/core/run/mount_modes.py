@@ -1,7 +1,7 @@
 """Decides which mounted files get a *duplicate*: a copy for one job, with the original's mode.
 
-The files of a permanent daemon are read-only and readable by all, and ``cp`` passes that mode on.
-Its result would be public although the original is private, and could not be edited. Pure logic.
+The files of a permanent daemon are read-only, and ``cp`` passes that mode on. Its result could not
+be edited. Pure logic.
 
 Invariant: the duplicates of one round of mounts take at most ``DUPLICATES_MAX_BYTES``. They are
 counted in blocks of the usual size, so that the modes that a job sees do not depend on the disk.
@@ -18,21 +18,12 @@ from swarmcache.base.paths import parent_of
 # Enough for templates, settings and scripts. They are not in the cache, and 128 jobs may share a
 # node.
 DUPLICATES_MAX_BYTES = 4 << 20
-READABLE_BY_ALL = 0o444
-
-_READ_BY_OTHERS = 0o044
 _WRITE_BY_OWNER = 0o200
 
 
-def exposes(copy_mode: int, original_mode: int) -> bool:
-    """Whether the mode of a copy lets more users read than that of its original."""
-    return bool(copy_mode & ~original_mode & _READ_BY_OTHERS)
-
-
-def is_misleading(copy_mode: int, original_mode: int) -> bool:
-    """Whether ``cp`` of a copy would give a file that is too public, or wrongly read-only."""
-    lacks_write = bool(original_mode & ~copy_mode & _WRITE_BY_OWNER)
-    return lacks_write or exposes(copy_mode, original_mode)
+def lacks_write(copy_mode: int, original_mode: int) -> bool:
+    """Whether ``cp`` of a copy would give a file that is wrongly read-only."""
+    return bool(original_mode & ~copy_mode & _WRITE_BY_OWNER)
 
 
 def duplicable(sizes_bytes: Mapping[bytes, int]) -> set[bytes]:

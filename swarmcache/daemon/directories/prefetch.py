@@ -54,7 +54,9 @@ class DirectoryPlacer:
             return None
 
         age_s = max(0.0, time.time() - stored[1])
-        tree = PlacedTree(source.root, user.uid, source.identity, snapshot.digest, age_s)
+        tree = PlacedTree(
+            source.root, user.uid, source.identity, snapshot.digest, age_s, source.groups
+        )
         return version, tree, sum(pack.size_bytes for pack in packs)
 
     async def place(self, version: FileVersion, tree: PlacedTree, file_server: str) -> bool:
@@ -63,7 +65,7 @@ class DirectoryPlacer:
         Returns whether the small files were here already. Raises LocalError.
         """
         scanned = Scanned(tree.digest, version.size_bytes, now_s() - tree.age_s)
-        source = DirectorySource(tree.root, tree.uid, "", tree.identity)
+        source = DirectorySource(tree.root, tree.uid, "", tree.identity, groups=tree.groups)
         expected = source.snapshot_version(tree.digest, version.size_bytes)
         if version != expected or version.size_bytes > SNAPSHOT_MAX_BYTES:
             raise NotCached("the request does not name a snapshot of this directory")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import stat
-from contextlib import suppress
 
 from swarmcache.run.reports import listed, send_problem
 
@@ -20,15 +18,10 @@ class CopiedDirectories:
         self._has_data = self._has_told_of_order = False
         self._closed: list[bytes] = []
         self._patterns: list[bytes] = []  # each opens one of them
-        self._group_writable: list[bytes] = []
 
-    def add_data(self, name: bytes, copy: bytes, original_mode: int) -> None:
-        """Note a directory of data, whose order of listing and whose mode may matter to the job."""
+    def add_data(self) -> None:
+        """Note a directory of data, whose order of listing may matter to the job."""
         self._has_data = True
-        # With root's daemon, the group's bits are the mask of the ACL that admits the user.
-        with suppress(OSError):
-            if os.stat(copy).st_mode & ~original_mode & stat.S_IWGRP:
-                self._group_writable.append(name)
 
     def add_closed(self, name: bytes, pattern: bytes = b"") -> None:
         """Note a directory that is mounted whole, although the job may want to write there.
@@ -52,14 +45,8 @@ class CopiedDirectories:
         if parts:
             send_problem("; ".join(parts), kind="order" if tells_of_order else "closed")
 
-        if self._group_writable:
-            send_problem(
-                f"the job sees {listed(sorted(self._group_writable))} as writable by the group, and"
-                " 'tar -p' or 'cp -a' would pass that on: use 'swarmcache cp'",
-                kind="writable by the group",
-            )
         self._has_told_of_order = self._has_data
-        self._closed, self._patterns, self._group_writable = [], [], []
+        self._closed, self._patterns = [], []
 
     def _advice(self) -> list[str]:
         """Advice that names the ``--mount`` which makes a read-only directory writable, if any."""

@@ -36,7 +36,6 @@ from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.run.fetcher.mount_arguments import meant_by
-from swarmcache.run.fetcher.public_modes import public_mode_warning
 from swarmcache.run.fetcher.requests import Query
 from swarmcache.run.mounts.base_python import left_out_of
 from swarmcache.run.mounts.mixture import would_mix_versions
@@ -289,16 +288,11 @@ class Mounting:
         if outcome.mounted:
             send(Mounted())
 
-        points = {mount.point for mount in outcome.mounted}
-        exposed = [*outcome.exposed, *(path + b"/*" for path in self._findings.exposing & points)]
-        if exposed:
-            send_problem(public_mode_warning("--mount", listed(sorted(exposed))))
-
         for mount in outcome.mounted:
             if mount.point in self._findings.crowded:
                 directories.add_closed(mount.point, self._table.pattern_to_open(mount.point))
             if mount.point in self._findings.crowded_data:
-                directories.add_data(mount.point, mount.copy, mount.mode)
+                directories.add_data()
 
     def _report_bytecode(self, outcome: Outcome) -> None:
         """Warn if an environment lacks bytecode in a directory that is mounted whole.

@@ -16,12 +16,11 @@ from msgspec.structs import replace
 
 from swarmcache.core.copy_modes import CopyModes, Rights
 from swarmcache.core.run.mount_modes import duplicable
-from swarmcache.fs.attributes import known_group, own_account, set_attributes
+from swarmcache.fs.attributes import own_account, set_attributes
 from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 
 _DIRECTORY = b".swarmcache-duplicates"
-_READ_BY_ALL = 0o444
 
 
 class Duplicates:
@@ -36,7 +35,7 @@ class Duplicates:
         self._points = duplicable({mount.point: mount.size_bytes for mount in files})
         os.makedirs(self.disk, 0o700, exist_ok=True)
 
-    def make(self, mount: Mount, original: os.stat_result) -> Mount | None:
+    def make(self, mount: Mount, original: Rights) -> Mount | None:
         """The mount of a new duplicate. None if there is no room for it."""
         if mount.point not in self._points:
             return None
@@ -51,15 +50,12 @@ class Duplicates:
         return replace(mount, copy=duplicate, disk=self.disk)
 
 
-def _duplicate(copy: bytes, duplicate: bytes, original: os.stat_result) -> None:
+def _duplicate(copy: bytes, duplicate: bytes, original: Rights) -> None:
     """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
     os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
     status = os.stat(copy)
-    # The copy's mode respects the original's ACL, so only those who can read it may write.
-    readers = status.st_mode & _READ_BY_ALL
-    mode = stat.S_IMODE(status.st_mode) | original.st_mode & readers >> 1
-    rights = Rights(mode, known_group(status.st_gid))
-    attributes = CopyModes(own_account(), editable=True).of_file(rights, executable=None)
+    executable = bool(status.st_mode & stat.S_IXUSR)
+    attributes = CopyModes(own_account(), editable=True).of_file(original, executable)
 
     with open(duplicate, "xb") as target:  # an existing one may be mounted
         try:

@@ -13,8 +13,6 @@ class Findings:
     crowded: set[bytes] = field(default_factory=set)
     # Those of them that are not software.
     crowded_data: set[bytes] = field(default_factory=set)
-    # Directories that are mounted whole, with private files that look public.
-    exposing: set[bytes] = field(default_factory=set)
     # Directories that must be one mount, and cannot.
     unmountable: list[bytes] = field(default_factory=list)
     # The roots of which exclusions have left nothing.

@@ -25,7 +25,8 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.base.side_by_side import parallel_map
 from swarmcache.core.directories.layout import is_in_any
-from swarmcache.core.run.mount_modes import exposes, is_misleading
+from swarmcache.core.run.mount_modes import lacks_write
+from swarmcache.fs.attributes import rights_of
 from swarmcache.protocol.run import Mount, Serving
 from swarmcache.run.mounts.duplicates import Duplicates
 from swarmcache.run.mounts.namespace import Namespace
@@ -43,7 +44,6 @@ class Outcome(msgspec.Struct):
     mounted: list[Mount] = []  # with their real paths and the status of their originals
     changed: list[bytes] = []  # the original differs from the copy
     failed: list[tuple[bytes, int]] = []  # with the errno
-    exposed: list[bytes] = []  # private files whose mounted copies have a public mode
 
 
 class Mounter:
@@ -161,10 +161,10 @@ class Mounter:
                 return
 
             duplicate = None
-            if is_misleading(copy_status.st_mode, status.st_mode):
-                duplicate = duplicates.make(mount, status)
-            if not (duplicate or is_in_package) and exposes(copy_status.st_mode, status.st_mode):
-                self._outcome.exposed.append(point)
+            if lacks_write(copy_status.st_mode, status.st_mode):
+                duplicate = duplicates.make(
+                    mount, rights_of(status.st_mode, status.st_gid, original)
+                )
             self._cover(original, replace(duplicate or mount, point=point), status)
 
     def _mount_whole(self, mount: Mount) -> None:

@@ -192,7 +192,6 @@ class Table:
                         self.findings.crowded_data.add(real_path)
                         self._crowded_data[real_path] = directory
 
-        self.findings.exposing |= tree.exposing(wholes)
         singles = list(tree.single_mounts())
         self.anchors |= anchors_in(tree, singles).difference(each.path for each in wholes)
         self.packages |= tree.layout.packages

@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from itertools import groupby
 
 from msgspec import Struct
@@ -23,7 +22,6 @@ from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.hub_records import repository_of
-from swarmcache.core.run.mount_modes import READABLE_BY_ALL, exposes
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
 from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
 from swarmcache.protocol.run import Mount
@@ -64,7 +62,7 @@ class Tree:
         self._real_paths: dict[bytes, bytes] = {}  # of the directories behind links out of the tree
         self._originals: set[bytes] = set()
         self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
-        self._private_files: dict[bytes, Entry] = {}  # one for each directory that has any
+
         self._segments: dict[bytes, set[int]] = defaultdict(set)  # with each directory's entries
 
         start = root + b"/"
@@ -190,21 +188,11 @@ class Tree:
         if not files or self._verdict(start + files[0].name, files[0], project) is not Verdict.COPY:
             return entries
 
-        self._add_copies(parent, files)
+        parent.files += len(files)
         if len(files) == len(entries):
             return []
         added = {entry.name for entry in files}
         return [entry for entry in entries if entry.name not in added]
-
-    def _add_copies(self, parent: Directory, files: list[Entry]) -> None:
-        """Count files that may be mounted, and note the first that is private."""
-        parent.files += len(files)
-
-        modes = {entry.mode for entry in files}
-        private_modes = {mode for mode in modes if mode and exposes(READABLE_BY_ALL, mode)}
-        if private_modes:
-            first = next(entry for entry in files if entry.mode in private_modes)
-            self._private_files.setdefault(parent.path, first)
 
     def _add(self, parent: Directory, path: bytes, entry: Entry, project: Project) -> None:
         """Judge one entry, and record what follows for its parent directory."""
@@ -229,7 +217,7 @@ class Tree:
             if entry.source:
                 self._real_paths[path] = entry.source
         elif verdict is Verdict.COPY:
-            self._add_copies(parent, [entry])
+            parent.files += 1
         else:
             self._originals.add(path)
             if self._stays_for_journal(path, entry, project):
@@ -287,20 +275,6 @@ class Tree:
             # unless that is on another disk.
             if not is_within(target, self._disk):
                 directory.blocked = True
-
-    def exposing(self, wholes: list[Directory]) -> set[bytes]:
-        """The real paths of those directories in which the copy of a private file looks public."""
-        real_paths = {directory.path: self.real_path_of(directory) for directory in wholes}
-        found: set[bytes] = set()
-        for parent, entry in self._private_files.items():
-            tops = real_paths.keys() & set(with_ancestors(parent))
-            if not tops or self.layout.is_software(parent):  # jobs do not pass that on
-                continue
-
-            with suppress(OSError):
-                if exposes(os.stat(self._copy + b"/" + entry.name).st_mode, entry.mode):
-                    found.update(real_paths[top] for top in tops)
-        return found
 
     def single_mounts(self) -> Iterator[Mount]:
         """The mounts of the files that are in no directory that is mounted whole."""

@@ -126,9 +126,8 @@ class DirectoryStore:
         record, now_s = cached.record, time.time()
         if record.key != source.key or record.writable != sorted(set(writable)):
             return None
-
-        if source.groups and source.groups != record.groups:  # they decide which files it can read
-            record.groups, cached.saved, cached.last_check = source.groups, False, None
+        if record.has_lost_group(source.groups):
+            return None
 
         # Unless the copy's own scan is recent enough, the request is exact and gets a view.
         view = None

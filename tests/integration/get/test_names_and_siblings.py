@@ -442,3 +442,34 @@ def test_a_lack_of_descriptors_keeps_no_outdated_copy_unnoticed(
 
     assert lasts or {copy.read_text() for copy in copies} == {"newer"}
     assert ("too many files are open" in "".join(answer.complaints())) == lasts
+
+
+def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(client, tmp_path):
+    others = [write(tmp_path / f"s{number}.bai", "old") for number in range(2, 4 * SAMPLE_MAX)]
+    indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
+    copies = [Path(get(client, path)) for path in (*indexes, *others)]
+    for path in (*indexes, others[8]):
+        path.write_text("the new one")
+
+    get(client, write(tmp_path / "s1.bam", "reads"))
+
+    assert [copy.is_symlink() for copy in copies[:2]] == [False, False]
+    assert [copy.read_text() for copy in copies[:2]] == ["the new one"] * 2
+    assert (others[8].name, copies[10].is_symlink()) == ("s10.bai", True)
+
+
+@pytest.mark.parametrize("has_result", [False, True])
+def test_the_links_for_outdated_copies_go_with_the_last_copy(node, client, tmp_path, has_result):
+    data, labels = (write(tmp_path / "set" / name, "old") for name in ("data", "labels"))
+    link = Path(get(client, labels))
+    get(client, data)
+    for path in (data, labels):
+        path.write_text("the new one")
+    get(client, data)
+    if has_result:
+        write(link.with_name("result"), "kept")
+    assert link.is_symlink()
+
+    assert node.run("rm", data).returncode == 0
+
+    assert link.parent.exists() == has_result

@@ -272,8 +272,7 @@ with swarmcache.hold("nfs/a").check() as path:
     assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
 
 
-def test_cp_keeps_a_private_mode_and_run_warns_of_other_tools(tmp_path, node):  # noqa: F811
-    """Only a permanent daemon's copies lack their originals' modes."""
+def test_swarmcache_cp_keeps_a_private_mode(tmp_path, node):  # noqa: F811
     crowd(tmp_path / "nfs/many")
     put(tmp_path, "nfs/records", size=LARGE)
     (tmp_path / "nfs").chmod(0o755)
@@ -291,7 +290,7 @@ def test_cp_keeps_a_private_mode_and_run_warns_of_other_tools(tmp_path, node):  
     )
 
     assert [(tmp_path / it).stat().st_mode & 0o777 for it in ("records", "0.jpg")] == [0o640, 0o600]
-    assert "nfs/records as readable by all" in done.stderr
+    assert done.returncode == 0, done.stderr
 
 
 def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, node):  # noqa: F811
@@ -306,30 +305,19 @@ def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, nod
 
     assert done.returncode == 0, done.stderr
     assert {name: (tmp_path / "result" / name).stat().st_mode & 0o777 for name in modes} == modes
-    assert "4 of 4 files" in done.stderr and "readable by all" not in done.stderr
+    assert "4 of 4 files" in done.stderr
 
 
-def test_run_warns_of_private_files_in_a_wholly_mounted_directory(tmp_path, node):  # noqa: F811
+def test_a_wholly_mounted_directory_has_the_modes_of_its_original(tmp_path, node):  # noqa: F811
     crowd(tmp_path / "nfs/many")
+    (tmp_path / "nfs/many").chmod(0o2750)
     (tmp_path / "nfs/many/7.jpg").chmod(0o600)
+    command = ("--mount=nfs", "--", "stat", "-c%a", "nfs/many", "nfs/many/7.jpg")
 
-    shared, own = (run(tmp_path, "--mount=nfs", "true", socket=it) for it in (node.socket, None))
+    shared, own = (run(tmp_path, *command, socket=it) for it in (node.socket, None))
 
-    assert "nfs/many/* as readable by all" in shared.stderr
-    assert "readable by all" not in own.stderr
-
-
-def test_run_warns_of_private_files_in_the_data_of_a_permanent_daemon(tmp_path, node):  # noqa: F811
-    for name, mode in {"nfs/a/key": 0o600, "nfs/b/table": 0o640, "nfs/c/public": 0o644}.items():
-        put(tmp_path, name)
-        (tmp_path / name).chmod(mode)
-    inputs = ("--data=A=nfs/a", "--data=B=nfs/b/table", "--data=C=nfs/c")
-
-    done = run(tmp_path, *inputs, "true", socket=node.socket)
-
-    assert "nfs/a/key' as readable by all" in done.stderr
-    assert "nfs/b/table' as readable by all" in done.stderr
-    assert done.stderr.count("readable by all") == 2
+    assert shared.stdout.split() == ["2750", "400"]
+    assert own.stdout.split() == ["2750", "600"]
 
 
 def test_a_job_reads_its_own_log_and_uv_finds_its_project_unchanged(tmp_path):

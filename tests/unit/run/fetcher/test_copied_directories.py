@@ -7,28 +7,12 @@ import pytest
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 
 
-@pytest.mark.parametrize(
-    ("copy_mode", "original_mode", "is_told"),
-    [(0o1770, 0o755, True), (0o1770, 0o775, False), (0o1700, 0o755, False)],
-)
-def test_a_copy_that_looks_writable_by_the_group_is_named(
-    tmp_path, capfd, copy_mode, original_mode, is_told
-):
-    tmp_path.chmod(copy_mode)
+def test_a_late_mount_is_named_without_repeating_the_order(capfd):
     directories = CopiedDirectories()
-
-    directories.add_data(b"/nfs/set", bytes(tmp_path), original_mode)
+    directories.add_data()
     directories.report()
 
-    assert ("/nfs/set as writable by the group" in capfd.readouterr().out) == is_told
-
-
-def test_a_late_mount_is_named_without_repeating_the_order(tmp_path, capfd):
-    directories = CopiedDirectories()
-    directories.add_data(b"/nfs/first", bytes(tmp_path), 0o777)
-    directories.report()
-
-    directories.add_data(b"/nfs/late", bytes(tmp_path), 0o777)
+    directories.add_data()
     directories.add_closed(b"/nfs/late")
     directories.report()
     directories.report()

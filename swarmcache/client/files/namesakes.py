@@ -1,0 +1,46 @@
+"""Finds the *namesakes* of a copy: ``s1.bam.bai``, ``s1.bai`` and any other ``s1.*`` of ``s1.bam``.
+
+Programs open an index by such a name, so it has to be as current as its file.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+
+# Each costs an open at the file server. A file has a few indexes; more are shards of a dataset.
+NAMESAKES_MAX = 128
+_COMPRESSIONS = (b".gz", b".bgz", b".bz2", b".xz", b".zst")
+
+
+def prefix_of(name: bytes) -> bytes:
+    """What the names of a file's namesakes begin with: its own, without the suffix of its type.
+
+    Earlier suffixes stay, or ``train.001.tar`` would bring all of ``train.*``. So does a number.
+    """
+    stem, suffix = os.path.splitext(name)
+    if suffix in _COMPRESSIONS:
+        name = stem
+        stem, suffix = os.path.splitext(name)
+    return (name if suffix[1:].isdigit() else stem) + b"."
+
+
+class Namesakes:
+    """The namesakes of the new copies of one request, which lists each directory once."""
+
+    def __init__(self) -> None:
+        self._listings: dict[bytes, list[bytes]] = {}
+
+    def of(self, copy: bytes) -> list[bytes]:
+        """Their names. Those that begin with the whole name come first. Raises OSError."""
+        directory, name = os.path.split(copy)
+        names = self._starting_with(directory, prefix_of(name))
+        names.sort(key=lambda each: not each.startswith(name + b"."))
+        return [each for each in names if each != name][:NAMESAKES_MAX]
+
+    def _starting_with(self, directory: bytes, prefix: bytes) -> list[bytes]:
+        if directory not in self._listings:
+            self._listings[directory] = sorted(os.listdir(directory))
+        names = self._listings[directory]
+        after_prefix = prefix[:-1] + b"/"  # "/" follows "."
+        return names[bisect_left(names, prefix) : bisect_left(names, after_prefix)]
