@@ -53,7 +53,7 @@ test-long: .venv/.ready bytecode ## the other tests that need no root
 test-cluster: cluster-setup bytecode ## NFS, systemd, Slurm, conda and namespace tests (as root)
 	$(PYTEST) -m "($(CLUSTER_MARKERS) or as_root) and not benchmarks" $(ARGS)
 
-test-jobs: .venv/.ready bytecode ## generated jobs, compared with plain runs and the releases; ARGS=--help
+test-jobs: .venv/.ready bytecode ## generated jobs, compared with plain runs; ARGS=--help
 	.venv/bin/python -m tests.generated_jobs $(ARGS)
 
 test-guards: .venv/.mutation bytecode ## mutation testing of the guards; ARGS="isolation" for some

@@ -13,7 +13,6 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from testbed import no_cloud
-from tests.generated_jobs import releases
 from tests.generated_jobs.campaign import Campaign, has_cached_enough
 from tests.generated_jobs.comparison import COMMAND_FAILS
 from tests.generated_jobs.differences import ROWS
@@ -44,19 +43,7 @@ def parse_arguments():
     add("--fresh", action="store_true", help="take the first seed from the clock")
     add("--seed", type=int, nargs="+", help="run only these seeds")
     add("--workers", type=int, default=len(os.sched_getaffinity(0)) + 1)
-    add("--against", metavar="RELEASE|BIN", help="test this release or bin directory instead")
-    add(
-        "--releases",
-        nargs="*",
-        choices=releases.COMMITS,
-        help="the releases to compare with (default: all, or none with --against or --staging)",
-    )
-    add(
-        "--compared",
-        type=int,
-        default=PAIRS,
-        help="how many of the jobs also run on the releases (default: %(default)s)",
-    )
+    add("--against", metavar="BIN", help="test the installation with this bin directory instead")
     add("--no-shrink", action="store_true", help="do not shrink the first job of each failure")
     add("--show", action="store_true", help="print the jobs instead of running them")
     return parser.parse_args()
@@ -86,8 +73,8 @@ def choose_staging_seeds(arguments):
     return range(first, first - (arguments.count or STAGING_JOBS), -1)
 
 
-def start_worker(programs, earlier):
-    _worker["campaign"] = Campaign(programs, earlier)
+def start_worker(programs):
+    _worker["campaign"] = Campaign(programs)
     multiprocessing.util.Finalize(None, _worker["campaign"].close, exitpriority=0)
 
     def stop(number, _):
@@ -98,17 +85,17 @@ def start_worker(programs, earlier):
     signal.signal(signal.SIGTERM, stop)
 
 
-def run_seed(seed, with_releases):
-    return _worker["campaign"].run(seed, with_releases)
+def run_seed(seed):
+    return _worker["campaign"].run(seed)
 
 
 def shrink_report(report):
     return _worker["campaign"].shrink(report)
 
 
-def run_all(pool, seeds, compared):
+def run_all(pool, seeds):
     reports = []
-    for report in pool.map(run_seed, seeds, (index < compared for index in range(len(seeds)))):
+    for report in pool.map(run_seed, seeds):
         report.apply_expectation()
         reports.append(report)
         if report.fault:
@@ -124,8 +111,6 @@ def print_failure(report, arguments):
     words = [f"--seed {report.seed}"]
     if arguments.against:
         words.append(f"--against {arguments.against}")
-    if arguments.releases is not None:
-        words.append(" ".join(["--releases", *arguments.releases]))
 
     print(f"\n{report.fault.kind}\n{report.job}\n  {report.fault.text}")
     print(textwrap.indent(report.fault.said, "  | "), end="")
@@ -167,19 +152,12 @@ def main():
             print(f"seed {seed}\n{generate(seed)}")
         return 0
 
-    against, names = arguments.against, arguments.releases
-    programs = Path(against).absolute() if against else OWN_PROGRAMS
-    if against in releases.COMMITS:
-        programs = releases.build(against)
-    if names is None:
-        names = () if against or arguments.staging else releases.COMMITS
-    earlier = {name: releases.build(name) for name in releases.COMMITS if name in names}
-
+    programs = Path(arguments.against).absolute() if arguments.against else OWN_PROGRAMS
     print(f"{len(seeds)} jobs from seed {seeds[0]}, with {programs}", flush=True)
     context = multiprocessing.get_context("fork")
     workers = min(arguments.workers, len(seeds))
-    with ProcessPoolExecutor(workers, context, start_worker, (programs, earlier)) as pool:
-        reports = run_all(pool, seeds, arguments.compared)
+    with ProcessPoolExecutor(workers, context, start_worker, (programs,)) as pool:
+        reports = run_all(pool, seeds)
         failures = defaultdict(list)
         for report in filter(lambda report: report.fault, reports):
             failures[report.fault.kind].append(report)

@@ -1,14 +1,14 @@
-"""Runs the job of one seed: on the installation under test, and if need be on the releases."""
+"""Runs the job of one seed on the installation under test."""
 
 import contextlib
 import traceback
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.generated_jobs import releases, ways
-from tests.generated_jobs.comparison import Fault, compare
+from tests.generated_jobs import ways
+from tests.generated_jobs.comparison import Fault
 from tests.generated_jobs.expected_failures import expected_of
-from tests.generated_jobs.families import comparison_for, generate, is_staging
+from tests.generated_jobs.families import comparison_for, generate
 from tests.generated_jobs.jobs import DAEMON_WITH_TWO_DISKS, Job
 from tests.generated_jobs.node import Node
 from tests.generated_jobs.shrinking import shrink
@@ -34,14 +34,11 @@ class Report:
     fallbacks: int = 0
     expected: str = ""
     skipped: bool = False
-    compared_with: tuple[str, ...] = ()
 
     def apply_expectation(self):
         """Excuse the fault that is listed for this seed. Its absence is a fault."""
         failure = expected_of(self.seed)
         if failure is None or self.skipped:
-            return
-        if failure.plain_with.get(self.seed) not in (None, *self.compared_with):
             return
 
         if self.fault is None:
@@ -58,15 +55,14 @@ def has_cached_enough(reports):
 
 
 class Campaign(contextlib.ExitStack):
-    """``programs``: the bin directory under test. ``earlier``: that of each release, by name."""
+    """``programs``: the bin directory under test."""
 
-    def __init__(self, programs, earlier):
+    def __init__(self, programs):
         super().__init__()
         self._node = self.enter_context(Node(programs))
-        self._earlier = {name: self.enter_context(Node(path)) for name, path in earlier.items()}
         self._can_mount = self._node.can_mount()
 
-    def run(self, seed, with_releases):
+    def run(self, seed):
         report = Report(seed, generate(seed))
         if not self._can_run(report.job):
             report.skipped = True
@@ -76,20 +72,15 @@ class Campaign(contextlib.ExitStack):
             result = comparison_for(seed)(self._node, report.job)
             report.rows, report.unsaved = {row for row, _ in result.allowed}, result.unsaved
             report.copies, report.fallbacks = result.copies, result.fallbacks
-            earlier = self._earlier if with_releases and not is_staging(seed) else {}
-            report.compared_with = tuple(earlier)
-            report.fault = result.fault or self._regression(report.job, result, earlier)
+            report.fault = result.fault
         except Exception:
             report.fault = Fault("the test itself fails", traceback.format_exc(), 0)
         return report
 
     def shrink(self, report):
-        earlier = {name: node for name, node in self._earlier.items() if name in report.fault.kind}
-
         def find_fault(job):
             try:
-                result = comparison_for(report.seed)(self._node, job)
-                return result.fault or self._regression(job, result, earlier)
+                return comparison_for(report.seed)(self._node, job).fault
             except Exception:  # such as for a link whose directory was dropped
                 return None
 
@@ -99,16 +90,4 @@ class Campaign(contextlib.ExitStack):
     def _can_run(self, job):
         if any(way.kind in ways.MOUNTS for way in job.ways) and not self._can_mount:
             return False
-        if job.daemon == DAEMON_WITH_TWO_DISKS and not self._node.has_two_disks():
-            return False
-        return releases.supports(self._node, job)
-
-    @staticmethod
-    def _regression(job, result, earlier):
-        """Only a job that differs from the plain run now can have done better before."""
-        for release, node in reversed(earlier.items()):
-            if releases.comparable(job, result) and releases.supports(node, job):
-                fault = releases.regression(job, result, compare(node, job), release)
-                if fault:
-                    return fault
-        return None
+        return job.daemon != DAEMON_WITH_TWO_DISKS or self._node.has_two_disks()

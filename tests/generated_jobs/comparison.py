@@ -22,6 +22,7 @@ from tests.generated_jobs.node import Ended
 from tests.generated_jobs.worlds import Place, Worlds
 
 LOOKS = ("read", "stat", "resolve", "walk", "python", "copy", "cp")
+RIGHTS = ("mode", "group")
 COMMAND_FAILS = "a command fails"
 # A venv works if its Python takes it for its prefix, and finds the package there.
 PYTHON_CODE = "import sys, package; print(sys.prefix != sys.base_prefix)"
@@ -108,6 +109,8 @@ class Comparison:
             self._disturb_daemon(step.action)
         elif step.place not in self._places:
             return False
+        elif step.action == "copy-back":
+            self._copy_back(step, self._places[step.place])
         elif step.action in LOOKS:
             try:
                 self._look(step, self._places[step.place])
@@ -204,6 +207,20 @@ class Comparison:
         seen = self._outcome(step, self._worlds.command, self._worlds.cached, *cached)
         self._judge(step, place, expected, seen)
 
+    def _copy_back(self, step, place):
+        """The originals must then have the modes and groups of the plain tree."""
+        originals, outsider = self._server.path_of(step.name), self._worlds.outsider
+        names = outsider.call("copy_back", place.path_of(step.name), originals)
+
+        expected = self._worlds.model.call("walk_with_rights", f"{self._worlds.plain}/{step.name}")
+        seen = outsider.call("walk_with_rights", originals)
+        for name in names:
+            if expected.get(name, {}).get("content") == seen[name]["content"]:
+                rights = {aspect: expected[name][aspect] for aspect in RIGHTS}
+                self._judge(
+                    step, place, {name: rights}, {name: {it: seen[name][it] for it in RIGHTS}}
+                )
+
     def _outcome(self, step, process, root, path, directory):
         """The aspects of each entry, by its path below the step's name."""
         match step.action:
@@ -214,7 +231,7 @@ class Comparison:
             case "resolve":
                 return {"": process.call("resolve", path, directory)}
             case "walk":
-                return process.call("walk", path)
+                return process.call("walk_with_rights", path)
             case "python":
                 words = ["env", f"{path}/bin/python", "-IBc", PYTHON_CODE]
                 return {"": {"python": process.call("command", words)[:2]}}
@@ -230,7 +247,10 @@ class Comparison:
         return {"": process.call("status", result) | {"exit code": code}}
 
     def _judge(self, step, place, expected, seen):
-        """Look up each difference in the table. Below an entry that differs, nothing counts."""
+        """Look up each difference in the table.
+
+        Below an entry that differs in more than its rights, nothing counts.
+        """
         missing = {"content": "missing"}
         differing = []
         for entry in sorted(expected.keys() | seen.keys()):
@@ -238,12 +258,15 @@ class Comparison:
             if plain == cached or any(is_within(entry, each) for each in differing):
                 continue
 
-            differing.append(entry)
             same = plain.get("content") == cached.get("content")
-            for aspect in plain if same else ["content"]:
-                if plain[aspect] != cached.get(aspect):
-                    where = (self._number, step.action, place, step.name + entry, aspect)
-                    self._allow(Difference(*where, plain[aspect], cached.get(aspect)))
+            aspects = (
+                [each for each in plain if plain[each] != cached.get(each)] if same else ["content"]
+            )
+            if not set(aspects) <= set(RIGHTS):
+                differing.append(entry)
+            for aspect in aspects:
+                where = (self._number, step.action, place, step.name + entry, aspect)
+                self._allow(Difference(*where, plain[aspect], cached.get(aspect)))
 
     def _allow(self, difference):
         row = row_for(difference, self._history)

@@ -7,8 +7,8 @@ import os
 from dataclasses import dataclass
 
 from tests.generated_jobs import ways
+from tests.generated_jobs.interpreter import rights
 from tests.generated_jobs.jobs import (
-    DAEMONS_OF_ROOT,
     PERMANENT_DAEMONS,
     SERVER,
     UNPACKED,
@@ -50,21 +50,22 @@ def link_counts(difference, history):
 
 
 def modes(difference, history):
-    if difference.aspect != "mode" or not _may_be_copy(difference, history):
+    if difference.aspect not in ("mode", "group") or not _may_be_copy(difference, history):
+        return False
+    if _is_on_the_way(difference, history):
+        return True
+    if difference.aspect == "group":
         return False
 
     plain, seen = int(difference.plain, 8), int(difference.seen, 8)
-    unpacked = is_within(difference.name, UNPACKED)
-    if difference.action == "cp" and not unpacked:
+    if difference.action == "cp" and not is_within(difference.name, UNPACKED):
         if any(change.in_copy for change in history.changes_of(difference.name)):
             private = plain & 0o700 | 0o200
             return seen == (_mode_of_original(difference.name, history) or private)
         return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
 
-    public = 0o555 if plain & 0o111 else 0o444
-    if history.job.daemon in PERMANENT_DAEMONS or unpacked:
-        return seen in (public, public | 0o200, plain | 0o600)
-    return seen in (plain | 0o600, plain & ~0o222, public)
+    is_file = os.path.isfile(f"{history.plain}/{difference.name}")
+    return is_file and seen == plain & ~0o222 and not _is_writable(difference, history)
 
 
 def mounted_files(difference, history):
@@ -95,8 +96,6 @@ def read_only_copies(difference, history):
     if not _is_from_server(difference.name, history):
         return False
 
-    if difference.seen == "EPERM":  # Only its owner may replace a file in a sticky directory.
-        return history.job.daemon in DAEMONS_OF_ROOT
     return difference.seen == "EACCES" and not _is_writable(difference, history)
 
 
@@ -217,7 +216,7 @@ def writes_into_copies(difference, history):
 
 
 def reset_edits(difference, history):
-    if difference.aspect not in ("content", "mode"):
+    if difference.aspect not in ("content", "mode", "group"):
         return False
 
     changes = history.changes_of(difference.name)
@@ -229,8 +228,9 @@ def reset_edits(difference, history):
         and history.original(change.name) != "missing"
         and (is_outdated or any(_may_reset(each, change) for each in history.requests))
     ]
-    if difference.aspect == "mode":
-        is_restored = int(difference.seen, 8) == _mode_of_original(difference.name, history)
+    if difference.aspect != "content":
+        original = rights(f"{history.cached}/{difference.name}").get(difference.aspect)
+        is_restored = difference.seen == original
         return is_restored and any(edit.action in ("replace", "move", "remove") for edit in edits)
     return _is_unchanged(difference, edits, history)
 
@@ -299,6 +299,18 @@ ROWS = {
 def row_for(difference, history):
     """The first row that allows a difference, or None."""
     return next((row for row, allows in ROWS.items() if allows(difference, history)), None)
+
+
+def _is_on_the_way(difference, history):
+    """Whether it is a directory that only leads to copies, or an entry that the job made there."""
+    name, place = difference.name, difference.place
+    is_made = any(change.in_copy for change in history.changes_of(name))
+    directory = name if os.path.isdir(f"{history.plain}/{name}") else parent_of(name)
+    if is_within(directory, place.name) or directory == place.directory:
+        return False
+    return is_made or (
+        directory == name and (difference.aspect == "group" or difference.seen == "1700")
+    )
 
 
 def _may_reset(request, change):

@@ -3,23 +3,19 @@
 They are strict: the job, and each seed that is listed with it, must fail in just this way.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from tests.generated_jobs.jobs import Job
 
 
 @dataclass(frozen=True)
 class ExpectedFailure:
-    """``kind``: that of the job's fault. ``seeds``: the step and kind of each one's fault.
-
-    ``plain_with``: for a seed whose only fault is that a release did better, that release.
-    """
+    """``kind``: that of the job's fault. ``seeds``: the step and kind of each one's fault."""
 
     reason: str
     job: Job
     kind: str
     seeds: dict[int, tuple[int, str]]
-    plain_with: dict[int, str] = field(default_factory=dict)
 
 
 EXPECTED_FAILURES: dict[str, ExpectedFailure] = {}

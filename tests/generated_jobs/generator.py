@@ -1,7 +1,8 @@
 """Makes a job from a seed.
 
 The seed picks an ordered pair of ways, round-robin. Both ask for the same part of the tree, and the
-job works there before, between and after them. Last, it repeats a request whose files have changed.
+job works there before, between and after them. Then it repeats a request whose files have
+changed. Last, it copies an input back.
 """
 
 import itertools
@@ -110,6 +111,7 @@ class Generator:
             self._work()
         self._check()
         self._change_and_request_again()
+        self._copy_back()
         return Job(self._daemon, tuple(self._tree), tuple(self._steps))
 
     def _chance(self, probability):
@@ -135,9 +137,9 @@ class Generator:
         tree += [
             Entry(f"{focus}/ref.fa", size=size),
             Entry(f"{focus}/ref.fa.fai", size=30),
-            Entry(f"{focus}/sub/a.txt", size=20),
+            Entry(f"{focus}/sub/a.txt", size=20, mode=0o664),
             Entry(f"{focus}/pack.tar", "archive"),
-            Entry(f"{SET}/labels.csv", size=50),
+            Entry(f"{SET}/labels.csv", size=50, mode=0o640),
             Entry(f"{OUTSIDE}/target.txt", size=25),
             Entry(f"{OUTSIDE}/more/x.txt", size=25),
         ]
@@ -274,6 +276,14 @@ class Generator:
 
         self._request(way)
         self._steps += [Step("read", way.place, name) for name in changed]
+
+    def _copy_back(self):
+        """It may change the originals, so no step follows it."""
+        apart = (*ways.ARCHIVES, *ways.ENVIRONMENTS, *ways.MOUNTS)
+        places = [place for place in self._places if self._kind_of(place) not in apart]
+        if places:
+            place = self._rng.choice(places)
+            self._steps.append(Step("copy-back", place, self._directory_of(place)))
 
     def _repetition_of(self, way):
         """The same command, or for an option of `run`, a `get` of its path."""

@@ -50,11 +50,19 @@ def describe(path):
     return {"content": content_of(path), "link": os.path.islink(path)}
 
 
+def rights(path):
+    """The mode and group of what a path leads to; nothing if that does not exist."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return {}
+    return {"mode": f"{stat.S_IMODE(found.st_mode):o}", "group": found.st_gid}
+
+
 def status(path):
-    outcome = read(path)
+    outcome = read(path) | rights(path)
     if os.path.isfile(path):
         found = os.stat(path)
-        outcome["mode"] = f"{stat.S_IMODE(found.st_mode):o}"
         outcome["mtime"] = found.st_mtime if found.st_mtime < OLD_S + 1e6 else "recent"
         outcome["links"] = found.st_nlink
     return outcome
@@ -75,6 +83,36 @@ def walk(directory):
             path = f"{parent}/{name}"
             found[path[len(directory) :]] = describe(path)
     return found
+
+
+def walk_with_rights(directory):
+    return {name: entry | rights(directory + name) for name, entry in walk(directory).items()}
+
+
+def copy_back(source, target):
+    """Do what `rsync -a` does to the directories and unchanged files that both trees have.
+
+    Return their relative paths.
+    """
+    names = [name for name in walk(source) if _is_unchanged(source + name, target + name)]
+    for name in names:
+        if rights(source + name) != rights(target + name):
+            found = os.stat(source + name)
+            os.chown(target + name, -1, found.st_gid if found.st_gid in _own_groups() else -1)
+            os.chmod(target + name, stat.S_IMODE(found.st_mode))
+    return names
+
+
+def _own_groups():
+    return (os.getegid(), *os.getgroups())
+
+
+def _is_unchanged(copy, original):
+    if os.path.realpath(original) != original or not os.path.exists(original):
+        return False
+    if os.path.isdir(original):
+        return _is_real_directory(f"{copy}/.") and os.path.realpath(copy) != original
+    return os.path.isfile(copy) and _summary(copy) == _summary(original)
 
 
 def command(words):

@@ -74,6 +74,7 @@ class Step:
     | request, other-job                        | This job, or another, uses ``ways``            |
     | read, stat, resolve, walk, python         | Look at ``name`` through ``place``             |
     | copy, cp                                  | Copy it out, with cp or with ``swarmcache cp`` |
+    | copy-back                                 | Give its originals the rights that it has      |
     | write, append, replace, mkdir, symlink,   | Change it. ``how`` has the variants of         |
     | move, remove                              | replace, or the target of symlink and move     |
     | source-write, source-replace, ...         | Someone else changes the original              |

@@ -20,7 +20,7 @@ from testbed.box import wait_until
 from testbed.fork_server import NO_CERTIFICATES
 from tests.generated_jobs import interpreter
 from tests.generated_jobs.jobs import DAEMON_WITH_TWO_DISKS, DAEMONS_OF_ROOT
-from tests.generated_jobs.trees import PYTHON
+from tests.generated_jobs.trees import PYTHON, TEAM
 
 OWN_PROGRAMS = Path(sys.executable).parent
 PATIENCE_S = 110  # below the timeout of a test
@@ -46,7 +46,7 @@ class Process:
 
     def __init__(self, words, log, *, uid, variables, **options):
         self._log = log
-        identity = {} if uid is None else {"user": uid, "group": uid, "extra_groups": []}
+        identity = {} if uid is None else {"user": uid, "group": uid, "extra_groups": [TEAM]}
         with open(log, "wb") as stderr:
             self._popen = subprocess.Popen(
                 words, stderr=stderr, env=variables, start_new_session=True, **identity, **options

@@ -5,13 +5,11 @@ import pytest
 from tests.generated_jobs import node as nodes
 from tests.generated_jobs.campaign import Report, has_cached_enough
 from tests.generated_jobs.comparison import Fault, compare
-from tests.generated_jobs.contradictions import EXCUSES, is_contradicted, is_raced_link
-from tests.generated_jobs.differences import ROWS, Difference
+from tests.generated_jobs.differences import ROWS
 from tests.generated_jobs.ending import Ending
 from tests.generated_jobs.expected_failures import EXPECTED_FAILURES, ExpectedFailure
-from tests.generated_jobs.generator import OUTSIDE, SET
-from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, Way, request, start
-from tests.generated_jobs.releases import COMMITS
+from tests.generated_jobs.generator import SET
+from tests.generated_jobs.jobs import SERVER, Entry, Job, Step, request, start
 
 DATA = f"{SET}/ref.fa"
 
@@ -58,39 +56,3 @@ def test_an_expected_failure_hides_no_lost_write(node, monkeypatch):
     fault = compare(node, Job("permanent", (Entry(DATA, size=40),), (start(), *steps))).fault
 
     assert (fault.step, fault.kind) == (3, "a lost replace through get-file")
-
-
-def test_each_excuse_names_known_releases_and_rows():
-    for excuse in EXCUSES:
-        assert set(excuse.releases) <= set(COMMITS)
-        assert set(excuse.rows) <= set(ROWS)
-
-
-def test_an_excuse_covers_only_its_releases_its_row_and_what_its_step_requests():
-    look = Step("walk", "D", SET)
-    job = Job("permanent", (), (start(), look, request("all-or-nothing", "A", SET), look))
-
-    def is_excused(release="0.6.0", row="Some links differ", step=3, name=DATA):
-        difference = Difference(step, "walk", None, name, "link", True, False)
-        return is_contradicted(release, job, row, difference)
-
-    assert is_excused()
-    assert not is_excused(release="0.7.0")
-    assert not is_excused(row="Modes")
-    assert not is_excused(step=1)
-    assert not is_excused(name=f"{OUTSIDE}/link")
-
-
-def test_a_link_is_raced_only_between_nested_inputs_of_one_step():
-    inner, link = f"{SET}/sub", f"{SET}/sub/up"
-    both = start(Way("data-directory", "D", (inner,)), Way("prefetch", "P", (SET,)))
-    in_turn = (start(both.ways[0]), request("get-directory", "G", SET))
-
-    def is_raced(target="../ref.fa", name=link, steps=(both,)):
-        return is_raced_link(Job("shared", (Entry(link, "link", target=target),), steps), name)
-
-    assert is_raced()
-    assert not is_raced(target="beside")
-    assert not is_raced(target="../../elsewhere")
-    assert not is_raced(name=inner)
-    assert not is_raced(steps=in_turn)

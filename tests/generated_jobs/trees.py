@@ -18,10 +18,16 @@ SITE_PACKAGES = "lib/python{}.{}/site-packages".format(*sys.version_info)
 ARCHIVE_FILES = ("a.txt", "sub/b.txt")
 ARCHIVE_LINK = "latest"
 ARCHIVE_DIRECTORY = "hollow"
+# Under root, the user of the jobs is also in this group.
+TEAM = 29_999
+DIRECTORY_MODES = {"data": 0o2770, "package": 0o2775, "sub": 0o750}  # by name; others have 755
 
 
-def build(tree, root, uid):
-    """Create the entries below ``root``. ``uid`` is their owner, or None for the current user."""
+def build(tree, root, uid, *, of_team=False):
+    """Create the entries below ``root``. ``uid`` is their owner, or None for the current user.
+
+    ``of_team``: they do not belong to that owner's primary group.
+    """
     (root / SERVER).mkdir(parents=True)
     for entry in tree:
         path = root / entry.name
@@ -29,11 +35,11 @@ def build(tree, root, uid):
         _create(entry, path, root)
 
     for directory, _, files in os.walk(root):
-        os.chmod(directory, 0o755)
+        os.chmod(directory, DIRECTORY_MODES.get(os.path.basename(directory), 0o755))
         for path in (directory, *(f"{directory}/{file}" for file in files)):
             os.utime(path, (OLD_S, OLD_S), follow_symlinks=False)
             if uid is not None:
-                os.chown(path, uid, uid, follow_symlinks=False)
+                os.chown(path, uid, TEAM if of_team else uid, follow_symlinks=False)
 
 
 def _create(entry, path, root):
@@ -99,8 +105,8 @@ def _create_archive(path):
         return info
 
     with tarfile.open(path, "w") as archive:
-        for name in ARCHIVE_FILES:
+        for name, mode in zip(ARCHIVE_FILES, (0o644, 0o600), strict=True):
             line = _first_line(name)
-            archive.addfile(member(name, size=len(line)), io.BytesIO(line))
+            archive.addfile(member(name, size=len(line), mode=mode), io.BytesIO(line))
         archive.addfile(member(ARCHIVE_LINK, type=tarfile.SYMTYPE, linkname=ARCHIVE_FILES[0]))
         archive.addfile(member(ARCHIVE_DIRECTORY, type=tarfile.DIRTYPE, mode=0o755))

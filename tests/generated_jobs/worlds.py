@@ -59,8 +59,10 @@ class Worlds:
         remove_tree(self.directory)
 
     def set_up(self):
+        # The user namespace of --mount shows only the primary group.
+        has_mounts = any(way.kind in ways.MOUNTS for way in self._job.ways)
         for root in (self.plain, self.cached):
-            trees.build(self._job.tree, root, self._node.uid)
+            trees.build(self._job.tree, root, self._node.uid, of_team=not has_mounts)
         trees.build((), self.home, self._node.uid)
 
         socket = self.no_socket
