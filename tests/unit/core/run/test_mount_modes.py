@@ -2,21 +2,20 @@
 
 import pytest
 
-from swarmcache.core.run.mount_modes import DUPLICATES_MAX_BYTES, duplicable, is_misleading
+from swarmcache.core.run.mount_modes import DUPLICATES_MAX_BYTES, duplicable, lacks_write
 
 
 @pytest.mark.parametrize(
-    ("copy", "original", "misleading"),
+    ("copy", "original", "expected"),
     [
         (0o444, 0o644, True),
-        (0o444, 0o440, True),
         (0o555, 0o555, False),
         (0o640, 0o640, False),
         (0o644, 0o444, False),
     ],
 )
-def test_a_mode_misleads_if_it_is_more_public_or_lacks_write_permission(copy, original, misleading):
-    assert is_misleading(copy, original) == misleading
+def test_only_a_copy_without_its_originals_write_permission_needs_one(copy, original, expected):
+    assert lacks_write(copy, original) == expected
 
 
 def test_a_template_comes_before_the_smaller_files_of_a_dataset_and_the_room_is_kept():
