@@ -75,6 +75,7 @@ class Record(Struct, omit_defaults=True):
     source: bytes = b""  # of an extraction: the real path of the file that it was made from
     archive: bytes = b""  # of an extraction: the client's name for that version of the file
     superseded: bool = False  # of an extraction: a job has changed it
+    passes_pins_on: bool = False  # of an extraction: to the next one of its source
     evicted: bool = False  # it is a bin, see ``trash``
     # Its root holds nothing from before its creation that it does not list, so all of it may go.
     disposable: bool = False
@@ -128,7 +129,6 @@ class Record(Struct, omit_defaults=True):
     births: dict[bytes, int] = {}  # likewise, and of leftovers too; see ``birth_of``
     # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
     marks: dict[bytes, bytes] = {}
-    contents: dict[bytes, list[int]] = {}  # what 0.3.0 has instead: the CRC-32 of each name
 
     stored_bytes: int = 0  # without the large files
     inodes: int = 0
@@ -188,7 +188,7 @@ class Record(Struct, omit_defaults=True):
 
         It stays true after a crash, whichever files have reached the disk.
         """
-        record = structs.replace(self, checksums={}, stamps={}, contents={})
+        record = structs.replace(self, checksums={}, stamps={})
         record.complete = record.staged = False
         record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
         return record

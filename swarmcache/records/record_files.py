@@ -59,6 +59,10 @@ class RecordFiles:
     def exists(self, record: Record) -> bool:
         return os.access(f"{DIRECTORY}/{record.directory_id.hex()}", os.F_OK, dir_fd=self._fd)
 
+    def encoded(self, record: Record) -> bytes:
+        """The record as it is on the disk, with the fields that only a migration knows."""
+        return self._read(record.directory_id.hex())
+
     def listing(self, record: Record) -> Listing:
         """The entries of a copy's snapshot, whose segments are read from its file on demand."""
         name, extents = record.snapshot_name, record.extents

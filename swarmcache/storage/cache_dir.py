@@ -68,6 +68,7 @@ from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.layout.chunk_sources import ChunkSource
+from swarmcache.storage.migrations.sequence import migrate
 from swarmcache.storage.partial_store import PartialStore
 from swarmcache.storage.pinned_room import listed_bytes
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
@@ -135,6 +136,7 @@ class CacheDir:
             self.checks = ReplicaChecks(self.store)
 
             self.registry = Registry(self.store)
+            migrate(self.registry)
             self.editor = self.registry.editor
             self.account.directory_usage = self.registry.usage
             self.account.listed_replicas = self.registry.listed_replicas

@@ -126,15 +126,18 @@ def _unpacked(daemon):
 
     A client derives the name from the archive's device number, which differs in every mount.
     """
+    from tests.compat import adapter
+
     if ARCHIVE_NAME.exists():
         asked = ARCHIVE_NAME.read_bytes()
     else:  # 0.3.0 gave that name to the directory
         (asked,) = (os.fsencode(each.name) for each in CACHE.glob(f"*/*/{ARCHIVE.name}-*"))
     name = base64.b64encode(asked).decode()
     request = {"op": "open_private", "name": name, "size_bytes": ARCHIVE.stat().st_size}
+    hello = {"op": "hello", "protocol": adapter.PROTOCOL_NUMBERS["local"]}
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as replies:
         connection.connect(str(daemon.socket))
-        connection.sendall(json.dumps(request).encode() + b"\n")
+        connection.sendall(f"{json.dumps(hello)}\n{json.dumps(request)}\n".encode())
         return json.loads(replies.readline())
 
 
@@ -189,6 +192,7 @@ def _use(cluster, fill):
         answer = client.get(SOURCES / "data", strict=True)
     observed["read_by_a_peer_bytes"] = answer.from_file_server_bytes
     if not fill:
+        observed["originals"] = _contents(SOURCES / "data")
         observed["pins"] = _pins_after_unpacking(daemon)
     daemon.process.terminate()
     assert daemon.process.wait() == 0

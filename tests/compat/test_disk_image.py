@@ -1,6 +1,7 @@
 """A daemon opens the directory, list, environment and unpacked archive that a release cached."""
 
 import functools
+import stat
 
 import pytest
 
@@ -42,7 +43,7 @@ def test_no_stored_file_is_lost_or_written_again(observed):
 
 
 def _lasting(contents):
-    """Keep only the mode and the content of what is made again on purpose.
+    """Keep only the type and the content of what is made again on purpose.
 
     A symbolic link gets the source's mtime, which 0.3.0 did not keep. The relocated scripts of an
     environment are written once per boot, and the image may be from another one.
@@ -51,8 +52,32 @@ def _lasting(contents):
         name: text.rsplit(" ", 2)[0]
         if text.startswith("120") or "/.swarmcache-env/bin/" in name
         else text
+        for name, text in _without_permissions(contents).items()
+    }
+
+
+def _mode(text):
+    return int(text.split()[0], 8)
+
+
+def _without_permissions(contents):
+    """Releases up to 0.14.0 gave their copies other permissions, which a request corrects."""
+    return {
+        name: f"{stat.S_IFMT(_mode(text)):o} {text.partition(' ')[2]}"
         for name, text in contents.items()
     }
+
+
+def test_the_stored_directory_gets_the_modes_of_its_originals(observed):
+    _, new = observed
+    top = (disk_image.SOURCES / "data").relative_to("/")
+
+    for name, text in new["originals"].items():
+        original, copy = _mode(text), _mode(new["contents"][f"{top}/{name}"])
+        if stat.S_ISDIR(original) or name in ("lock.mdb", "builder.lock"):
+            assert copy == original, name
+        elif stat.S_ISREG(original):
+            assert copy == original & ~0o222, name
 
 
 def test_the_copies_are_listed_with_their_pin_and_pass_verification(observed):
@@ -80,7 +105,7 @@ def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since
     roots_file = new["contents"][f"{disk_image.SOURCES.relative_to('/')}/data/part1/1"]
 
     assert new["borrowed"]["part1/1"] == roots_file
-    assert differences(old["borrowed"], new["borrowed"]) == []
+    assert differences(*(_without_permissions(each["borrowed"]) for each in (old, new))) == []
     assert new["file_count"] == old["file_count"]
 
 

@@ -3,8 +3,8 @@
 Such a copy is adopted when the source has evidently not changed since it was stored. The index then
 binds it to the identity of the source, and it is a hit for exactly that identity.
 
-It keeps its old version id. So it still serves daemons of the older release, but not upgraded
-ones: the old id does not prove which file the bytes came from, and a wrong copy must not spread.
+It keeps its old version id, and so serves no peer: that id does not prove which file the bytes came
+from, and a wrong copy must not spread. Adoption needs a user's descriptor, so it is no migration.
 """
 
 from __future__ import annotations

@@ -127,12 +127,12 @@ class ExtractionBuild:
         self._record = record = cached.record
         self._ended = False
         self.path = disk.copy_path(record)
-        # The pinned extractions that 0.3.0 made of this source, which no later client asks for.
+        # The extractions of this source whose pins ``take_pins`` moves here.
         self.predecessors = [
             (other, pinned)
             for other in disk.holds.disks
             for pinned in other.all()
-            if (old := pinned.record).pinned_by and old.source and not old.archive
+            if (old := pinned.record).pinned_by and old.source and old.passes_pins_on
             if (old.user, old.source) == (record.user, record.source)
         ]
         self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
@@ -170,13 +170,13 @@ class ExtractionBuild:
             pending = [b""]
             while pending:
                 directory, found = pending.pop(), array("I")
-                for base, status in _entries(record, files, directory):
+                for base, status in entries_of(record, files, directory):
                     is_subdirectory = stat.S_ISDIR(status.st_mode)
                     size_bytes += (
                         512 * status.st_blocks // (1 if is_subdirectory else status.st_nlink or 1)
                     )
                     inodes += 1
-                    found.append(_mark(base, status))
+                    found.append(mark_of(base, status))
                     if is_subdirectory and base:
                         pending.append(os.path.join(directory, base))
                 marks[directory] = found.tobytes()
@@ -228,11 +228,10 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
     record = cached.record
     with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
         disk.replicas.root.check_mounted()
-        if not record.marks:
-            record.marks, cached.saved = _first_marks(record, files), False
         # Every recorded mark must still be there. Entries that a job has added do not matter.
         if record.marks and all(
-            set(array("I", marks)) <= {_mark(*item) for item in _entries(record, files, directory)}
+            set(array("I", marks))
+            <= {mark_of(*item) for item in entries_of(record, files, directory)}
             for directory, marks in record.marks.items()
         ):
             return True
@@ -243,23 +242,7 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
     return False
 
 
-def _first_marks(record: Record, files: UserFiles) -> dict[bytes, bytes]:
-    """The marks of an extraction of 0.3.0, which recorded only names; none if one is missing."""
-    marks = {}
-    for directory in record.stamps:
-        names = set(record.contents.get(directory, ()))
-        found = [
-            (base, status)
-            for base, status in _entries(record, files, directory)
-            if not base or zlib.crc32(base) in names
-        ]
-        if names - {zlib.crc32(base) for base, _ in found} or not (found or directory):
-            return {}
-        marks[directory] = array("I", (_mark(*item) for item in found)).tobytes()
-    return marks
-
-
-def _entries(
+def entries_of(
     record: Record, files: UserFiles, directory: bytes
 ) -> Iterator[tuple[bytes, os.stat_result]]:
     """The names in a directory with their status. The top directory also lists itself, as ""."""
@@ -270,7 +253,7 @@ def _entries(
             yield path[len(top) + 1 :], status
 
 
-def _mark(base: bytes, status: os.stat_result) -> int:
+def mark_of(base: bytes, status: os.stat_result) -> int:
     """A checksum of an entry's base name and status.
 
     It changes when the entry is edited or replaced, but not when a job adds to a directory.
@@ -282,13 +265,8 @@ def _mark(base: bytes, status: os.stat_result) -> int:
 
 
 def _is_named(record: Record, user: User, name: bytes) -> bool:
-    """Whether a record is the user's extraction with this name.
-
-    In 0.3.0 the directory itself has the name.
-    """
-    if record.scope is not Scope.EXTRACTION or record.user != user:
-        return False
-    return name in (record.archive, os.path.basename(record.root))
+    """Whether a record is the user's extraction with this name."""
+    return record.scope is Scope.EXTRACTION and (record.user, record.archive) == (user, name)
 
 
 def _check_name(name: bytes) -> None:

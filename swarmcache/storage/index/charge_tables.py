@@ -4,8 +4,7 @@ A replica is charged to each user with a link to it. One without links is charge
 *requester* until any user gets a link: the user who prefetched it, or who last had a link to a
 version that is now outdated.
 
-Triggers maintain the tables, so a user's total and oldest copies are found without a scan. They
-need no new schema version: older releases ignore the tables, and their changes fire the triggers.
+Triggers maintain the tables, so a user's total and oldest copies are found without a scan.
 
 Invariant: ``charge`` has one row for each user in ``charged``, and ``usage`` has its sums.
 """
@@ -27,8 +26,8 @@ _OF_OLD_REPLICA = """
     AND last_used_s = OLD.last_used_s AND version_id = OLD.version_id
 """
 
-# Creates the tables, and fills them from an index that an older release has written. The page
-# cache holds the links of a million replicas meanwhile.
+# Creates the tables, and fills them from the links. The page cache holds those of a million
+# replicas meanwhile.
 CHARGE_TABLES = f"""
 PRAGMA cache_size = -65536;
 BEGIN;

@@ -149,7 +149,7 @@ class Database:
 
     def _prepare(self, connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA journal_mode = WAL").fetchall()
-        if schema.prepare(connection):
+        if schema.prepare(connection, self._path):
             self.lost = self.lost or "missing"
         # A commit must survive a crash of the process, not a power cut. NORMAL syncs only at
         # checkpoints, which still keeps the file consistent after a power cut. ``sync`` makes rows

@@ -1,14 +1,16 @@
-"""The tables of the cache index, and the upgrade of one that an older release has written."""
+"""The tables of the cache index, as the steps that lead from an empty file to today's schema."""
 
 from __future__ import annotations
 
 import sqlite3
 import time
+from contextlib import suppress
 
 from swarmcache.storage.index.charge_tables import CHARGE_TABLES
+from swarmcache.storage.layout.form_marks import of_later_release
 
-SCHEMA_VERSION = 2
-_SCHEMA = """
+SCHEMA_VERSION = 3
+_SCHEMA_2 = """
 BEGIN;
 CREATE TABLE replica (
     version_id BLOB PRIMARY KEY,
@@ -59,14 +61,13 @@ COMMIT;
 """
 
 
-# Added without a new schema version, since older releases ignore it.
 _CLOCK_TABLE = """
 CREATE TABLE IF NOT EXISTS clock (
     wall_s REAL NOT NULL,
     up_s REAL NOT NULL,
     boot_id BLOB NOT NULL,
     steady_since_s REAL NOT NULL
-)
+);
 """
 
 # For copies whose version id lacks the identity of the source; see ``daemon/sources/adoption.py``.
@@ -87,20 +88,34 @@ class Unusable(Exception):
     """The index file cannot be used; the text completes "the index is ..."."""
 
 
-def prepare(connection: sqlite3.Connection) -> bool:
-    """Create the missing tables, and return whether the index is new. Raises Unusable."""
+def prepare(connection: sqlite3.Connection, path: str) -> bool:
+    """Bring the index to today's schema, and return whether it is new.
+
+    Raises Unusable, and CacheDirUnusable for a later schema.
+    """
     [(version,)] = connection.execute("PRAGMA user_version").fetchall()
+    if version > SCHEMA_VERSION:
+        raise of_later_release(path, f"schema {version}, and this one knows {SCHEMA_VERSION}")
     if version == 0:
-        connection.executescript(_SCHEMA)
-    elif version != SCHEMA_VERSION:
+        connection.executescript(_SCHEMA_2)
+    elif version < 2:
         raise Unusable(f"of schema {version}, but this release needs {SCHEMA_VERSION}")
     connection.execute("SELECT file_count FROM total").fetchall()
-    connection.execute(_CLOCK_TABLE)
-    connection.executescript(_ADOPTION_TABLES)
+
+    if version < 3:
+        _to_schema_3(connection)
+    return not version
+
+
+def _to_schema_3(connection: sqlite3.Connection) -> None:
+    """Add what an index of schema 2 may lack. It can be repeated."""
+    has_charges = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'charge'").fetchall()
+    if not has_charges:
+        connection.executescript(CHARGE_TABLES)
+    connection.executescript(_CLOCK_TABLE + _ADOPTION_TABLES)
     if not connection.execute("SELECT 1 FROM upgrade").fetchall():
         connection.execute("INSERT INTO upgrade VALUES (?)", (time.time(),))
-    if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'charge'").fetchall():
-        connection.executescript(CHARGE_TABLES)
-    # Created by older releases, and no longer used.
     connection.execute("DROP INDEX IF EXISTS replica_by_trust")
-    return not version
+
+    with suppress(sqlite3.OperationalError):  # a daemon must start on a full disk, to make room
+        connection.execute("PRAGMA user_version = 3")

@@ -37,6 +37,7 @@ from swarmcache.fs.disk_calls import (
 )
 from swarmcache.fs.durability import Durability
 from swarmcache.fs.own_directory import check_ours, checked_path
+from swarmcache.storage.layout.form_marks import FormMarks
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +78,7 @@ class CacheRoot:
             self._device, self._inode = status.st_dev, status.st_ino
             self._own_fd = own_fd = self._open_directory(stack, OWN_DIRECTORY, self.fd)
             check_ours(own_fd, self.own, "cache.dir", forbidden=0o077)
+            self.form_marks = FormMarks(own_fd, self.own, durability)
             self._lock_fd = self._lock(stack, own_fd)
             self.objects_fd = self._open_directory(stack, "objects", own_fd)
             self.partial_fd = self._open_directory(stack, "partial", own_fd)

@@ -116,6 +116,7 @@ def store_as_first_release(cache_dir, sources):
             cache.make_durable([version.version_id])
     with closing(sqlite3.connect(cache_dir / ".swarmcache/index.sqlite")) as index:
         index.executescript("DROP TRIGGER adopted_removed; DROP TABLE adoption; DROP TABLE upgrade")
+        index.execute("PRAGMA user_version = 2")
 
 
 @pytest.mark.slow

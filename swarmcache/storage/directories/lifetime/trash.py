@@ -1,7 +1,7 @@
 """Evicted directories that are renamed aside and wait for their removal.
 
 A request that needs room removes only as much of them as it needs; the rest goes in the background.
-Each has the record of an unfinished extraction, which older releases remove too.
+Each has the record of an unfinished extraction.
 
 Invariant: a bin has a record on the disk before it has files, and until they are removed. It is
 charged to its user for at least what is left in it.

@@ -1,9 +1,8 @@
-"""Extractions across crashes, edits and releases."""
+"""Extractions across crashes and edits."""
 
 import os
 import subprocess
 import time
-import zlib
 from pathlib import Path
 
 import pytest
@@ -82,46 +81,3 @@ def test_requests_that_wait_share_a_check_that_began_after_them(reopen):
 
     assert extractions.lookup(ME, b"archive", asked_s)
     assert extractions.lookup(ME, b"archive", time.monotonic()) is None
-
-
-@pytest.mark.parametrize("removed_before", [False, True])
-def test_an_extraction_of_0_3_0_is_a_hit_until_it_is_edited(reopen, removed_before):
-    cache = reopen()
-    path = extracted(cache)
-    (record,) = (each.record for disk in cache.trees.disks() for each in disk.all())
-    record.archive, record.marks, record.stamps = b"", {}, {b"": 1, b"sub": 2}
-    record.contents = {b"": [zlib.crc32(b"sub")], b"sub": [zlib.crc32(b"a")]}
-    cache = reopen()
-    name = os.fsencode(path.name)
-
-    if removed_before:
-        (path / "sub/a").unlink()
-    else:
-        assert lookup(cache, name) == path
-        (path / "sub/a").write_bytes(b"edited")
-
-    assert lookup(cache, name) is None
-
-
-def test_only_the_pins_of_0_3_0_on_the_same_source_move_and_they_survive_a_crash(reopen):
-    def records():
-        return [each.record for disk in cache.trees.disks() for each in disk.all()]
-
-    def committed(name, source):
-        build = Extractions(cache.trees).begin(ME, name, 4096, 3, source)
-        build.commit()
-        return build
-
-    cache = reopen()
-    for name, source in {b"old": b"/a", b"other": b"/b", b"recent": b"/a"}.items():
-        committed(name, source)
-    for record in records():
-        record.pinned_by = [0, 7]
-        record.archive = b"recent" if record.archive == b"recent" else b""
-    cache = reopen()
-
-    committed(b"new", b"/a").take_pins()
-
-    cache = reopen(killed=True)
-    pins = {os.path.basename(each.root).split(b"-")[0]: each.pinned_by for each in records()}
-    assert pins == {b"old": [], b"other": [0, 7], b"recent": [0, 7], b"new": [0, 7]}

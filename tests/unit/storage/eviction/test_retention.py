@@ -249,7 +249,7 @@ def test_an_index_without_the_clock_table_keeps_its_pins(root: Path, clocks: Clo
     cache.close()
     connection = sqlite3.connect(root / ".swarmcache" / "index.sqlite")
     with connection:
-        connection.execute("DROP TABLE clock")
+        connection.executescript("DROP TABLE clock; PRAGMA user_version = 2")
     connection.close()
 
     cache = open_with_retention(root)

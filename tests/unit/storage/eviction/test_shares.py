@@ -342,6 +342,7 @@ def test_the_charges_follow_every_change_and_are_added_to_an_older_index(tmp_pat
         query = "SELECT type, name FROM sqlite_master WHERE sql GLOB '*charge*' OR name = ?"
         for kind, name in older.execute(f"{query} OR name = ?", ("usage", "requester")).fetchall():
             older.execute(f"DROP {kind} IF EXISTS {name}")
+        older.execute("PRAGMA user_version = 2")
     expected = {each: linked & set(users) for each, linked in expected.items()}
     with closing(CacheIndex(path)) as index:
         assert not index.database.lost

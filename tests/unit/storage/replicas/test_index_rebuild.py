@@ -17,7 +17,6 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.database import LOG_SIZE_MAX_BYTES
-from swarmcache.storage.index.schema import SCHEMA_VERSION
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
@@ -56,11 +55,7 @@ def damage_pages(index: Path) -> None:
 
 
 def make_old(index: Path) -> None:
-    change_index(index.parent.parent, f"PRAGMA user_version = {SCHEMA_VERSION - 1}")
-
-
-def make_new(index: Path) -> None:
-    change_index(index.parent.parent, "PRAGMA user_version = 99")
+    change_index(index.parent.parent, "PRAGMA user_version = 1")
 
 
 def test_other_programs_files_cause_no_eviction_during_the_rebuild(root: Path) -> None:
@@ -90,7 +85,6 @@ RUINS = [
     lambda index: index.unlink(),
     damage_pages,
     make_old,
-    make_new,
 ]
 
 
@@ -130,6 +124,7 @@ def test_every_file_is_served_again_after_any_index_loss(
     cache.close()
     assert len([r for r in caplog.records if r.levelno >= logging.WARNING]) == 1
     assert sorted(os.listdir(root / ".swarmcache")) == [
+        "form-1",
         "index.sqlite",
         "lock",
         "objects",
@@ -451,6 +446,7 @@ def test_an_older_index_keeps_its_rows_and_drops_the_unused_sql_index(
     publish(cache, version, data)
     cache.close()
     change_index(root, "CREATE INDEX replica_by_trust ON replica (trust, version_id)")
+    change_index(root, "PRAGMA user_version = 2")
 
     cache = open_cache(root)
 

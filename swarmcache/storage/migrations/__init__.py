@@ -1,0 +1,1 @@
+"""The numbered conversions of what earlier releases have stored in a cache directory."""

@@ -1,0 +1,153 @@
+"""The conversion of an earlier release's cache, and the refusal of a later one's."""
+
+import errno
+import itertools
+import os
+import sqlite3
+import zlib
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from swarmcache.errors import CacheDirUnusable
+from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.index.schema import SCHEMA_VERSION
+from swarmcache.storage.layout.form_marks import FORM
+from swarmcache.storage.migrations import sequence
+from tests.support.directory_caches import ME, reopening
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.fixture
+def own(tmp_path):
+    return tmp_path / "cache/.swarmcache"
+
+
+def extract(cache, name, source=b""):
+    build = Extractions(cache.trees).begin(ME, name, 4096, 3, source)
+    path = Path(os.fsdecode(build.path))
+    (path / "sub").mkdir()
+    (path / "sub/a").write_bytes(b"a")
+    build.commit()
+    return build, path
+
+
+def lookup(cache, path):
+    return Extractions(cache.trees).lookup(ME, os.fsencode(path.name))
+
+
+def store_as_0_3_0(own, sources):
+    """Pinned extractions whose records have only the names of their entries. Their paths."""
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        paths = [extract(cache, b"old%d" % at, source)[1] for at, source in enumerate(sources)]
+    for file in own.glob("trees/*"):
+        record = msgspec.msgpack.decode(file.read_bytes())
+        del record["archive"], record["marks"]
+        record["stamps"], record["pinned_by"] = {b"": 1, b"sub": 2}, [0, 7]
+        record["contents"] = {b"": [zlib.crc32(b"sub")], b"sub": [zlib.crc32(b"a")]}
+        file.write_bytes(msgspec.msgpack.encode(record))
+    for mark in own.glob("form-*"):
+        mark.unlink()
+    return paths
+
+
+def test_an_extraction_of_0_3_0_is_whole_until_it_is_edited(own):
+    whole, damaged = store_as_0_3_0(own, [b"/a", b"/b"])
+    (damaged / "sub/a").unlink()
+
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        assert lookup(cache, whole) and not lookup(cache, damaged)
+        (whole / "sub/a").write_bytes(b"edited")
+        assert not lookup(cache, whole)
+
+
+def test_only_the_pins_of_0_3_0_on_the_same_source_move_and_they_survive_a_crash(own):
+    store_as_0_3_0(own, [b"/a", b"/b"])
+
+    def records(cache):
+        return [each.record for disk in cache.trees.disks() for each in disk.all()]
+
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        extract(cache, b"recent", b"/a")
+        next(each for each in records(cache) if each.archive == b"recent").pinned_by = [9]
+        cache = reopen()
+        extract(cache, b"new", b"/a")[0].take_pins()
+        found = records(reopen(killed=True))
+
+    pins = {os.path.basename(each.root).split(b"-")[0]: each.pinned_by for each in found}
+    assert pins == {b"old0": [], b"old1": [0, 7], b"recent": [9], b"new": [0, 7]}
+
+
+@pytest.mark.parametrize("fault", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full"])
+@pytest.mark.parametrize("renames", range(3))  # two records and the mark
+def test_a_migration_that_is_cut_short_ends_at_the_next_start(own, monkeypatch, fault, renames):
+    paths = store_as_0_3_0(own, [b"/a", b"/b"])
+    calls, rename = itertools.count(), os.rename
+
+    def failing_rename(*arguments, **options):
+        if next(calls) == renames:
+            raise fault
+        rename(*arguments, **options)
+
+    with monkeypatch.context() as patch, reopening(own.parent) as reopen:
+        patch.setattr(os, "rename", failing_rename)
+        if isinstance(fault, Killed):
+            with pytest.raises(Killed):
+                reopen()
+        else:
+            reopen()  # a full disk does not keep the daemon from starting
+    assert [mark.name for mark in own.glob("form-*")] == ["form-1.begun"]
+
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        assert all(lookup(cache, path) for path in paths)
+
+
+def test_each_migration_runs_once(own, monkeypatch):
+    ran = []
+    for number in sequence.MIGRATIONS:
+        monkeypatch.setitem(sequence.MIGRATIONS, number, lambda _, n=number: ran.append(n))
+
+    with reopening(own.parent) as reopen:
+        reopen()
+        reopen()
+
+    assert ran == list(range(1, FORM + 1))
+
+
+def raise_schema(own):
+    with closing(sqlite3.connect(own / "index.sqlite")) as index:
+        index.execute(f"PRAGMA user_version = {SCHEMA_VERSION + 1}")
+
+
+@pytest.mark.parametrize(
+    "store_later",
+    [
+        lambda own: (own / f"form-{FORM + 1}").touch(),
+        lambda own: (own / f"form-{FORM + 10}.begun").touch(),
+        raise_schema,
+    ],
+    ids=["form", "unfinished form", "schema"],
+)
+def test_the_cache_of_a_later_release_is_refused_and_left_untouched(own, store_later):
+    def contents():
+        return {path: path.is_file() and path.read_bytes() for path in own.parent.rglob("*")}
+
+    with reopening(own.parent) as reopen:
+        extract(reopen(), b"archive")
+    (own / "trees/unknown.kind").write_text("which this release would remove")
+    store_later(own)
+    before = contents()
+
+    with reopening(own.parent) as reopen, pytest.raises(CacheDirUnusable, match="a later release"):
+        reopen()
+
+    assert contents() == before
