@@ -5,6 +5,7 @@ import math
 import os
 import subprocess
 import sys
+import tomllib
 from importlib import import_module
 
 import pytest
@@ -13,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.client import directory_options as options
+from swarmcache.client.connection.local_socket import plain_socket_setting
 from swarmcache.commands import app
 from swarmcache.commands.app import build_app
 from swarmcache.commands.fast_parser import COMMANDS, parse
@@ -93,6 +95,31 @@ def test_no_command_that_jobs_wait_for_imports_typer():
 )
 def test_a_timeout_is_a_duration(text, timeout_s):
     assert parse(["get", "--timeout", text, "file"])["timeout"] == timeout_s
+
+
+LINES = [
+    *("[daemon]", "[daemon] # x", "[ daemon ]", "[cache]", "# socket = 1", "", "a = '''", "'''"),
+    *('socket = "/a"', 'socket="/b#c" # "d"', 'socket = "a"', 'socket = "/a/"', "socket = '/c'"),
+    *('socket = "/\\u0061"', 'daemon.socket = "/d"', '"socket" = "/e"', 'dir = "/socket"'),
+]
+
+
+@settings(max_examples=300, derandomize=True)
+@given(st.lists(st.sampled_from(LINES), max_size=4), st.sampled_from(["", "[daemon]\n"]))
+def test_the_socket_setting_is_found_as_toml_finds_it_or_declined(lines, start):
+    text = start + "\n".join(lines)
+    found = plain_socket_setting(text.encode())
+    try:
+        expected = tomllib.loads(text).get("daemon", {}).get("socket", "")
+    except tomllib.TOMLDecodeError:
+        return
+    assert found in (None, expected.encode())
+
+
+def test_the_usual_socket_setting_needs_no_parser():
+    text = b'[cache]\ndir = "/c"\n\n[daemon]  # here\r\nrack = "1"\r\nsocket = "/run/a b.sock"\r\n'
+
+    assert plain_socket_setting(text) == b"/run/a b.sock"
 
 
 def test_the_client_and_the_protocol_allow_as_many_writable_patterns():
