@@ -53,10 +53,17 @@ def data(tmp_path):
 
 @pytest.fixture
 def twins(data):
-    """Two names of a large file, of which a copy has the second as a symbolic link."""
+    """Two names of a large file."""
     (data / "large").write_bytes(LARGE)
     os.link(data / "large", data / "second")
     return data
+
+
+def with_second_as_link(copy):
+    """Store the second name of ``twins`` as an earlier release has."""
+    (copy / "second").unlink()
+    (copy / "second").symlink_to("large")
+    return copy
 
 
 def plain_cp(*paths):
@@ -165,7 +172,7 @@ def test_a_link_into_the_copy_of_its_destination_replaces_nothing(get, work, dat
 @pytest.mark.parametrize("place", [Path, private_copy_of])
 def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twins, place):
     (twins / "current").symlink_to("large")
-    copy = place(get(twins))
+    copy = place(with_second_as_link(get(twins)))
     (copy / "a").unlink()
     (copy / "a").symlink_to("large")
     assert (copy / "second").is_symlink()
@@ -178,7 +185,7 @@ def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twi
 
 @pytest.mark.parametrize("source", ["{copy}/.", "{work}/data/.", "{work}/second"])
 def test_an_unedited_file_that_is_stored_as_a_link_leaves_its_original(get, work, twins, source):
-    copy = get(twins)
+    copy = with_second_as_link(get(twins))
     (work / "data").symlink_to(copy)
     (work / "second").symlink_to(copy / "second")
     replace(twins / "second", b"user")

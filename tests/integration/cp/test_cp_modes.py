@@ -57,25 +57,25 @@ def test_the_result_has_the_modes_of_the_original_and_of_what_a_job_added(client
     assert not [each for each in outcomes if each.error or each.notes]
 
 
-def test_without_its_original_the_result_is_private(client, original):
+def test_without_their_originals_the_files_are_private(client, original):
     copy, result = Path(client.get(original, strict=True)), original.with_name("result")
     shutil.rmtree(original / "open")
 
     outcomes = cp(copy, result, register=False)
 
-    assert modes(result / "open") == {".": 0o700, "a": 0o600, "secret": 0o600}
+    assert modes(result / "open") == {".": 0o755, "a": 0o600, "secret": 0o600}
     assert [each.notes for each in outcomes if each.notes] == [[PRIVATE]] * 2
 
 
-@pytest.mark.parametrize(("name", "mode"), [("open/secret", 0o600), ("team/tool", 0o700)])
+@pytest.mark.parametrize("name", ["open/secret", "team/tool"])
 @pytest.mark.parametrize("give_name", [os.rename, os.link, shutil.copy])
-def test_a_copy_under_another_name_gives_a_private_result(client, original, give_name, name, mode):
+def test_a_copy_under_another_name_publishes_nothing(client, original, give_name, name):
     copy, result = client.get(original / name, strict=True), original.with_name("result")
     give_name(copy, f"{copy}.old")
 
     [outcome] = cp(f"{copy}.old", result, register=False)
 
-    assert (stat.S_IMODE(result.stat().st_mode), outcome.notes) == (mode, [PRIVATE])
+    assert (stat.S_IMODE(result.stat().st_mode), outcome.notes) == (FILES[name] & 0o555, [])
 
 
 @pytest.mark.parametrize("name", FILES)

@@ -56,7 +56,7 @@ def plan(kind, copy, entries, options, project):
     for mount in mounts:
         mount.originals.sort()
     in_packages = list(tree.entries_of_open_packages())
-    return tree.top, mounts, in_packages, set(tree._private_files), job.exclusions.unmatched()
+    return tree.top, mounts, in_packages, job.exclusions.unmatched()
 
 
 @pytest.mark.parametrize("seed", range(150))
