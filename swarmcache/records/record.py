@@ -126,7 +126,8 @@ class Record(Struct, omit_defaults=True):
     guests: list[VersionId] = []
     leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
     stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
-    births: dict[bytes, int] = {}  # likewise, and of leftovers too; see ``birth_of``
+    # Likewise, and for leftovers too: ``birth_of`` each, or 0 until a build has recorded that.
+    births: dict[bytes, int] = {}
     # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
     marks: dict[bytes, bytes] = {}
 
