@@ -113,6 +113,11 @@ STATUS_DOCUMENT = status.Document
 SENDER, RECEIVER = "node1:7381", "node2:7381"
 
 
+def local_hello():
+    """The first line on a connection to a daemon."""
+    return msgspec.json.encode(local.Hello(LOCAL_PROTOCOL)) + b"\n"
+
+
 def typer_app():
     return build_app()
 

@@ -134,10 +134,9 @@ def _unpacked(daemon):
         (asked,) = (os.fsencode(each.name) for each in CACHE.glob(f"*/*/{ARCHIVE.name}-*"))
     name = base64.b64encode(asked).decode()
     request = {"op": "open_private", "name": name, "size_bytes": ARCHIVE.stat().st_size}
-    hello = {"op": "hello", "protocol": adapter.PROTOCOL_NUMBERS["local"]}
     with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as replies:
         connection.connect(str(daemon.socket))
-        connection.sendall(f"{json.dumps(hello)}\n{json.dumps(request)}\n".encode())
+        connection.sendall(adapter.local_hello() + json.dumps(request).encode() + b"\n")
         return json.loads(replies.readline())
 
 

@@ -61,7 +61,7 @@ def _write_slot(daemon, directory):
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(daemon.socket))
         fd = os.open(directory, os.O_RDONLY)
-        socket.send_fds(connection, [b'{"op":"write_slot"}\n'], [fd])
+        socket.send_fds(connection, [adapter.local_hello() + b'{"op":"write_slot"}\n'], [fd])
         os.close(fd)
         yield
 

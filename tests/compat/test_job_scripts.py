@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.compat import jobs, processes
-from tests.compat.frozen import RELEASES, restore
+from tests.compat.frozen import restore
+from tests.compat.releases import LISTED
 from tests.support import mock_hub
 
 pytestmark = pytest.mark.slow
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 BIN = os.environ.get("RELEASE_BIN", os.path.dirname(sys.executable))
 SCRIPTS = {
     f"{release.name}-{path.stem}": path
-    for release in RELEASES
+    for release in (each.fixtures for each in LISTED)
     for path in sorted(release.glob("jobs/*.sh"))
 }
 LATEST_README = [name for name, path in SCRIPTS.items() if path.stem == "readme"][-1]
@@ -104,4 +105,4 @@ def test_a_job_script_gives_its_results(site, tmp_path, name, request):
 
 
 def test_each_release_has_job_scripts():
-    assert {path.parents[1] for path in SCRIPTS.values()} == set(RELEASES)
+    assert {path.parents[1] for path in SCRIPTS.values()} == {each.fixtures for each in LISTED}

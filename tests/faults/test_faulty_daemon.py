@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.peer import THREADS_PER_PLACE
+from swarmcache.daemon.context import THREADS_PER_PLACE
 from testbed.box import wait_until
 from tests.support.descriptors import has_open
 from tests.support.faulty_disk import Fault

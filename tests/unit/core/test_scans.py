@@ -52,17 +52,10 @@ def test_the_turn_of_a_lost_or_silent_node_passes_on():
     assert call(scans, "tick", 3.0 + LEASE_S) == [("c", ScanTurn(1))]
 
 
-def test_a_node_sends_no_scan_request_to_an_older_tracker():
-    scans = Scans(stall_s=5.0)
-    call(scans, "registered", False, 0.0)
-    assert call(scans, "want", ScanWanted(1, KEY, 0), 1.0) == [AnswerScan(1, None, 1.0)]
-    assert call(scans, "end", 1, SNAPSHOT) == []
-
-
 def test_a_node_waits_for_the_next_tracker_and_then_scans_alone():
     scans = Scans(stall_s=5.0)
     scans.tracker_lost(0.0)
     assert call(scans, "want", ScanWanted(1, KEY, 7), 1.0) == []
-    assert call(scans, "registered", True, 1.0) == [SendToTracker(WantScan(1, KEY, 7))]
+    assert call(scans, "registered", 1.0) == [SendToTracker(WantScan(1, KEY, 7))]
     scans.tracker_lost(2.0)
     assert call(scans, "tick", scans.wake_at_s()) == [AnswerScan(1, None, 7.0, tracker=False)]

@@ -8,8 +8,10 @@ from swarmcache.core.dashboard.overview import OVERDUE_S, Overview
 from swarmcache.core.dashboard.transfers import PERCENTS_MAX, TRANSFERS_MAX
 from swarmcache.core.dashboard.warnings import LONG_WAIT_S, LOST_WARNING_S
 from swarmcache.core.tracker import nodes
-from swarmcache.core.tracker.events import NodeConnected
+from swarmcache.core.tracker.events import NodeRejected
+from swarmcache.errors import Incompatible
 from swarmcache.protocol.control import (
+    PROGRESS_MAX,
     Heartbeat,
     Join,
     NodeAddress,
@@ -98,12 +100,12 @@ def test_only_the_latest_lost_nodes_are_kept(bench, monkeypatch):
 
 
 def test_a_transfer_has_the_progress_of_the_nodes_that_report_it(bench):
-    bench.connect("done", "half", "new", "old")
-    for name in ("half", "new"):
-        bench.register(name, version="1.0")
-    bench.join("done", "half", "new", "old")
+    bench.connect("done", "half", "new", "busy")
+    bench.join("done", "half", "new", "busy")
     bench.say("done", Replicas([FILE]))
     bench.say("half", Heartbeat(bench.now_s, progress={FILE: 50, OTHER: 7}))
+    larger = {bytes([200 + number]) * 32: 1 for number in range(PROGRESS_MAX)}
+    bench.say("busy", Heartbeat(bench.now_s, progress=larger))
 
     (transfer,) = bench.describe().transfers
     assert (transfer.nodes, transfer.complete, transfer.unreported) == (4, 1, 1)
@@ -174,9 +176,7 @@ def test_other_versions_corrupt_chunks_and_rejections_are_warnings(bench):
     for name in "ab":
         bench.register(name, version="1.0")
     bench.say("a", ReportCorrupt(FILE, "b"))
-    bench.handle(NodeConnected(99))
-    bench.sessions["older"], bench.names[99] = 99, "older"
-    bench.register("older", protocol=1)
+    bench.handle(NodeRejected("older", Incompatible("another protocol")))
 
     assert bench.warnings() == {
         "1 daemon rejected by the tracker": ["older"],
