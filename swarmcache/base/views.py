@@ -1,11 +1,12 @@
 """The layout of views. A *view* is one job's private directory in a user's cache directory.
 
-    <cache.dir>/<user>/PATH                      a copy, which all of the user's jobs share
-    <cache.dir>/<user>/.swarmcache-view-N/PATH   what one job of ``run`` gets in its place
-    <cache.dir>/<user>/.swarmcache-view-N.lock   locked by that job, and empty once it has ended
+    <cache.dir>/<user>/PATH                     a copy, which all of the user's jobs share
+    <cache.dir>/<user>/swarmcache-view-N/PATH   what one job of ``run`` gets in its place
+    <cache.dir>/<user>/swarmcache-view-N.lock   locked by that job, and empty once it has ended
 
-A view has what no other job may see: the links to a file's neighbours, and private copies. While
-its job runs, the lock file lists that job's directories of links, one per line.
+A view has the inputs of ``--data`` and ``--extract``: directories of its own, hard links to the
+shared files, and real copies of the writable ones. It also has the links to a file's neighbours.
+While its job runs, the lock file lists that job's directories of links, one per line.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ def view_of(path: bytes) -> bytes:
 
 def is_view_lock(name: bytes) -> bool:
     """Whether a name in a user's cache directory is that of a view's lock file."""
+    name = name.removeprefix(b".")  # releases up to 0.14.0 hid it
     number = name.removeprefix(VIEW_PREFIX).removesuffix(LOCK_SUFFIX)
     return number.isdigit() and name == VIEW_PREFIX + number + LOCK_SUFFIX
 

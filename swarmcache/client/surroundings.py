@@ -1,129 +1,119 @@
-"""Makes the ``--data`` files of a job, and the names around them, follow that job's own requests.
+"""Makes the inputs in a job's *view* (``base/views.py``) follow that job's own requests.
 
-A file is either in the job's *view* (``base/views.py``) or at the path that ``get`` prints.
-
-- A view is apart from that path. So it gets the new version of its file, and a link to any other
-  new copy, which the job may look for through ``..``.
-- At that path, a new copy may have replaced the link to a neighbouring directory by a directory
-  with just this copy. That directory gets links to its other entries.
+- An input gets the new versions of its files, except where the job has changed them.
+- The answer for a directory in an input is the job's own tree, so that it shows those changes.
+- The view gets a link to any other new copy, which the job may look for through ``..``.
 """
 
 from __future__ import annotations
 
 import os
-import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.base.surroundings import (
-    HARD_LINK,
-    LINKED,
+    INPUT,
     REQUESTED,
     VIEW,
-    WHOLE,
     Surroundings,
     create_link,
-    first_names,
-    identity_of,
+    link_missing_entries,
 )
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.client.answers import Answer
-from swarmcache.client.connection.local_socket import SILENCE_MAX_S, Connections
+from swarmcache.client.connection.local_socket import Connections
 from swarmcache.errors import SwarmcacheError
+
+_FAILURE = "cannot update the job's --data files: {}"
 
 
 class Follower:
-    """Follows the answers of one request. ``get`` caches one more file."""
+    """Follows the answers of one request. A failure becomes the ``reason`` of its answer."""
 
-    def __init__(
-        self, link_directory: bytes, connections: Connections, get: Callable[[bytes], object]
-    ) -> None:
+    def __init__(self, link_directory: bytes, connections: Connections) -> None:
         self._record = Surroundings([link_directory])
-        self._paths = self._record.paths
+        self._inputs = self._record.paths[INPUT]
         self._connections = connections
-        self._get = get
-        self._completed: set[bytes] = set()  # the directories of the copies so far
 
-    def follow(self, answer: Answer) -> None:
-        """Update the surroundings for a cached path. A failure becomes its ``reason``."""
+    def follow(self, answer: Answer, get: Callable[[bytes], object]) -> None:
+        """Update the single files and the links for a cached path. ``get`` caches one more file."""
         copy = answer.copy_path
         with suppress(OSError):  # a container may not see the record
             self._record.add(REQUESTED, b"/")
 
         try:
-            for view in self._paths[VIEW]:
-                _show(view, copy)
-            for path in list(self._paths[HARD_LINK]):
-                if is_within(shared := behind_view(path), copy) or _are_siblings(shared, copy):
-                    self._renew(path)
-            if self._paths[LINKED] and not answer.hit:
-                self._complete_directories(copy)
+            path = self._path_for(copy)
+            if path and not self._input_around(path):
+                _show(path, self._inputs)
+            for file in self._files_affected_by(copy):
+                self._renew_file(file, get)
         except (OSError, SwarmcacheError) as error:
-            answer.reason = f"cannot update the job's --data files: {error}"
+            answer.reason = _FAILURE.format(error)
 
-    def _renew(self, path: bytes) -> None:
-        """Let a file in a view be the shared copy again, unless the job has changed it."""
-        from swarmcache.client.connection.cache_client import ask
-        from swarmcache.protocol.local import LinkIntoView
+    def in_own_trees(self, answers: Iterable[Answer]) -> Iterator[Answer]:
+        """Yield the answers, with the job's own tree for each directory that is in an input."""
+        for answer in answers:
+            path = self._path_for(answer.copy_path)
+            is_in_input = bool(self._input_around(path)) and os.path.isdir(answer.copy_path)
+            try:
+                is_current = is_in_input and self._link(path) and os.path.isdir(path)
+            except SwarmcacheError as error:
+                answer.reason, is_current = _FAILURE.format(error), False
+            yield answer.at(path) if is_current else answer
 
+    def _path_for(self, copy: bytes) -> bytes:
+        """The path that stands for a shared copy in one of the job's views; empty if none does."""
+        for view in self._record.paths[VIEW]:
+            user_directory = parent_of(view)
+            if is_below(copy, user_directory) and not view_of(copy):
+                return view + copy.removeprefix(user_directory)
+        return b""
+
+    def _input_around(self, path: bytes) -> bytes:
+        return next((above for above in with_ancestors(path) if above in self._inputs), b"")
+
+    def _files_affected_by(self, copy: bytes) -> set[bytes]:
+        """The job's file for a copy, and the inputs that are files within or beside that copy."""
+        paths = {
+            path
+            for path in self._inputs
+            if is_within(behind_view(path), copy) or parent_of(behind_view(path)) == parent_of(copy)
+        }
+        if self._input_around(path := self._path_for(copy)):
+            paths.add(path)
+        return {path for path in paths if not os.path.isdir(behind_view(path))}
+
+    def _renew_file(self, path: bytes, get: Callable[[bytes], object]) -> None:
         shared = behind_view(path)
         with suppress(FileNotFoundError):
-            given = self._paths[HARD_LINK][path]
-            if identity_of(path) != given or identity_of(shared) == given:
-                return
-
             if os.path.islink(shared):  # it was outdated, and a sibling has been renewed
-                self._get(path.removeprefix(view_of(path)))
-            if stat.S_ISREG(os.lstat(shared).st_mode):
-                list(ask(self._connections, LinkIntoView([path]), SILENCE_MAX_S))
-                self._record.add(HARD_LINK, path)
+                get(path.removeprefix(view_of(path)))
+            if not (os.path.lexists(path) and os.path.samestat(os.lstat(path), os.lstat(shared))):
+                self._link(path)
 
-    def _complete_directories(self, copy: bytes) -> None:
-        """Fill the directories that the daemon has made in place of links."""
-        if os.path.isdir(copy):
-            self._record.add(WHOLE, copy)
-        elif parent_of(copy) in self._completed or parent_of(copy) in self._paths[LINKED]:
-            return
-        self._completed.add(parent_of(copy))
+    def _link(self, path: bytes) -> bool:
+        """Bring a path in an input up to date. Returns whether it hides no newer original."""
+        from swarmcache.client.views import link_into_view
 
-        pending = list(self._paths[LINKED])
-        while pending:
-            directory = pending.pop()
-            for below in self._new_directories_in(directory):
-                original = below.removeprefix(user_directory_of(below))
-                for name in first_names(original):
-                    create_link(below + b"/" + name, original + b"/" + name)
-                self._record.add(LINKED, below)
-                pending.append(below)
-
-    def _new_directories_in(self, directory: bytes) -> list[bytes]:
-        """The directories that stand for an original, and have neither all entries nor links."""
-        if any(above in self._paths[WHOLE] for above in with_ancestors(directory)):
-            return []
-
-        known = self._paths[LINKED].keys() | self._paths[WHOLE].keys()
-        with suppress(FileNotFoundError), os.scandir(directory) as entries:
-            found = [entry for entry in entries if entry.is_dir(follow_symlinks=False)]
-            new = [entry.path for entry in found if entry.path not in known]
-            top = user_directory_of(directory)
-            return [path for path in new if os.path.isdir(path.removeprefix(top))]
-        return []
+        top = self._input_around(path)
+        news = link_into_view(self._connections, [path], _globs_at(path, top, self._inputs[top]))
+        return not (news.must_repeat or news.has_conflict)
 
 
-def _show(view: bytes, copy: bytes) -> None:
+def _globs_at(path: bytes, top: bytes, globs: list[bytes]) -> list[bytes]:
+    """The globs of the input at ``top``, for a request that names a path in it."""
+    directory = path if os.path.isdir(behind_view(path)) else parent_of(path)
+    prefix = directory[len(top) + 1 :] + b"/"
+    return [glob.removeprefix(prefix) for glob in globs]
+
+
+def _show(path: bytes, inputs: dict[bytes, list[bytes]]) -> None:
     """Link the outermost directory of a shared copy that a view lacks, or else the copy itself."""
-    user_directory = parent_of(view)
-    if not is_below(copy, user_directory) or view_of(copy):
-        return
-
-    for name in reversed(list(with_ancestors(copy.removeprefix(user_directory)))):
+    view = view_of(path)
+    for name in reversed(list(with_ancestors(path.removeprefix(view)))):
         if not os.path.lexists(view + name):
-            create_link(view + name, user_directory + name)
+            create_link(view + name, behind_view(view + name))
         if os.path.islink(view + name):
             return
-
-
-def _are_siblings(first: bytes, second: bytes) -> bool:
-    return parent_of(first) == parent_of(second)
+    link_missing_entries(path, inputs)

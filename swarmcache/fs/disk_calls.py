@@ -167,6 +167,11 @@ def links_nameless_files_slowly(fd: int) -> bool:
     return _magic_of(fd) == _ZFS_MAGIC
 
 
+def counts_links_as_inodes(fd: int) -> bool:
+    """Whether each hard link takes one of the file system's inodes. Raises OSError."""
+    return _magic_of(fd) == _TMPFS_MAGIC
+
+
 def _magic_of(fd: int) -> int:
     """The number that identifies the type of a file system."""
     status = ctypes.create_string_buffer(_STATFS_BYTES)

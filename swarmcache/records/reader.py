@@ -23,6 +23,7 @@ from swarmcache.errors import LocalError
 from swarmcache.fs.attributes import birth_of
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, Stamp
 from swarmcache.fs.user_tree import User
+from swarmcache.records.given import Ledger, read_given
 from swarmcache.records.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.records.record import CachedDirectory
 from swarmcache.records.record_files import RecordFiles, read_records
@@ -44,6 +45,7 @@ class RecordReader:
         self._copies = CopyTable(self._daemon_uid)
         self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
         self._objects: ObjectFiles | None = None
+        self._given: dict[bytes, Ledger] = {}  # by view
         self._resources = ExitStack()
 
         with suppress(OSError):
@@ -59,12 +61,6 @@ class RecordReader:
 
     def close(self) -> None:
         self._resources.close()
-
-    def lists(self, path: bytes) -> bool:
-        """Whether a snapshot has an entry for a path in the user's directory."""
-        with suppress(LocalError):
-            return (self._user, path.removeprefix(self._top)) in self._copies
-        return True
 
     def has_made(self, directory: bytes) -> bool:
         """Whether the daemon has made a directory, even under another name. Raises OSError.
@@ -84,19 +80,30 @@ class RecordReader:
 
     def is_of_job(self, path: bytes, status: os.stat_result) -> bool:
         """Whether a job has made or changed the file or link at a path in the user's directory."""
-        source = behind_view(path).removeprefix(self._top)
+        source, view = behind_view(path).removeprefix(self._top), view_of(path)
+        given = self._given_to(view).get(source) if view else None
+        if given and given.in_view == (status.st_ino, status.st_size, status.st_mtime_ns):
+            return False
+
         link_text = b""
         with suppress(OSError):
             link_text = os.readlink(path)
 
         # Snapshots describe the shared paths, and not what a view has in their place.
-        copies = CopyTable(self._daemon_uid) if view_of(path) else self._copies
+        copies = CopyTable(self._daemon_uid) if view else self._copies
         with suppress(LocalError):
             found = copies.provenance(
                 self._user, source, status, link_text, self._replica_at(source, status)
             )
             return found is Provenance.JOB
         return True
+
+    def _given_to(self, view: bytes) -> Ledger:
+        if view not in self._given:
+            self._given[view] = {}
+            with suppress(OSError):
+                self._given[view] = read_given(self._open(os.fsdecode(view)))
+        return self._given[view]
 
     def _replica_at(self, source: bytes, status: os.stat_result) -> Iterator[Stamp]:
         """Yield what was recorded of a file, if it is a link to a replica of this source."""

@@ -80,6 +80,8 @@ class Exclusions:
 
     def is_writable_file(self, path: bytes) -> bool:
         """Whether ``--writable`` matches an input that is a file, under either of its names."""
+        if not self._writable:
+            return False
         names = [os.path.split(path), os.path.split(os.path.realpath(path))]
         return any(each.spellings.match(*name) for each in self._writable for name in names)
 

@@ -12,7 +12,8 @@ import os
 from swarmcache.base.libc import last_error, libc
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
-_MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC, _MS_SLAVE = 1, 32, 4096, 16384, 1 << 19
+_MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC = 1, 32, 4096, 16384
+_MS_PRIVATE, _MS_SLAVE = 1 << 18, 1 << 19
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
 
@@ -61,6 +62,11 @@ def bind(source: bytes, target: bytes, *, recursive: bool = False) -> None:
     ``recursive``: take the mounts below ``source`` along.
     """
     _mount(source, target, _MS_BIND | (_MS_REC if recursive else 0))
+
+
+def make_private(point: bytes) -> None:
+    """Let a mount, and those below it, receive no further mounts."""
+    _mount(None, point, _MS_REC | _MS_PRIVATE)
 
 
 def make_read_only(point: bytes) -> None:

@@ -76,7 +76,7 @@ from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
 from swarmcache.storage.replicas.uses import PathUses
 from swarmcache.storage.space import Demand, Earmark, SpaceAccount, SpaceLimits, UserLimits
-from swarmcache.storage.views import Views
+from swarmcache.storage.views.store import Views
 
 log = logging.getLogger(__name__)
 
@@ -138,7 +138,7 @@ class CacheDir:
             self.registry = Registry(self.store)
             migrate(self.registry)
             self.editor = self.registry.editor
-            self.account.directory_usage = self.registry.usage
+            self.account.directory_usage = lambda: self.registry.usage() + self.views.usage()
             self.account.listed_replicas = self.registry.listed_replicas
 
             self.evictor = Evictor(self.store, self.registry)
@@ -146,7 +146,7 @@ class CacheDir:
             self.downloads = PartialStore(self.store, self.registry, self.evictor)
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
             self.retention = Retention(self.index, self._uses, self.evictor, boot_id(), kept_s)
-            self.views = Views(self.registry)
+            self.views = Views(self)
             self._resume_checks()
             self._resources = stack.pop_all()
 

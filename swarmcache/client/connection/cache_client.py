@@ -36,7 +36,7 @@ def ask(
     Paths that do not fit into one line are split over consecutive requests. Raises
     DaemonUnavailable, DaemonRefused, BadMessage.
     """
-    for paths in _batches(request.paths):
+    for paths in batches_of_paths(request.paths):
         request.paths = paths
         answers: Iterator[AboutFile] = reply_stream.ask(
             connections,
@@ -79,7 +79,7 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
     Raises DaemonUnavailable, DaemonRefused, BadMessage.
     """
     total = Space(0, 0)
-    for batch in _batches(paths):
+    for batch in batches_of_paths(paths):
         request = encode_request(SpaceAt(batch))
         for answer in reply_stream.ask(connections, request, decode_place_answer, LINE_MAX_BYTES):
             if not isinstance(answer, Space):
@@ -89,7 +89,7 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
     return total
 
 
-def _batches(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
+def batches_of_paths(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split paths into lists that fit into one request. No paths give one empty list."""
     batch: list[bytes] = []
     size_bytes = 0

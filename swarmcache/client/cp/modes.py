@@ -11,7 +11,7 @@ import stat
 import threading
 from contextlib import suppress
 
-from swarmcache.base.copies import has_mtime_of, is_alike, is_user_directory
+from swarmcache.base.copies import is_user_directory
 from swarmcache.base.job_mounts import own_points
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
@@ -89,13 +89,7 @@ class Modes:
         """Whether a job has made or changed a file or link in a cache. In doubt it has."""
         top = self._top(os.path.dirname(real_path))
         with suppress(OSError):
-            if not self._is_unrecorded(top, real_path, status):
-                return False
-
-            # A private copy has no record, but the shared copy that it was made from has.
-            shared = behind_view(real_path)
-            if shared != real_path and _is_private_copy_of(shared, real_path, status):
-                return self._is_unrecorded(top, shared, os.lstat(shared))
+            return self._is_unrecorded(top, real_path, status)
         return True
 
     def _of_mounted(self, path: bytes, mode: int) -> tuple[int, str] | None:
@@ -142,12 +136,3 @@ class Modes:
         for path in reversed(unknown):
             top = self._tops[path] = top or (path if is_user_directory(path, root_uid) else b"")
         return top
-
-
-def _is_private_copy_of(shared: bytes, path: bytes, status: os.stat_result) -> bool:
-    """Whether an entry of a view is as it was copied from the shared path. Raises OSError."""
-    if not stat.S_ISLNK(status.st_mode):
-        return is_alike(status, os.stat(shared))
-
-    has_same_end = behind_view(os.path.realpath(path)) == os.path.realpath(shared)
-    return has_same_end and has_mtime_of(status, os.lstat(shared))

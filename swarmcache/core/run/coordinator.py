@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from swarmcache.core.run import events, handover
+from swarmcache.core.run import events, handover, protection
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.core.run.observers import Observers
@@ -30,6 +30,7 @@ from swarmcache.protocol import run as messages
 if TYPE_CHECKING:  # most jobs have one node, and need no trial
     from swarmcache.core.run.networks import Trial
 
+PROTECT_MAX_S = 45.0  # for a namespace and its mounts, each of which has a timeout
 STOP_MAX_S = 120.0  # since the stop, or since any node's clean-up has last advanced
 _LAUNCHER_END_MAX_S = 5.0
 # A problem is printed this much later, together with the other nodes that have it by then.
@@ -138,6 +139,8 @@ class Coordinator:
         self._trial: Trial | None = None
         self._ending: list[int] = []  # the launchers that must exit
         self._heartbeat_s = self._phase_ends_s = self._clean_up_ends_s = 0.0
+        self._protected: list[int] = []  # the indexes of ``Protect``
+        self._protection_ends_s = 0.0
         self._tell_s = self._first_ready_s = math.inf
 
     def handle(self, event: events.Event, now_s: float) -> list[Effect]:
@@ -160,6 +163,10 @@ class Coordinator:
                 return self._on_ended(event, now_s)
             case events.ActivationWanted():
                 return [Send(0, messages.Activate(self._nodes[0].name, event.request))]
+            case events.ProtectionWanted():
+                self._protected, self._protection_ends_s = event.indexes, now_s + PROTECT_MAX_S
+                directory = handover.common_directories(self.inputs)[0]
+                return self._to_all(messages.Protect(event.indexes, directory))
             case events.CommandDue():
                 return self._ask_observers(event, now_s)
             case events.StopWanted():
@@ -213,6 +220,12 @@ class Coordinator:
         if node.exited or self.terminated or node.silent_beats >= _SILENT_BEATS:
             raise LocalError(f"--env: {node.name} was lost while it activated the environment")
         return None
+
+    def awaits_protection(self, now_s: float) -> bool:
+        """Whether a node may still reply to ``ProtectionWanted``."""
+        pending = (n for n in self._nodes if n.is_running and n.inputs.protection is None)
+        is_awaited = any(protection.lacking(node.inputs, self._protected) for node in pending)
+        return is_awaited and now_s < self._protection_ends_s
 
     def progress(self) -> handover.Progress | None:
         if self.phase is Phase.STARTING:
@@ -447,10 +460,8 @@ class Coordinator:
                 node.chosen = message
             case messages.Serving(advanced=True):
                 node.advanced_s = now_s
-            case messages.Linked():
-                node.inputs.directories = message.directories
-            case messages.Storing():
-                node.inputs.caches.append(message.directory)
+            case messages.Linked() | messages.Storing() | messages.Placed() | messages.Protected():
+                _note_places(node.inputs, message)
             case messages.Fetching():
                 node.inputs.done_bytes = message.done_bytes
                 node.inputs.total_bytes = message.total_bytes
@@ -512,6 +523,19 @@ class Coordinator:
         if self.phase > Phase.STARTING and not node.failure:
             self._problems.add(node.name, f"{_NO_DAEMON}: {reason}")
         node.failure = node.failure or reason
+
+
+def _note_places(inputs: handover.NodeInputs, message: messages.Report) -> None:
+    """Record where a node's links are, and what they lead to."""
+    match message:
+        case messages.Linked():
+            inputs.directories = message.directories
+        case messages.Storing():
+            inputs.caches.append(message.directory)
+        case messages.Placed():
+            inputs.placed.add(message.index)
+        case messages.Protected():
+            inputs.protection = message
 
 
 def _cache_bytes(node: _Node, totals: messages.Totals) -> int:

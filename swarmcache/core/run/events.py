@@ -48,6 +48,12 @@ class ActivationWanted(Struct):
     request: bytes
 
 
+class ProtectionWanted(Struct):
+    """The nodes are to mount read-only the originals of these inputs, where they have no copy."""
+
+    indexes: list[int]
+
+
 class CommandDue(Struct):
     """The command is about to start, with this ``PATH``, and the nodes are to observe it."""
 
@@ -92,5 +98,6 @@ class Tell(Struct):
     line: str
 
 
-Event = TimePassed | Launched | Heard | LauncherEnded | ActivationWanted | CommandDue | StopWanted
+_Wish = ActivationWanted | ProtectionWanted | StopWanted
+Event = TimePassed | Launched | Heard | LauncherEnded | CommandDue | _Wish
 Effect = Send | LaunchFallback | EndLauncher | Tell

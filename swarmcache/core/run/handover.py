@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec import Struct, field
 
 from swarmcache.core.run.problems import Problems
-from swarmcache.protocol.run import Input, Kind, Options
+from swarmcache.protocol.run import Input, Kind, Protected
 
 
 class NodeInputs(Struct):
@@ -20,6 +20,7 @@ class NodeInputs(Struct):
     ``directories``: those of its links, best first. ``unusable``: the reason for each index of an
     input that it can neither cache nor read. ``fetched``: it has finished. ``unfit``: why the
     job must not start there, whatever its inputs. ``caches``: where its copies are.
+    ``placed``: the inputs whose links lead to copies. ``protection``: its reply to ``Protect``.
     """
 
     directories: list[str] = field(default_factory=list)
@@ -32,6 +33,8 @@ class NodeInputs(Struct):
     waiting_for: str = ""
     fetched: bool = False
     unfit: str = ""
+    placed: set[int] = field(default_factory=set)
+    protection: Protected | None = None
 
 
 # What is being done, the bytes so far, their total if it is known, details, the files so far, and
@@ -89,30 +92,6 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
         result = "all nodes get the original paths" if has_new_paths else "it reads the originals"
         for name in without_links(nodes):
             problems.add(name, f"has no links to its copies, so {result}")
-    return problems.take()
-
-
-def writable_inputs(options: Options) -> list[Input]:
-    """The inputs for which ``--writable`` promises that the job's writes stay in a copy."""
-    named = [each for each in options.inputs if each.name and each.original]
-    data = [each for each in named if each.kind is Kind.DATA]
-    return list(filter(options.awaits, data)) if options.writable else []
-
-
-def writes_reach(inputs: Sequence[Input]) -> str:
-    """The warning for some of the ``writable_inputs``, of which a node gives the originals."""
-    names = ", ".join(each.option for each in inputs)
-    return f"{names}: the job has no copy, so despite --writable its writes change the original"
-
-
-def writable_warnings(options: Options, nodes: Nodes) -> list[str]:
-    """``writes_reach`` for the nodes that give all originals. Other nodes warn by themselves."""
-    problems = Problems()
-    if inputs := writable_inputs(options):
-        has_links = bool(common_directories(nodes))
-        for name, node in nodes:
-            if not (has_links and node.fetched):
-                problems.add(name, writes_reach(inputs), kind="writable")
     return problems.take()
 
 

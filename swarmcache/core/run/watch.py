@@ -100,12 +100,13 @@ Event = Added | CacheLost | Dropped | MountsListed | Remounted | TimePassed
 Effect = Inspect | Remount | Abandon
 
 
-def returns_to_original(linked: Input, cause: Loss) -> bool:
+def returns_to_original(linked: Input, cause: Loss, *, is_endangered: bool) -> bool:
     """Whether the link of an input leads to its original after the loss of its copy.
 
-    A job that removes its cache is probably cleaning up, and may go on with ``rm -r "$DATA"``.
+    ``is_endangered``: the job takes the path for a copy, and could write to the original. A job
+    that removes its cache is probably cleaning up, and may go on with ``rm -r "$DATA"``.
     """
-    return not (cause is Loss.REMOVED and linked.kind is Kind.DATA)
+    return not (is_endangered or (cause is Loss.REMOVED and linked.kind is Kind.DATA))
 
 
 class Watch:

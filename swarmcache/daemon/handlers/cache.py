@@ -21,7 +21,6 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.read_access import DENIED, OPENS_MAX, ReadAccess
-from swarmcache.daemon.handlers.views import change_view
 from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.files import Verifier
@@ -34,7 +33,6 @@ from swarmcache.disk import User
 from swarmcache.errors import LocalError
 from swarmcache.protocol.local import (
     AboutCache,
-    AboutViews,
     CachedFile,
     Ls,
     Outcome,
@@ -127,10 +125,6 @@ class CacheHandler:
     ) -> bool:
         """Apply the request to every copy at or below a path; True if there was any."""
         user = connection.user
-        if isinstance(request, AboutViews):
-            await self._context.on_disk(change_view, self._cache, user, request, path)
-            return True
-
         path = behind_view(path)
         if isinstance(request, Rm) and request.inodes is not None:
             return await self._context.on_disk(self._unlink_outdated, path, request.inodes, user)

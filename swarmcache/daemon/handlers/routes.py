@@ -18,6 +18,7 @@ from swarmcache.daemon.handlers.prefetch import PrefetchHandler
 from swarmcache.daemon.handlers.replica_batch import ReplicaBatches
 from swarmcache.daemon.handlers.space import answer_space
 from swarmcache.daemon.handlers.status import StatusHandler
+from swarmcache.daemon.handlers.views import answer_view_request
 from swarmcache.daemon.handlers.write import WriteHandler
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalServer
@@ -53,6 +54,7 @@ def build_dispatcher(
     dispatcher.route_async(local.OfferReplica, write.add_replica)
     dispatcher.route_async(local.OfferReplicas, ReplicaBatches(context, transfers).handle)
     dispatcher.route_async(local.AboutCache, CacheHandler(context, transfers, maintenance).handle)
+    dispatcher.route_async(local.AboutViews, partial(answer_view_request, context))
     dispatcher.route_async(local.AboutPlaces, LocateHandler(context).handle)
     dispatcher.route_async(local.SpaceAt, partial(answer_space, context))
     dispatcher.route_async(local.AboutNodes, AdminHandler(context, transfers).handle)

@@ -24,6 +24,7 @@ from swarmcache.run.agent.child import fork_apart
 from swarmcache.run.processes import DETACH_SIGNAL
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.added_files import Copy
+from swarmcache.run.workspace.view_locks import HeldViews
 from swarmcache.runtime.start_up import lasting_imports
 
 DETACH_MAX_S = 2.0  # it takes milliseconds, unless a mount hangs
@@ -52,6 +53,8 @@ class FetcherProcess:
         self._orders: BinaryIO | None = None
         self._inputs: list[Input] = []
         self.copies: list[Copy] = []
+        self.views = HeldViews()
+        self.placed: set[int] = set()  # the indexes of the inputs whose links lead to copies
         self._received = b""
         self._output = "it exited without a message"
         self._began_s, self._sent_s = time.monotonic(), 0.0
@@ -141,6 +144,11 @@ class FetcherProcess:
                 self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
                 self.size_bytes += report.size_bytes
                 self._on_copy(self.copies[-1])
+            elif isinstance(report, messages.TookView):
+                self.views.hold(report.view)
+            elif isinstance(report, messages.Placed):
+                self.placed.add(report.index)
+                self._send(report)
             elif isinstance(report, messages.Repeated):
                 self.repeated_bytes += report.size_bytes
             elif isinstance(report, messages.Storing):

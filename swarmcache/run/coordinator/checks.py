@@ -20,19 +20,12 @@ def warn_of_options(command: list[str], options: Options, plan: Plan) -> None:
     """Warn of options that may not do what the user expects."""
     for line in bypassed(command, options.inputs, os.fsdecode(plan.working_directory)):
         report(line)
-    has_data = any(
-        each.name and each.original and each.kind is Kind.DATA for each in options.inputs
-    )
-    if options.no_wait and has_data and not plan.daemons:
+    has_prefetch = any(each.kind is Kind.DATA and not each.name for each in options.inputs)
+    is_shared = has_prefetch or any(each.kind is Kind.ENVIRONMENT for each in options.inputs)
+    if options.writable and is_shared and not plan.daemons:
         report(
-            "--no-wait: with a permanent daemon, what this job writes into a --data input can"
-            " replace your other jobs' unsaved files of that name: use --mount if they write there"
-        )
-    edited = any(each.original and each.kind is not Kind.MOUNT for each in options.inputs)
-    if options.writable and edited and not plan.daemons:
-        report(
-            "--writable: with a permanent daemon your jobs on a node share these files, and one"
-            " without this option discards the changes"
+            "--writable: with a permanent daemon your jobs on a node share the files of --prefetch"
+            " and --env, and one without this option discards the changes"
         )
 
 

@@ -82,6 +82,12 @@ class Swarm:
             self._poll()
         return reply
 
+    def protect(self, indexes: list[int]) -> None:
+        """Return when the nodes have mounted these inputs' originals, or have had their time."""
+        self._handle(events.ProtectionWanted(indexes))
+        while self.state.awaits_protection(time.monotonic()):
+            self._poll()
+
     def start_observers(self, command: list[bytes], search_path: bytes) -> None:
         """Return when the nodes observe what the command opens, or have had their time."""
         self._handle(events.CommandDue(command, search_path))

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 
 from swarmcache.errors import NotCached
-from swarmcache.protocol.run import Fetch, Kind
+from swarmcache.protocol.run import Fetch, Kind, Placed
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.placing import Placing
 from swarmcache.run.fetcher.reporter import Reporter
+from swarmcache.run.reports import send
 from swarmcache.run.workspace import links
 
 _WRITTEN = "files were written or in use in or beside it, so the job keeps the original"
@@ -17,10 +18,10 @@ _WRITTEN = "files were written or in use in or beside it, so the job keeps the o
 class Linking:
     """Points the links of a job's inputs on one node at their copies."""
 
-    def __init__(self, order: Fetch, reporter: Reporter) -> None:
+    def __init__(self, order: Fetch, reporter: Reporter, placing: Placing) -> None:
         self._order = order
         self._reporter = reporter
-        self._placing = Placing(order, reporter)
+        self._placing = placing
         self._targets: dict[int, bytes] = {}  # by the index of their input
 
     def switch(self, job_input: JobInput) -> None:
@@ -33,14 +34,11 @@ class Linking:
             # Placing can already replace the links beside another input.
             if _is_written(job_input):
                 raise NotCached(_WRITTEN)
+            if self._order.options.promises_copy(job_input.given) and _lacks_member(job_input):
+                raise NotCached("some of its files have no copy; using the original path")
             self._point_unless_written(job_input, self._placing.place(job_input))
         except NotCached as error:
             self._reporter.warn(job_input, str(error))
-
-    def leads_to_copy(self, job_input: JobInput) -> bool:
-        """Whether the link of an input has been turned to its copy."""
-        original = job_input.given.path
-        return self._targets.get(job_input.index, original) != original
 
     def _point_unless_written(self, job_input: JobInput, target: bytes) -> None:
         """Turn a link, unless that would hide what the job has written. Raises NotCached.
@@ -52,15 +50,23 @@ class Linking:
 
         self._point(job_input, target)
 
-        if _is_written(job_input):
+        # Where a copy was promised, the link has led to nothing that the job could write.
+        if not self._order.options.promises_copy(job_input.given) and _is_written(job_input):
             self._point(job_input, job_input.given.path)
             raise NotCached(_WRITTEN)
+        send(Placed(job_input.index))
 
     def _point(self, job_input: JobInput, target: bytes) -> None:
         self._targets[job_input.index] = target
         inputs = self._order.options.inputs
         for directory in self._order.directories:
             links.point_at_copy(directory, inputs, self._targets, job_input.index)
+
+
+def _lacks_member(job_input: JobInput) -> bool:
+    """Whether a file of a prefix has no copy, so that the job would get its writable original."""
+    cached = {os.fsencode(answer.asked) for answer in job_input.copies}
+    return any(os.access(path, os.W_OK) for path in job_input.members if path not in cached)
 
 
 def _is_written(job_input: JobInput) -> bool:

@@ -16,18 +16,19 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run import handover, rounds
+from swarmcache.core.run import rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol.run import CacheUsers, Fetch, Ready
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.linking import Linking
+from swarmcache.run.fetcher.placing import Placing
 from swarmcache.run.fetcher.reporter import Reporter
 from swarmcache.run.fetcher.requests import Requests
 from swarmcache.run.fetcher.round import Context, Round
+from swarmcache.run.fetcher.trees import Trees
 from swarmcache.run.mounts import namespace
 from swarmcache.run.processes import DETACH_SIGNAL, become_idle
 from swarmcache.run.reports import send, send_problem
@@ -45,14 +46,18 @@ class _Fetcher:
             has_daemon=order.has_daemon, checks_mounts=order.cache_users is CacheUsers.ALL_JOBS
         )
         exclusions = Exclusions(order.options)
+        requests = Requests(order, agent_began_s)
+        trees = Trees(order, exclusions, self._note_progress)
+        placing = Placing(trees, reporter, self._request_again)
         self._context = Context(
             order=order,
             began_ns=time.time_ns(),
             namespace=namespace.find(order.directories),
             exclusions=exclusions,
-            requests=Requests(order, exclusions, agent_began_s),
+            requests=requests,
             reporter=reporter,
-            linking=Linking(order, reporter),
+            placing=placing,
+            linking=Linking(order, reporter, placing),
             directories=CopiedDirectories(),
             post=self._events.put,
         )
@@ -79,6 +84,16 @@ class _Fetcher:
             if _job_has_started():
                 self._handle(rounds.JobStarted())
             self._handle(event)
+
+    def _request_again(self, job_input: JobInput) -> None:
+        self._round.request_again(job_input)
+
+    def _note_progress(self) -> None:
+        """Report that a tree advances, for which the main thread waits."""
+        progress = self._context.requests.progress
+        progress.advance()
+        if not self._rounds.is_ready:
+            send(progress.take_report())
 
     def _detach_and_exit(self, *_: object) -> NoReturn:
         try:
@@ -136,37 +151,12 @@ class _Fetcher:
         """Let the job start, and tell the state machine which late inputs are directories."""
         if effect.more_to_come:
             self._context.reporter.announce_caches()
-        self._warn_of_writable_originals()
         time.sleep(FILE_CLOCK_LAG_S)  # so that all that the job writes is newer than the copies
         send(Ready())
 
         late = [job_input for job_input in self._inputs if not job_input.is_awaited]
         are_directories = side_by_side(os.path.isdir, [each.given.path for each in late])
         self._events.put(rounds.ReadyReported(set(compress(late, are_directories))))
-
-    def _warn_of_writable_originals(self) -> None:
-        """Warn if the job gets the original of an input that it may take for a disposable copy."""
-        context = self._context
-        writable = handover.writable_inputs(context.order.options)
-        originals = [
-            job_input.given
-            for job_input in self._inputs
-            if job_input.given in writable
-            and job_input not in context.reporter.refused
-            and not context.linking.leads_to_copy(job_input)
-            and self._may_match_writable(job_input)
-        ]
-        if originals:
-            send_problem(handover.writes_reach(originals))
-
-    def _may_match_writable(self, job_input: JobInput) -> bool:
-        """Whether a ``--writable`` glob may match this input.
-
-        True for any directory or bundle, to avoid listing it.
-        """
-        if job_input.directory_mode or may_be_bundle(job_input.given.path, None):
-            return True
-        return any(map(self._context.exclusions.is_writable_file, job_input.paths))
 
 
 def _job_has_started() -> bool:

@@ -27,7 +27,7 @@ class Reporter:
     """
 
     def __init__(self, *, has_daemon: bool, checks_mounts: bool = False) -> None:
-        self.copies: set[bytes] = set()  # the paths of all that the job has got
+        self.copies: dict[bytes, JobInput] = {}  # all that the job has got, each with its input
         self.warnings: set[str] = set()
         self.refused: set[JobInput] = set()
         self._has_daemon = has_daemon  # without one, the agent has reported the cause already
@@ -72,7 +72,7 @@ class Reporter:
         for path, size_bytes in sizes.items():
             if path and (job_input, path) not in self._announced:
                 self._announced.add((job_input, path))
-                self.copies.add(path)
+                self.copies.setdefault(path, job_input)
                 send(messages.Cached(job_input.index, path, since_ns, size_bytes))
 
     def announce_caches(self) -> None:

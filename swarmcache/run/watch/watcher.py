@@ -25,6 +25,7 @@ from swarmcache.core.run import name_watch, watch
 from swarmcache.protocol.run import Fetch, Link, Mount
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
+from swarmcache.run.originals import can_write
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal
 from swarmcache.run.watch.names import CoveredInodes, examine
@@ -183,14 +184,19 @@ class Watcher:
         """Give the job the originals in place of its copies in a lost cache."""
         inputs = self._order.options.inputs
         result = "the job uses the originals from now on"
-        if effect.links:
-            result += ", also for writing"
 
         try:
             self._unmount(effect)
-            for link in effect.links:
-                if watch.returns_to_original(inputs[link.index], effect.cause):
-                    self._point_at_original(link, ends_in_link=effect.protects_originals)
+            returning = [link for link in effect.links if self._returns(link, effect.cause)]
+            for link in returning:
+                self._point_at_original(link, ends_in_link=effect.protects_originals)
+
+            if returning:
+                result += ", also for writing"
+            if lost := [
+                inputs[link.index].option for link in effect.links if link not in returning
+            ]:
+                result += f", except for {', '.join(lost)}, whose original it could change"
         except OSError as error:
             result = f"the job cannot be given the originals: {error.strerror}"
         else:
@@ -200,6 +206,13 @@ class Watcher:
         cache = os.fsdecode(os.path.dirname(effect.disk))
         loss = _LOSSES[effect.cause].format(cache)
         send_problem(f"{loss}; {result}", kind=effect.cause.name)
+
+    def _returns(self, link: Link, cause: watch.Loss) -> bool:
+        options = self._order.options
+        given = options.inputs[link.index]
+        is_taken_for_copy = cause is watch.Loss.DISK_FAILED and options.promises_copy(given)
+        is_endangered = is_taken_for_copy and can_write(given.path)
+        return watch.returns_to_original(given, cause, is_endangered=is_endangered)
 
     def _unmount(self, effect: watch.Abandon) -> None:
         if self._namespace is None:

@@ -1,7 +1,7 @@
 """Reserves a view (``base/views.py``) for one job.
 
 The fetcher takes it and tells the agent, which holds it until the job's files are saved. The
-daemon removes it after that.
+daemon empties it then, or later if the agent was killed.
 
 A view is a job's private directory in the cache. Its lock file lists the job's directories of
 links, and is emptied when the view is released.
@@ -82,6 +82,10 @@ class HeldViews:
     def __init__(self) -> None:
         self._lock_fds: dict[bytes, int] = {}
 
+    @property
+    def tops(self) -> list[bytes]:
+        return list(self._lock_fds)
+
     def hold(self, view: bytes) -> None:
         """Share the lock of a view that the fetcher has taken."""
         if view not in self._lock_fds:
@@ -90,7 +94,7 @@ class HeldViews:
                 fcntl.flock(self._lock_fds[view], fcntl.LOCK_SH)
 
     def release(self) -> None:
-        """Remove the links and private files, and leave the rest to the daemon."""
+        """Give up the views. If the daemon has not emptied one, remove what needs no daemon."""
         while self._lock_fds:
             view, lock_fd = self._lock_fds.popitem()
             _remove_unshared_files(view)

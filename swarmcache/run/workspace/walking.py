@@ -7,10 +7,12 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
+from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.
 CACHE_TAG = b"CACHEDIR.TAG"
+_OWN_PREFIXES = (b".swarmcache-", VIEW_PREFIX)
 
 # Given a directory and its entries, returns those that a walk is to examine.
 Sift = Callable[[bytes, Iterable[os.DirEntry[bytes]]], Iterable[os.DirEntry[bytes]]]
@@ -60,4 +62,4 @@ def _entries_to_examine(directory: bytes, sift: Sift | None) -> list[os.DirEntry
 
 def is_disposable(name: bytes) -> bool:
     """Whether a name is never worth saving: bytecode, LMDB's lock, or swarmcache's own."""
-    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(b".swarmcache-")
+    return name in (b"__pycache__", LMDB_LOCK) or name.startswith(_OWN_PREFIXES)

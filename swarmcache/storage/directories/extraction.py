@@ -226,7 +226,8 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
     This takes one ``stat`` for each entry. Raises LocalError.
     """
     record = cached.record
-    with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+    # A view's hard links change the marks, under this lock.
+    with cached.checking, disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
         disk.replicas.root.check_mounted()
         # Every recorded mark must still be there. Entries that a job has added do not matter.
         if record.marks and all(

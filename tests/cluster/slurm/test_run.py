@@ -259,13 +259,13 @@ def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exp
 
     places = dict(re.findall(rf"^(node.) words (.*){file.parent}$", text, re.MULTILINE))
     assert [places.get(f"node{n}", "none")[:5] for n in (1, 2, 3, 4)] == [
-        *("/run/", "/tmp/", "/run/", "")
+        *("/run/", "/tmp/", "/run/", "/var/")
     ], text
     assert len(re.findall(r"^/var/tmp/.*/python-env-\w+/venv$", text, re.MULTILINE)) == 4, text
     assert len(re.findall(r"(?m)^swarmcache \d", text)) == 4 and text.endswith("exit 0\n"), text
     assert text.count("sort your listings") == 1, text
     assert (
-        without_report(text).count("swarmcache: ") == 4 and "swarmcache: node4: no daemon" in text
+        without_report(text).count("swarmcache: ") == 5 and "swarmcache: node4: no daemon" in text
     ), text
     assert site.leftovers() == []
 

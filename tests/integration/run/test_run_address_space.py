@@ -47,12 +47,13 @@ def test_a_job_gets_its_copy_and_inherits_no_setting(tmp_path):
     done = run_job(1024, tmp_path)
 
     path, limit_kib = done.stdout.splitlines()
-    assert path != f"{tmp_path}/file", done.stderr
+    assert "/swarmcache-view-" in path, done.stderr
     assert limit_kib == str(1024 << 10)
 
 
+@pytest.mark.usefixtures("user_namespaces")
 def test_with_too_little_a_job_gets_the_original_and_is_told_the_limit(tmp_path):
     done = run_job(400, tmp_path)
 
-    assert done.stdout.splitlines()[0] == f"{tmp_path}/file"
+    assert done.stdout.splitlines()[0].endswith(f"/original-0{tmp_path}/file")
     assert done.stderr.count("limited to 400 MiB (ulimit -v") == 1

@@ -264,11 +264,12 @@ def test_a_file_finds_the_current_state_of_its_neighbours(node, tmp_path):
     assert run(tmp_path, "sh", "-c", task, socket=node.socket).stdout == ""
 
 
+@pytest.mark.usefixtures("user_namespaces")
 @pytest.mark.parametrize("pending", [False, True])
 def test_a_database_with_a_write_ahead_log_gives_all_its_rows(pending, tmp_path):
     query = """import os, sqlite3, sys
 print(sqlite3.connect(sys.argv[1]).execute("select * from t").fetchall())
-print(os.path.realpath(sys.argv[1]))"""
+print(os.path.samefile(sys.argv[1], "a.db"))"""
     with closing(sqlite3.connect(tmp_path / "a.db")) as database:
         database.executescript("pragma journal_mode=wal; create table t(x); insert into t select 7")
         if not pending:
@@ -277,9 +278,9 @@ print(os.path.realpath(sys.argv[1]))"""
         done = run(tmp_path, "--data=F=a.db", sys.executable, "-c", query, "{F}")
 
     assert done.returncode == 0, done.stderr
-    rows, place = done.stdout.splitlines()
+    rows, is_original = done.stdout.splitlines()
     assert rows == "[(7,)]"
-    assert (place == f"{tmp_path}/a.db", "a.db-wal" in done.stderr) == (pending, pending)
+    assert (is_original, "a.db-wal" in done.stderr) == (str(pending), pending)
 
 
 def test_a_result_is_reported_with_the_input_whose_name_it_shares(tmp_path):
@@ -309,13 +310,12 @@ def test_run_takes_the_options_of_get(node, tmp_path):
     pack(tmp_path)
     options = ["--data=D=d", "--writable=*.db", "--writable=image", "--extract=A=images.tar"]
 
+    limited = run(tmp_path, *options, "--extract-limit=1B", "true", socket=node.socket)
     first = run(tmp_path, *options, "sh", "-c", "stat -c %a {D}/* {A}*", socket=node.socket)
     write(tmp_path, {"d/z": "3"})
     stale = run(tmp_path, *options, "--max-stale=1h", "ls", "{D}", socket=node.socket)
-    limited = run(tmp_path, *options, "--extract-limit=1B", "true", socket=node.socket)
 
     assert (first.stdout.split(), stale.stdout.split()) == (["644", "444", "644"], ["x.db", "y"])
-    assert "your jobs on a node share these files" in first.stderr
     assert limited.returncode == 1 and "--extract-limit" in limited.stderr
 
 

@@ -9,8 +9,6 @@ from tests.integration.run.test_run_inputs import node, run, socket, write  # no
 # ruff: noqa: F811 (the fixtures are imported)
 pytestmark = pytest.mark.slow
 
-REACH = "the job has no copy, so despite --writable its writes change the original"
-
 
 def lines_with(text, done):
     return [line for line in done.stderr.splitlines() if text in line]
@@ -47,29 +45,15 @@ def test_a_job_is_told_once_that_its_files_were_saved_in_a_temporary_directory(t
     assert not lines_with("read-only", done) + lines_with("reset", done)
 
 
-def test_a_job_is_told_that_another_request_has_reset_its_edit(socket, tmp_path):
+def test_a_job_is_told_that_a_request_has_reset_its_edit_of_a_copy_from_get(tmp_path):
     write(tmp_path, {"d/a.db": "original"})
-    task = "printf edited > {D}/a.db; swarmcache get d >&2; cat {D}/a.db"
+    task = "D=$(swarmcache get d); printf edited > $D/a.db; swarmcache get d >&2; cat $D/a.db"
 
-    done = run(tmp_path, "--data=D=d", "--writable=*.db", "--", "sh", "-ec", task, socket=socket)
+    done = run(tmp_path, "--keep-cache", "--", "sh", "-ec", task)
 
     assert (done.returncode, done.stdout) == (0, "original"), done.stderr
     (line,) = lines_with("another request reset the copy", done)
     assert "d/a.db" in line and "saved in" in line
-
-
-def test_only_the_writable_inputs_that_fall_back_get_a_warning(tmp_path):
-    large = "x" * (20 << 20)
-    write(tmp_path, {"a/large.db": large, "b/large.txt": large, "c/small.db": "x", "d/x": large})
-    options = ["--data=A=a/large.db", "--data=B=b/large.txt", "--data=C=c/small.db", "--data=D=d"]
-    command = ["--writable=*.db", "--", "sh", "-c", "printf y | tee {A} {C}"]
-
-    done = run(tmp_path, *options, *command, SWARMCACHE_CACHE__MAX_USAGE="16MiB")
-
-    assert done.returncode == 0
-    assert [(tmp_path / name).read_text() for name in ("a/large.db", "c/small.db")] == ["y", "x"]
-    (line,) = lines_with(REACH, done)
-    assert line.endswith(f": --data A, --data D: {REACH}")
 
 
 @pytest.mark.parametrize(

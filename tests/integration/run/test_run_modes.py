@@ -16,7 +16,7 @@ FILES = {
     "single/small": (1, 0o660),
     "single/large": (2 << 20, 0o600),
 }
-SCRIPT = f"cd -P $SET/..; stat -c %a {' '.join(FILES)}"
+SCRIPT = f"cd -P $SET/..; stat -Lc %a {' '.join(FILES)}"
 
 
 def test_copies_have_the_modes_of_their_originals_also_after_a_chmod(tmp_path):

@@ -104,7 +104,7 @@ def test_jobs_start_end_and_are_killed_in_any_order(start, tmp_path, seed):
     assert os.listdir(tmp_path / "cache") == []
 
 
-def test_added_files_are_saved_and_leave_a_kept_cache_with_its_last_job(start, tmp_path):
+def test_added_files_are_saved_and_leave_a_kept_cache_with_their_job(start, tmp_path):
     make_large(tmp_path / "set")
     first, second = (start("--keep-cache", "--data=S=set") for _ in range(2))
     second.ask("echo 1 >$S/index")
@@ -113,8 +113,8 @@ def test_added_files_are_saved_and_leave_a_kept_cache_with_its_last_job(start, t
     assert second.ask("echo 2 >>$S/index; xargs <$S/index") == "1 2"
     assert "the job wrote 'index'" in second.end()
 
-    assert "1\n2\n" in [each.read_text() for each in tmp_path.glob("swarmcache-saved-*/*/S/index")]
-    assert start("--keep-cache", "--data=S=set").ask("ls $S | xargs") == "a"
+    assert [it.read_text() for it in tmp_path.glob("swarmcache-saved-*/*/S/index")] == ["1\n2\n"]
+    assert list(tmp_path.glob("cache/**/index")) == []
 
 
 def test_a_later_wave_accepts_the_scan_of_an_earlier_one(start, tmp_path):

@@ -12,6 +12,12 @@ from tests.integration.run.test_run_inputs import LARGE, node, run, saved_below,
 pytestmark = pytest.mark.slow
 
 
+def run_in_copy_of_get(directory, task, *arguments):
+    """Run a task whose `{D}` is the shared copy of `d`, which a later request resets."""
+    script = "D=$(swarmcache get --strict d); " + task.replace("{D}", "$D")
+    return run(directory, "--keep-cache", "sh", "-c", script, *arguments)
+
+
 def test_edits_that_a_get_resets_are_saved_however_they_were_made(tmp_path):
     names = ["renamed", "old", "frozen", "twice", "lost/file", "now_a_file/file", "linked"]
     write(tmp_path / "d", dict.fromkeys(names, "original") | {"large": LARGE})
@@ -24,7 +30,7 @@ def test_edits_that_a_get_resets_are_saved_however_they_were_made(tmp_path):
         cd $0; rm -r d/lost d/now_a_file; touch d/now_a_file; swarmcache get --strict d
         printf 2 > {D}/twice; swarmcache get --strict d"""
 
-    done = run(tmp_path, "--data=D=d", "sh", "-c", task, tmp_path)
+    done = run_in_copy_of_get(tmp_path, task, tmp_path)
 
     assert done.returncode == 0, done.stderr
     expected = {name: name for name in ("renamed", "old", "frozen", "large", "link")}
@@ -34,18 +40,16 @@ def test_edits_that_a_get_resets_are_saved_however_they_were_made(tmp_path):
     assert saved_below(tmp_path) == {f"{top}/{name}": text for name, text in expected.items()}
 
 
-@pytest.mark.parametrize("place", ["D", "replaced-copies{}/d"])
-def test_an_edit_that_keeps_size_and_mtime_is_saved(place, tmp_path):
+@pytest.mark.parametrize("then", ["", "; swarmcache get --strict d"])
+def test_an_edit_that_keeps_size_and_mtime_is_saved(then, tmp_path):
     write(tmp_path / "d", {"small": "old", "large": LARGE, "untouched": "old"})
     task = """set -e; for file in {D}/small {D}/large; do
             tr ox OX < $file > new; touch -r $file new; mv new $file; done
         chmod 600 {D}/untouched"""
-    reset = "" if place == "D" else "; swarmcache get --strict d"
 
-    done = run(tmp_path, "--data=D=d", "sh", "-c", task + reset)
+    done = run(tmp_path, "--data=D=d", "sh", "-c", task + then)
 
-    top = place.format(tmp_path)
-    assert saved_below(tmp_path) == {f"{top}/small": "Old", f"{top}/large": LARGE.upper()}, done
+    assert saved_below(tmp_path) == {"D/small": "Old", "D/large": LARGE.upper()}, done
 
 
 @pytest.mark.parametrize("content", ["x" * (1 << 20), LARGE], ids=["small", "large"])
@@ -63,8 +67,7 @@ def test_get_of_a_touched_file_saves_it_only_if_its_content_differs(
     done = run(tmp_path, f"--data=D={given}", "sh", "-ec", task)
 
     assert done.returncode == 0, done.stderr
-    edit = {f"replaced-copies{tmp_path}/d/file": first + content[1:]}
-    assert saved_below(tmp_path) == (edit if is_edited else {})
+    assert list(saved_below(tmp_path).values()) == [first + content[1:]] * is_edited
 
 
 def test_get_does_not_save_a_copy_whose_original_has_other_content_but_the_same_mtime(tmp_path):
@@ -114,10 +117,10 @@ def test_get_of_a_file_resets_an_edit_only_if_the_source_was_written_later(tmp_p
     task = """printf source > d/earlier; sleep 0.05; printf mine | tee {D}/earlier {D}/later >&2
         sleep 0.05; printf source > d/later; swarmcache get d/earlier d/later >&2; cat {D}/*"""
 
-    done = run(tmp_path, "--data=D=d", "sh", "-c", task)
+    done = run_in_copy_of_get(tmp_path, task)
 
     assert done.stdout == "minesource"
-    names = ["D/earlier", f"replaced-copies{tmp_path}/d/later"]
+    names = [f"by-path{tmp_path}/d/earlier", f"replaced-copies{tmp_path}/d/later"]
     assert saved_below(tmp_path) == dict.fromkeys(names, "mine")
 
 
@@ -168,7 +171,7 @@ def test_rm_of_a_finished_copy_keeps_the_results_in_it(tmp_path):
     write(tmp_path, {"d/a": "a", "d/sub/b": "b", "large": LARGE})
     task = "printf 1 | tee {D}/a {D}/sub/result $(swarmcache get large); swarmcache rm d large"
 
-    done = run(tmp_path, "--data=D=d", "sh", "-c", task)
+    done = run_in_copy_of_get(tmp_path, task)
 
     names = [f"replaced-copies{tmp_path}/{name}" for name in ("d/a", "d/sub/result", "large")]
     assert saved_below(tmp_path) == dict.fromkeys(names, "1"), done.stderr
@@ -197,10 +200,10 @@ def test_results_around_the_members_of_a_bundle_are_saved(node, tmp_path):
 
 
 def test_a_permanent_daemon_keeps_a_replaced_result_only_while_a_job_may_save_it(node, tmp_path):
-    write(tmp_path, {"d/a": "a"})
-    task = "printf mine > {D}/out; printf theirs > d/out; swarmcache get --strict d"
+    write(tmp_path, {"d/a": "a", "e/a": "a"})
+    task = "printf mine > {E}/../d/out; printf theirs > d/out; swarmcache get d <{E}/../d/a"
 
-    done = run(tmp_path, "--data=D=d", "sh", "-c", task, socket=node.socket)
+    done = run(tmp_path, "--data=E=e", "--prefetch=d", "--", "sh", "-c", task, socket=node.socket)
 
     assert saved_below(tmp_path) == {f"replaced-copies{tmp_path}/d/out": "mine"}, done.stderr
     write(tmp_path, {"d/a": "newer"})

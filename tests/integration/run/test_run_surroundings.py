@@ -7,8 +7,6 @@ from tests.integration.run.test_run_inputs import node, run, write  # noqa: F401
 # ruff: noqa: F811 (the fixtures are imported)
 pytestmark = pytest.mark.slow
 
-LINKED = "'images' is a symbolic link"
-
 
 @pytest.fixture(params=["own", "kept", "permanent"])
 def run_job(request, tmp_path):
@@ -32,7 +30,7 @@ def test_a_directory_of_the_job_is_a_real_one_beside_its_file(run_job, tmp_path)
     for directory in ("--data=I=d/images", "--prefetch=d/images"):
         done = run_job("--data=L=d/labels", directory, task)
 
-        assert done.stdout == "./images/a ./labels\ni" and LINKED not in done.stderr
+        assert done.stdout == "./images/a ./labels\ni"
 
     assert "index" not in run_job("ls $(dirname $(swarmcache get --strict d/labels))").stdout
 
@@ -58,12 +56,14 @@ def test_get_below_a_neighbour_hides_nothing_else_in_it(run_job, tmp_path):
     assert done.stdout == "12345" and "saved" not in done.stderr
 
 
-def test_beside_the_copies_of_other_jobs_a_directory_is_a_link_and_the_job_is_told(node, tmp_path):
+def test_beside_the_copies_of_other_jobs_a_job_sees_its_own_and_the_originals(node, tmp_path):
     write(tmp_path / "d", {"labels": "l", "index": "old", "images/a": "a"})
     node.get(tmp_path / "d/labels", tmp_path / "d/index")
     write(tmp_path / "d", {"index": "newer"})
     options = ["--data=L=d/labels", "--data=I=d/images"]
 
-    done = run(tmp_path, *options, "sh", "-c", "cat $(dirname {L})/index", socket=node.socket)
+    task = "cd $(dirname {L}); cat index; find . -name a"
 
-    assert done.stdout == "newer" and LINKED in done.stderr
+    done = run(tmp_path, *options, "sh", "-c", task, socket=node.socket)
+
+    assert done.stdout == "newer./images/a\n"

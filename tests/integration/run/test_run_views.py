@@ -1,4 +1,4 @@
-"""What a job gets for itself in a cache that others use: neighbour links and private copies."""
+"""What a job gets for itself in a cache that others use: trees, neighbour links and real copies."""
 
 import os
 
@@ -26,9 +26,9 @@ def test_only_the_job_sees_its_neighbour_links_and_only_while_it_runs(node, tmp_
     assert (seen_by_job, seen_by_get) == ("a b index", "a b")
     assert not os.path.lexists(f"{directory}/index")
 
-    second = run(tmp_path, *options, "sh", "-c", "realpath {A}; cat {A}.fai", socket=node.socket)
+    second = run(tmp_path, *options, "sh", "-c", "realpath {A} {A}.*", socket=node.socket)
 
-    assert second.stdout == f"{directory}/a\nbuilt" and "saved" not in second.stderr
+    assert second.stdout == f"{directory}/a\n{directory}/a.*\n" and "saved" not in second.stderr
     assert "quarantined" not in node.said()
 
 
@@ -58,21 +58,28 @@ def test_each_task_edits_its_own_copy_of_a_small_input(start, tmp_path):
     assert saved_below(tmp_path) == dict.fromkeys(names, "1")
 
 
-def test_tasks_share_a_large_input_and_are_told_if_it_changes(start, tmp_path):
-    write(tmp_path, {"edited/a": "a", "pruned/a": "a"})
-    for name in ("set", "edited", "pruned"):
-        make_large(tmp_path / name)
+def test_tasks_share_the_files_of_a_large_input_but_not_its_directories(start, tmp_path):
+    write(tmp_path, {"set/removed": "r", "set/replaced": "old"})
+    make_large(tmp_path / "set")
     os.truncate(tmp_path / "model", PRIVATE_COPY_MAX_BYTES + 1)
-    options = ["--data=S=set", "--data=M=model", "--data=E=edited", "--data=P=pruned"]
-    reader = start(*options)
-    writer = start(*options)
+    reader, writer = (start("--data=S=set", "--data=M=model") for _ in range(2))
     assert reader.ask("stat -c %i $S/a $M | xargs") == writer.ask("stat -c %i $S/a $M | xargs")
 
-    writer.ask("sed -i s/a/b/ $E/a; rm -f $P/a; mkdir $S/__pycache__")
+    writer.ask("sed -i s/old/new/ $S/replaced; rm -f $S/removed $M; echo > $S/added")
 
-    said = reader.end()
-    assert "--data E: 'a' changed" in said and "--data P: 'pruned' changed" in said
-    assert said.count("each other's changes") == 2
+    assert reader.ask("ls $S | xargs") == "a removed replaced"
+    assert reader.ask("cat $S/replaced; head -c5 $M") == "oldmodel"
+    assert "wrote" not in reader.end() and "each other's" not in writer.end()
+    assert saved_below(tmp_path) == {"S/replaced": "new", "S/added": "\n"}
+
+
+def test_tasks_are_told_if_one_edits_a_shared_file_in_place(start, tmp_path):
+    make_large(tmp_path / "set")
+    reader, writer = (start("--data=S=set") for _ in range(2))
+
+    writer.ask("chmod u+w $S/a; echo more >> $S/a")
+
+    assert "--data S: 'a' was edited in place" in reader.end()
 
 
 def test_an_input_that_is_a_link_has_the_neighbours_of_both_names(node, tmp_path):

@@ -15,7 +15,7 @@ from swarmcache.base.locations import SWARMS_DIRS
 from swarmcache.core.run import handover
 from swarmcache.core.run.handover import NodeInputs
 from swarmcache.errors import LocalError
-from swarmcache.protocol.run import Input, Kind, Options
+from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.activation import activated
 from swarmcache.run.coordinator.exports import with_exports
 from swarmcache.run.inputs import misspelt, substituted
@@ -270,23 +270,3 @@ def test_an_activation_script_that_exits_is_an_error(prefix):
 
     with pytest.raises(LocalError, match="exited with status 3"):
         activate(prefix)
-
-
-@pytest.mark.parametrize(
-    ("second", "named"),
-    [
-        (NodeInputs(["/links"], fetched=True), None),
-        (NodeInputs(["/links"]), "b"),
-        (NodeInputs(fetched=True), "a, b"),
-    ],
-)
-def test_writable_warns_of_the_nodes_that_are_stuck_or_have_no_common_links(second, named):
-    nodes = [("a", NodeInputs(["/links"], fetched=True)), ("b", second)]
-
-    def warnings(**options):
-        inputs = [DATA, PREFETCH, ARCHIVE]
-        return handover.writable_warnings(Options(inputs, None, False, None, **options), nodes)
-
-    text = "--data D: the job has no copy, so despite --writable its writes change the original"
-    assert warnings(writable=[b"*"]) == ([f"{named}: {text}"] if named else [])
-    assert warnings() == warnings(writable=[b"*"], no_wait=True) == []

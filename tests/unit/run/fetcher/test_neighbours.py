@@ -23,12 +23,13 @@ def test_a_file_in_a_large_directory_gets_its_own_companions(listed_max, tmp_pat
     assert not complete and {"tile2.tfw", "tile2.tif.aux.xml"} <= names and len(names) <= 3
 
 
-def test_without_hard_links_only_indexes_are_linked_beside_the_shared_copy(tmp_path):
-    view = tmp_path / ".swarmcache-view-0"
-    view.mkdir()
-    for name in ("a.bai", "a.bam.csi", "b.bam"):
-        (view / name).symlink_to(f"/nfs/{name}")
+def test_the_indexes_of_a_file_are_the_regular_files_that_extend_its_name(tmp_path):
+    for name in ("s.bam", "s.bam.bai", "s.bai", "s.bam2", "s.bam.bundle", "blob", "blob.idx"):
+        (tmp_path / name).touch()
+    (tmp_path / "s.bam.parts").mkdir()
+    (tmp_path / "link").symlink_to("blob")
+    file, link = bytes(tmp_path / "s.bam"), bytes(tmp_path / "link")
 
-    neighbours.link_beside_shared_copy(bytes(view / "a.bam"))
+    indexes = neighbours.indexes_of([file, link])
 
-    assert set(os.listdir(tmp_path)) == {view.name, "a.bai", "a.bam.csi"}
+    assert indexes == {file: [file + b".bai"], link: [bytes(tmp_path / "blob.idx")]}

@@ -21,11 +21,11 @@ def reopen(tmp_path):
 
 
 def send(cache, request, path):
-    change_view(cache, ME, request([bytes(path)]), bytes(path))
+    change_view(cache, ME, request([bytes(path)]))
 
 
 def make_view(cache, tmp_path, owner):
-    view = tmp_path / "cache/me/.swarmcache-view-0"
+    view = tmp_path / "cache/me/swarmcache-view-0"
     send(cache, ResetView, view)
     (tmp_path / "originals").mkdir()
     (tmp_path / "originals/file").touch()
@@ -48,6 +48,13 @@ def test_a_released_view_goes_without_what_it_links_to(reopen, tmp_path):
     assert (tmp_path / "originals/file").exists()
 
 
+def test_the_hidden_view_that_a_job_of_0_14_0_has_left_goes_too(reopen, tmp_path):
+    view, lock = make_view(reopen(), tmp_path, owner="/var/tmp/of-a-killed-job.paths")
+    hidden, _ = (each.rename(each.with_name(f".{each.name}")) for each in (view, lock))
+
+    assert not stays(reopen(killed=True), hidden)
+
+
 def test_the_view_of_a_killed_agent_stays_while_its_job_may_run(reopen, tmp_path):
     cache = reopen()
     links = f"{tmp_path}/swarmcache-job.paths"
@@ -66,7 +73,7 @@ def test_the_view_of_a_killed_agent_stays_while_its_job_may_run(reopen, tmp_path
 
 @pytest.mark.parametrize("request_type", [ResetView, LinkIntoView])
 @pytest.mark.parametrize(
-    "path", ["me/data", "other/.swarmcache-view-0", "me/.swarmcache-view-0/../../other/file"]
+    "path", ["me/data", "other/swarmcache-view-0", "me/swarmcache-view-0/../../other/file"]
 )
 def test_a_path_outside_the_callers_views_is_refused(request_type, path, reopen, tmp_path):
     with pytest.raises(CacheDirUnusable, match="none of your views"):

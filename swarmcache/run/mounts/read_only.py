@@ -1,0 +1,75 @@
+"""Mounts the original of a ``--data`` input read-only, in the job's directory of links.
+
+    DIRECTORY/original-INDEX/nfs/corpus/train
+
+The original's own path stays writable. The mount begins as far above the input as it can, so that
+relative symbolic links still resolve. A process outside the job's namespace finds it empty.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Collection
+
+from swarmcache.base.paths import is_below, is_within, with_ancestors
+from swarmcache.base.procfs import read_mountinfo, unescaped
+from swarmcache.run import system_calls
+
+# A mount that is hidden by another, or closed to the user. The job cannot reach it either.
+_UNREACHABLE = (errno.EACCES, errno.ENOENT, errno.EINVAL)
+
+
+def mount_points() -> list[bytes]:
+    return [unescaped(mount.point) for mount in read_mountinfo()]
+
+
+def mount_original(original: bytes, place: bytes, host_points: Collection[bytes]) -> bytes:
+    """In the job's namespace: mount an input below ``place``, and return its path there.
+
+    ``host_points``: the ``mount_points`` outside the namespace. Raises OSError.
+    """
+    path = _without_links(original)
+    directory = path if os.path.isdir(path) else os.path.dirname(path)
+    top = _top_for(directory, host_points)
+    point = os.path.normpath(place + top)
+
+    os.makedirs(point)
+    system_calls.bind(top, point, recursive=True)
+    system_calls.make_private(point)  # or a later mount of the host would arrive writable
+    system_calls.make_read_only(point)
+    for below in mount_points():
+        if is_below(below, point):
+            _make_read_only_if_reachable(below)
+    return place + path
+
+
+def _without_links(original: bytes) -> bytes:
+    """The real path of an input. A file keeps its name and neighbours if it is a relative link."""
+    directory, name = os.path.split(original)
+    path = os.path.join(os.path.realpath(directory), name)
+    if os.path.islink(path) and not os.path.isdir(path):
+        target = os.path.join(os.path.dirname(path), os.readlink(path))
+        is_one_step = not os.readlink(path).startswith(b"/") and not os.path.islink(target)
+        if is_one_step and os.path.normpath(target) == os.path.realpath(path):
+            return path
+    return os.path.realpath(path)
+
+
+def _top_for(directory: bytes, points: Collection[bytes]) -> bytes:
+    """The highest directory at or above this one that brings no further mount with it."""
+    top = directory
+    for above in list(with_ancestors(directory))[1:]:
+        others = (point for point in points if is_below(point, above))
+        if top in points or not all(is_within(point, directory) for point in others):
+            break
+        top = above
+    return top
+
+
+def _make_read_only_if_reachable(point: bytes) -> None:
+    try:
+        system_calls.make_read_only(point)
+    except OSError as error:
+        if error.errno not in _UNREACHABLE:
+            raise

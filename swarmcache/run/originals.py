@@ -1,0 +1,63 @@
+"""Asks the file server about the original of a ``--data`` input: its files, and who may write."""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+
+from swarmcache.client.calls.threads import side_by_side
+
+_CHECKED_AT_ONCE = 256  # after which the first writable entry ends the search
+
+
+def members_of(prefix: bytes) -> list[bytes]:
+    """The files ``PREFIX.*`` and ``PREFIX_*``."""
+    directory, name = os.path.split(prefix)
+    starts = (name + b".", name + b"_")
+    with suppress(OSError), os.scandir(directory) as entries:
+        matches = (entry for entry in entries if entry.name.startswith(starts))
+        return sorted(entry.path for entry in matches if entry.is_file())
+    return []
+
+
+def can_write(path: bytes) -> bool:
+    """Whether the user can change or remove a file, a prefix's file, or anything in a directory."""
+    if os.path.isdir(path):
+        return _can_write_within(path)
+    files = [path] if os.path.lexists(path) else members_of(path)
+    return any(side_by_side(_can_change_file, files))
+
+
+def _can_change_file(path: bytes) -> bool:
+    if os.access(path, os.W_OK):
+        return True
+
+    directory = os.path.dirname(path)
+    with suppress(OSError):
+        status = os.stat(directory)
+        owners = (status.st_uid, os.lstat(path).st_uid)
+        if status.st_mode & stat.S_ISVTX and os.geteuid() not in owners:
+            return False
+    return os.access(directory, os.W_OK)
+
+
+def _can_write_within(top: bytes) -> bool:
+    """Search a tree for a writable entry. Most trees that have one begin with one."""
+    pending = [(top, True)]
+    while pending:
+        some, pending[-_CHECKED_AT_ONCE:] = pending[-_CHECKED_AT_ONCE:], []
+        if any(side_by_side(lambda entry: os.access(entry[0], os.W_OK), some)):
+            return True
+
+        directories = [path for path, is_directory in some if is_directory]
+        for entries in side_by_side(_entries_of, directories):
+            pending += entries
+    return False
+
+
+def _entries_of(directory: bytes) -> list[tuple[bytes, bool]]:
+    """The paths in a directory but for its symbolic links, and whether each is a directory."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        return [(entry.path, entry.is_dir()) for entry in entries if not entry.is_symlink()]
+    return []

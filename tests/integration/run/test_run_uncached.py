@@ -1,0 +1,84 @@
+"""A job whose `--data` input does not fit never gets the writable original."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.integration.run.test_run_inputs import SWARMCACHE, run, write
+
+pytestmark = pytest.mark.slow
+
+SMALL_DISK = {"SWARMCACHE_CACHE__MAX_USAGE": "16MiB"}
+LARGE = "x" * (20 << 20)
+
+
+@pytest.mark.usefixtures("user_namespaces")
+def test_the_original_is_read_only_at_the_path_of_data_and_nowhere_else(tmp_path):
+    write(tmp_path, {"y=1/d/large": LARGE, "y=1/labels": "l", "f/large": LARGE, "f/index": "i"})
+    write(tmp_path, {"small/a": "a"})
+    (tmp_path / "y=1/d/link").symlink_to("../labels")
+    task = """wc -c <{F}; cat {D}/link $(dirname {F})/index
+        for path in {D} {F} $(realpath {D}/large); do rm -rf $path && exit 9; done
+        true >{D}/link && exit 9
+        rm {S}/a && echo result >y=1/d/result"""
+    options = ["--data=D=y=1/d", "--data=F=f/large", "--data=S=small"]
+
+    done = run(tmp_path, *options, "sh", "-c", task, **SMALL_DISK)
+
+    assert (done.returncode, done.stdout) == (0, f"{len(LARGE)}\nli"), done.stderr
+    assert sorted(os.listdir(tmp_path / "y=1/d")) == ["large", "link", "result"]
+    assert (tmp_path / "f/large").exists() and (tmp_path / "small/a").exists()
+    assert done.stderr.count("the original read-only, which takes a user namespace") == 2
+
+
+@pytest.mark.usefixtures("user_namespaces")
+def test_a_link_to_a_file_and_a_prefix_are_protected_too(tmp_path):
+    write(tmp_path, {"store/blob": LARGE, "p/db.large": LARGE, "p/db.small": "s"})
+    (tmp_path / "link").symlink_to(tmp_path / "store/blob")
+    task = (
+        "cat {P}.small; for path in {F} {P}.large; do test -s $path && ! true >$path || exit; done"
+    )
+
+    done = run(tmp_path, "--data=F=link", "--data=P=p/db", "sh", "-c", task, **SMALL_DISK)
+
+    assert (done.returncode, done.stdout) == (0, "s"), done.stderr
+
+
+def test_a_job_that_would_write_to_it_does_not_start(tmp_path):
+    write(tmp_path, {"a/large.db": LARGE, "c/small.db": "x"})
+    options = ["--data=A=a/large.db", "--data=C=c/small.db", "--writable=*.db"]
+
+    done = run(tmp_path, *options, "--", "echo", "started", **SMALL_DISK)
+
+    assert (done.returncode, done.stdout) == (1, "")
+    (line,) = (line for line in done.stderr.splitlines() if "it has no copy" in line)
+    assert "--data A: " in line and "give --prefetch and call 'swarmcache get'" in line
+
+
+@pytest.fixture
+def run_without_namespaces(tmp_path, user_namespaces):
+    """Runs a job as an ordinary user who can create no further namespace."""
+    script = (
+        "echo 1 >/proc/sys/user/max_user_namespaces;"
+        ' exec unshare --map-user=1000 --map-group=1000 "$@"'
+    )
+    program = ("unshare", "--map-root-user", "sh", "-ec", script, "sh", SWARMCACHE)
+    yield lambda *words: run(tmp_path, *words, program=program, **SMALL_DISK)
+    subprocess.run(["chmod", "-R", "u+w", tmp_path], check=True)
+
+
+def test_without_namespaces_only_a_write_protected_original_is_given(
+    run_without_namespaces, tmp_path
+):
+    write(tmp_path, {"d/deep/large": LARGE})
+    words = ["--data=D=d", "ls", "{D}"]
+
+    refused = run_without_namespaces(*words)
+    subprocess.run(["chmod", "-R", "a-w", tmp_path / "d"], check=True)
+    started = run_without_namespaces(*words)
+
+    assert (refused.returncode, refused.stdout) == (1, ""), refused.stderr
+    assert "cannot be mounted read-only" in refused.stderr and "--prefetch" in refused.stderr
+    assert (started.returncode, started.stdout) == (0, "deep\n"), started.stderr
+    assert "user namespace" not in started.stderr

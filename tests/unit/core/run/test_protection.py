@@ -1,0 +1,62 @@
+"""No job starts with a writable original at the path of `--data`."""
+
+import pytest
+
+from swarmcache.core.run import protection
+from swarmcache.core.run.handover import NodeInputs
+from swarmcache.protocol.run import Input, Kind, Options, Protected
+
+INPUTS = [
+    Input(Kind.DATA, b"/nfs/a", "A"),
+    Input(Kind.DATA, b"/nfs/b", "B"),
+    Input(Kind.DATA, b"/nfs/prefetched"),
+    Input(Kind.DATA, b"s3://bucket/key", "URL"),
+    Input(Kind.ENVIRONMENT, b"/nfs/venv", "ENV"),
+]
+OPTIONS = Options(INPUTS, None, False, None)
+
+
+def nodes(**second):
+    second = {"directories": ["/links"], "placed": {0}} | second
+    return [("full", NodeInputs(["/links"], placed={0, 1})), ("short", NodeInputs(**second))]
+
+
+def test_an_input_is_uncached_if_one_node_lacks_it_or_the_nodes_have_no_common_links():
+    assert protection.uncached_inputs(OPTIONS, nodes(placed={0, 1})) == []
+    assert protection.uncached_inputs(OPTIONS, nodes()) == [1]
+    assert protection.uncached_inputs(OPTIONS, nodes(directories=[])) == [0, 1]
+
+
+def test_a_job_that_does_not_wait_expects_the_originals():
+    options = Options(INPUTS, None, False, None, no_wait=True)
+
+    assert protection.uncached_inputs(options, nodes(placed=set())) == []
+
+
+@pytest.mark.parametrize(
+    ("second", "edited", "cause"), [({}, [1], "--writable"), ({"directories": []}, [], "no links")]
+)
+def test_some_jobs_are_refused_without_an_attempt_to_mount(second, edited, cause):
+    (line,) = protection.refusals_before_mounts(OPTIONS, nodes(**second), [1], edited)
+
+    assert line.startswith("short: --data B: ") and cause in line and "--prefetch" in line
+    assert protection.refusals_before_mounts(OPTIONS, nodes(), [1], []) == []
+
+
+def test_a_job_starts_once_the_nodes_without_a_copy_have_mounted_the_original():
+    result = protection.result_of_mounts(OPTIONS, nodes(protection=Protected([1])), [1])
+
+    (notice,) = result.notices
+    assert notice.startswith("short: --data B: ") and "user namespace" in notice
+    assert result.needs_namespace and not result.refusals
+
+
+@pytest.mark.parametrize(
+    ("reply", "cause"), [(None, "does not respond"), (Protected([], "turned off"), "turned off")]
+)
+def test_a_job_is_refused_if_such_a_node_has_not_mounted_it(reply, cause):
+    result = protection.result_of_mounts(OPTIONS, nodes(protection=reply), [1])
+
+    (line,) = result.refusals
+    assert line.startswith("short: --data B: ") and cause in line and "swarmcache get" in line
+    assert not result.needs_namespace

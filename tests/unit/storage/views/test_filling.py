@@ -1,0 +1,230 @@
+"""The daemon makes a job's tree from one snapshot, within the limits, and keeps its own records."""
+
+import math
+import os
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from swarmcache.daemon.handlers.views import change_view
+from swarmcache.errors import NoSpace
+from swarmcache.protocol.local import LinkIntoView, ResetView, ViewNews
+from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.views import store
+from tests.unit.storage.directories import test_directories
+from tests.unit.storage.directories.test_directories import ME, MIB, Link, Tree, content
+
+open_cache = test_directories.open_cache
+LARGE = b"x" * (MIB + 1)
+
+
+class Job:
+    """A job's view in a cache."""
+
+    def __init__(self, cache, number=0):
+        self.cache = cache
+        self.directory = cache.all_directories[0]
+        self.shared = Path(self.directory.path, "me")
+        self.top = self.shared / f"swarmcache-view-{number}"
+        self.reset()
+
+    def reset(self):
+        change_view(self.cache, ME, ResetView([bytes(self.top)]))
+
+    def link(self, source, *writable):
+        request = LinkIntoView([bytes(self.top) + os.fsencode(source)], list(writable))
+        return change_view(self.cache, ME, request)
+
+    def charge_bytes(self):
+        return sum(size_bytes for _, _, size_bytes in self.directory.views.usage())
+
+
+def replace(path, data):
+    path.unlink(missing_ok=True)
+    path.write_bytes(data)
+
+
+def wait_for_next_ctime():
+    time.sleep(0.02)
+
+
+def random_files(rng, generation):
+    """A tree in which each new content has a new size, since the mtimes are all the same."""
+    files = {}
+    for _ in range(rng.randrange(6)):
+        name = "/".join(rng.choices("ab", k=rng.randint(1, 3)))
+        if not any(f"{name}/".startswith(f"{n}/") or n.startswith(f"{name}/") for n in files):
+            new = b"n" * generation
+            files[name] = rng.choice([b"", new, LARGE + new, Link(b"../a")])
+    return files
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_tree_follows_only_its_own_requests_through_random_snapshots(open_cache, seed):
+    cache, rng = open_cache(), random.Random(seed)
+    job, former = Job(cache), {}
+    for generation in range(1, 12):
+        files = random_files(rng, generation)
+        tree = Tree("/d", files)
+        tree.get(cache)
+        assert content(job.top / "d") == former
+
+        assert job.link("/d") == []
+
+        assert content(job.top / "d") == files
+        assert sum(1 for _ in (job.top / "d").rglob("*")) == tree.snapshot.entry_count
+        former = files
+
+
+def test_only_the_writable_files_and_locks_are_real_copies(open_cache):
+    cache = open_cache()
+    files = {"small": b"s", "large": LARGE, "sub/a.db": b"d", "b.db": LARGE, "x.lock": b""}
+    shared, job = Tree("/d", files).get(cache), Job(cache)
+    (shared / "of_another_job").touch()
+
+    job.link("/d", b"*.db")
+
+    copied = {name for name in files if not (shared / name).samefile(job.top / "d" / name)}
+    writable = {name for name in files if (job.top / "d" / name).stat().st_mode & 0o200}
+    assert copied == writable == {"sub/a.db", "b.db", "x.lock"}
+    assert content(job.top / "d") == files
+
+
+def test_an_input_within_another_gets_its_real_copies_too(open_cache):
+    cache = open_cache()
+    shared, job = Tree("/d", {"a": b"a"}).get(cache), Job(cache)
+    job.link("/d")
+
+    job.link("/d/a", b"*")
+
+    assert not (shared / "a").samefile(job.top / "d/a")
+
+
+def test_an_edit_that_hides_a_newer_original_stays_and_is_reported(open_cache):
+    cache = open_cache()
+    Tree("/d", {"a": b"1", "b": b"1", "sub/c": b"1"}).get(cache)
+    job = Job(cache)
+    job.link("/d")
+    replace(job.top / "d/a", b"mine")
+    (job.top / "d/sub").rename(job.top / "d/moved")
+    (job.top / "d/sub").symlink_to("moved")
+    Tree("/d", {"a": b"22", "b": b"22", "sub/c": b"1", "sub/new": b"2"}).get(cache)
+
+    assert job.link("/d") == [ViewNews(has_conflict=True)]
+
+    assert content(job.top / "d") == {"a": b"mine", "b": b"22", "sub": b"moved", "moved/c": b"1"}
+
+
+@pytest.mark.parametrize("name", ["a", "large", "sub/z"])
+@pytest.mark.parametrize("change", ["replaced", "removed"])
+def test_a_copy_that_has_changed_since_its_request_gives_no_tree(open_cache, name, change):
+    cache = open_cache()
+    shared = Tree("/d", {"a": b"1", "large": LARGE, "sub/z": b"1"}).get(cache)
+    job = Job(cache)
+    (shared / name).unlink()
+    if change == "replaced":
+        (shared / name).write_bytes(b"2")
+
+    assert job.link("/d") == [ViewNews(must_repeat=True)]
+
+    assert os.listdir(job.top) == []
+
+
+def test_the_links_of_trees_make_no_check_read_the_shared_files(open_cache, monkeypatch):
+    cache = open_cache()
+    tree = Tree("/d", {"a": b"1", "sub/b": b"2", "large": LARGE})
+    tree.get(cache)
+    monkeypatch.setattr(CopyCheck, "has_checksum", lambda *_: pytest.fail("it reads the files"))
+    first, second = Job(cache), Job(cache, 1)
+
+    for step in (lambda: first.link("/d"), lambda: second.link("/d"), first.reset, second.reset):
+        wait_for_next_ctime()
+        step()
+        assert tree.is_hit(cache, exact=True)
+    assert cache.all_directories[0].take_damaged() == {}
+
+
+def edit_secretly(path):
+    before = path.stat()
+    wait_for_next_ctime()
+    path.chmod(0o644)
+    path.write_bytes(b"!")
+    path.chmod(before.st_mode)
+    os.utime(path, ns=(0, before.st_mtime_ns))
+
+
+@pytest.mark.parametrize("when", ["before the tree", "in the tree"])
+def test_the_links_of_a_tree_hide_no_edit_of_a_shared_file(open_cache, when):
+    cache = open_cache()
+    tree = Tree("/d", {"a": b"1"})
+    shared, job = tree.get(cache), Job(cache)
+    if when == "in the tree":
+        job.link("/d")
+
+    edit_secretly(shared / "a")
+    job.reset() if when == "in the tree" else job.link("/d")
+
+    assert not tree.is_hit(cache, exact=True)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_an_extraction_outlasts_its_trees_unless_a_job_edits_it(open_cache, is_edited):
+    cache = open_cache()
+    extractions = Extractions(cache.trees)
+    build = extractions.begin(ME, b"archive", 4096, 4)
+    shared = Path(os.fsdecode(build.path))
+    (shared / "sub").mkdir()
+    (shared / "sub/a").write_bytes(b"a")
+    (shared / "twin").hardlink_to(shared / "sub/a")
+    build.commit()
+    (shared / "of_another_job").touch()
+    job = Job(cache)
+    source = shared.relative_to(job.shared)
+
+    wait_for_next_ctime()
+    assert job.link(f"/{source}") == []
+    assert content(job.top / source) == {"sub/a": b"a", "twin": b"a"}
+    assert extractions.lookup(ME, b"archive") == build.path
+    edit_secretly(job.top / source / "twin") if is_edited else wait_for_next_ctime()
+    job.reset()
+
+    assert extractions.lookup(ME, b"archive") == (None if is_edited else build.path)
+
+
+def test_real_copies_count_against_the_limits_until_the_job_ends(open_cache):
+    cache = open_cache(room_mib=10, min_age_s=math.inf)
+    Tree("/d", {"large": 4 * LARGE}).get(cache)
+    first, second = Job(cache), Job(cache, 1)
+    first.link("/d", b"*")
+
+    with pytest.raises(NoSpace):
+        second.link("/d", b"*")
+    assert os.listdir(second.top) == []
+
+    first.reset()
+    assert second.link("/d", b"*") == []
+
+
+def test_a_view_is_charged_for_results_and_replaced_versions(open_cache, monkeypatch):
+    monkeypatch.setattr(store, "_MEASURE_PAUSE_MIN_S", 0)
+    monkeypatch.setattr(store, "_MEASURE_PAUSE_FACTOR", 0)
+    cache, data = open_cache(), random.Random(0).randbytes(MIB)
+    Tree("/d", {"a": data, "same": data, "large": LARGE}).get(cache)
+    job = Job(cache)
+    job.link("/d")
+
+    def measured_mib():
+        job.directory.views.remove_unused(0)
+        return round(job.charge_bytes() / MIB)
+
+    assert measured_mib() == 0
+    (job.top / "d/result").write_bytes(data)
+    assert measured_mib() == 1
+    Tree("/d", {"a": b"new", "same": data, "large": LARGE}).get(cache)
+    assert measured_mib() == 2
+
+    job = Job(open_cache(killed=True), 1)
+    assert measured_mib() == 2
