@@ -7,9 +7,13 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable
 
 # Each costs an open at the file server. A file has a few indexes; more are shards of a dataset.
 NAMESAKES_MAX = 128
+# A directory of this size has about 2,000 names, which take as long to list as a question takes.
+BYTES_PER_QUESTION = 64 << 10
 _COMPRESSIONS = (b".gz", b".bgz", b".bz2", b".xz", b".zst")
 
 
@@ -26,17 +30,35 @@ def prefix_of(name: bytes) -> bytes:
 
 
 class Namesakes:
-    """The namesakes of the new copies of one request, which lists each directory once."""
+    """The namesakes of the new copies of one request.
+
+    A listing for each file would make it quadratic to fetch a large directory file by file. So the
+    daemon is asked instead, until the questions have cost as much as the listing.
+    """
 
     def __init__(self) -> None:
         self._listings: dict[bytes, list[bytes]] = {}
+        self._questions: Counter[bytes] = Counter()  # by directory
 
-    def of(self, copy: bytes) -> list[bytes]:
-        """Their names. Those that begin with the whole name come first. Raises OSError."""
+    def of(self, copy: bytes, ask: Callable[[bytes], list[bytes]] | None = None) -> list[bytes]:
+        """Their names. Those that begin with the whole name come first. Raises OSError.
+
+        ``ask`` returns the paths of the copies that begin with a prefix.
+        """
         directory, name = os.path.split(copy)
-        names = self._starting_with(directory, prefix_of(name))
+        if ask is not None and self._is_cheaper_to_ask(directory):
+            self._questions[directory] += 1
+            names = list(map(os.path.basename, ask(os.path.join(directory, prefix_of(name)))))
+        else:
+            names = self._starting_with(directory, prefix_of(name))
+
         names.sort(key=lambda each: not each.startswith(name + b"."))
         return [each for each in names if each != name][:NAMESAKES_MAX]
+
+    def _is_cheaper_to_ask(self, directory: bytes) -> bool:
+        if directory in self._listings:
+            return False
+        return os.stat(directory).st_size > BYTES_PER_QUESTION * (self._questions[directory] + 1)
 
     def _starting_with(self, directory: bytes, prefix: bytes) -> list[bytes]:
         if directory not in self._listings:

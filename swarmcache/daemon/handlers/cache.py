@@ -80,6 +80,10 @@ class CacheHandler:
         try:
             async with limiter.admit(uid):
                 async for path in self._paths(request, connection.user, access):
+                    if isinstance(request, Ls) and request.prefixes:
+                        await self._send_starting_with(connection, path)
+                        continue
+
                     found = False
                     if isinstance(request, Rm) and _removes_unfinished(request):
                         found = await _remove_unfinished(connection, unfinished, path)
@@ -92,6 +96,12 @@ class CacheHandler:
                         connection.send(*self._not_cached(path, connection.user, found=found))
         finally:
             self._requests[uid] -= 1
+
+    async def _send_starting_with(self, connection: LocalConnection, prefix: bytes) -> None:
+        find = self._cache.trees.copies_starting_with
+        paths = await self._context.on_disk(find, prefix, connection.user)
+        connection.send(*(Outcome(path, True) for path in paths))
+        await connection.drained()
 
     async def _paths(
         self, request: AboutCache, user: User, access: ReadAccess

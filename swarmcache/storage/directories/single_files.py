@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 
 from swarmcache.base.ids import VersionId
 from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.base.paths import is_below, is_within, with_ancestors
+from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.reuse import is_version
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry
@@ -26,6 +26,8 @@ from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.ledgers.owners import outdated
 from swarmcache.storage.replicas.user_links import Seen
+
+NAME_MAX_BYTES = 255
 
 
 def lookup_file(disk: Registry, version: FileVersion, user: User) -> str | None:
@@ -81,6 +83,22 @@ def has_other_version(disk: Registry, version: FileVersion, user: User) -> bool:
         if status is None or not disk.editor.is_replaceable(files, version.path, status):
             return False
         return not disk.editor.replica_at(version.path, status)
+
+
+def starting_with(disk: Registry, prefix: bytes, user: User) -> list[bytes]:
+    """The paths of the user's replicas and listed entries that complete a name's beginning."""
+    end = prefix + b"\xff" * NAME_MAX_BYTES
+    pages = disk.replicas.index.entries_between(prefix, end, name=user.name, uid=user.uid)
+    paths = {entry.replica.path for page in pages for entry in page if entry.links}
+    for cached in disk.covering(user, parent_of(prefix)):
+        record, listing = cached.record, cached.listing
+        first, last = (listing.index_of(record.name_of(path) or b"") for path in (prefix, end))
+        for index in range(max(first, 0), last + 1):
+            paths.update(map(record.path_of, listing.segment(index)))
+
+    return sorted(
+        path for path in paths if path.startswith(prefix) and b"/" not in path[len(prefix) :]
+    )
 
 
 def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user: User) -> None:

@@ -249,6 +249,16 @@ class DirectoryStore:
                     return True
         return False
 
+    def copies_starting_with(self, prefix: bytes, user: User) -> list[bytes]:
+        """The user's cached files whose paths in the cache begin alike, in one directory."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if is_below(prefix, top):
+                with disk.gate.visit():
+                    found = single_files.starting_with(disk, prefix[len(top) :], user)
+                return [top + path for path in found]
+        return []
+
     def unlink_outdated(self, copy_path: bytes, inodes: Sequence[int], user: User) -> None:
         """Replace a cached file by a link to its source; see ``single_files.replace_outdated``."""
         for disk in self.disks():

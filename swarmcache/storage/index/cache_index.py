@@ -196,14 +196,20 @@ class CacheIndex:
         if below != directory:
             ranges.insert(0, (below, below + b"\0"))
         for first, end in ranges:
-            after: tuple[bytes, int] = (first, -1)
-            while True:
-                rows = self._rows(_ENTRIES, uid, uid, name, name, *after, end, LISTED_ROWS)
-                found = [self._entry(row) for row in rows]
-                yield found if name is None else self._charged_to(name, found)
-                if len(rows) < LISTED_ROWS:
-                    break
-                after = (found[-1].replica.path, rows[-1][0])
+            yield from self.entries_between(first, end, name=name, uid=uid)
+
+    def entries_between(
+        self, first: bytes, end: bytes, *, name: str | None = None, uid: int | None = None
+    ) -> Iterator[list[Entry]]:
+        """``entries`` for the sources from ``first`` to just before ``end``, in bytewise order."""
+        after: tuple[bytes, int] = (first, -1)
+        while True:
+            rows = self._rows(_ENTRIES, uid, uid, name, name, *after, end, LISTED_ROWS)
+            found = [self._entry(row) for row in rows]
+            yield found if name is None else self._charged_to(name, found)
+            if len(rows) < LISTED_ROWS:
+                break
+            after = (found[-1].replica.path, rows[-1][0])
 
     def _charged_to(self, name: str, entries: list[Entry]) -> list[Entry]:
         """The entries of a page that have a link, or that the user is charged for without one."""

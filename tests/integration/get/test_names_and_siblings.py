@@ -12,7 +12,7 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.files import link_names, siblings
+from swarmcache.client.files import link_names, namesakes, siblings
 from swarmcache.client.files.siblings import SAMPLE_MAX
 from swarmcache.client.request import Request
 from swarmcache.client.route import SELECTION_FILES_MIN, get_answers
@@ -444,9 +444,16 @@ def test_a_lack_of_descriptors_keeps_no_outdated_copy_unnoticed(
     assert ("too many files are open" in "".join(answer.complaints())) == lasts
 
 
-def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(client, tmp_path):
+@pytest.mark.parametrize("way", ["listed", "asked", "asked, in a directory's copy"])
+def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
+    client, tmp_path, monkeypatch, way
+):
+    if way != "listed":
+        monkeypatch.setattr(namesakes, "BYTES_PER_QUESTION", 0)
     others = [write(tmp_path / f"s{number}.bai", "old") for number in range(2, 4 * SAMPLE_MAX)]
     indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
+    if way.endswith("copy"):
+        client.get(tmp_path, strict=True)
     copies = [Path(get(client, path)) for path in (*indexes, *others)]
     for path in (*indexes, others[8]):
         path.write_text("the new one")
