@@ -65,6 +65,8 @@ def modes(difference, history):
         return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
 
     is_file = os.path.isfile(f"{history.plain}/{difference.name}")
+    if is_file and _may_be_real_copy(difference, history):
+        return seen in (plain | 0o200, plain & ~0o022 | 0o200, plain & ~0o222)
     return is_file and seen == plain & ~0o222 and not _is_writable(difference, history)
 
 
@@ -120,8 +122,7 @@ def neighbours(difference, history):
     if difference.aspect == "link" and not difference.seen:
         return False
     is_input = any(is_within(name, each) for each in _input_directories(history))
-    is_apart = history.job.daemon == "shared" and _is_private(place.way, history)
-    is_real = is_input and place.is_file and not is_apart
+    is_real = is_input and place.way.kind == "data-file"
     return difference.aspect in ("link", "resolved") and not is_real
 
 
@@ -407,11 +408,18 @@ def _is_writable(difference, history):
     return history.job.daemon == "shared" and is_inside and _is_private(place.way, history)
 
 
+def _may_be_real_copy(difference, history):
+    """Whether a file is an index, or in a small input under --share, and so always writable."""
+    inputs = [request.way for request in history.inputs() if request.way.kind in ways.SAVED]
+    names = history.routes(difference.name)
+    if any(name.startswith(f"{way.names[0]}.") for way in inputs for name in names):
+        return True
+    return history.job.daemon == "shared" and any(_is_private(way, history) for way in inputs)
+
+
 def _is_private(way, history):
-    """Whether a job with --share gets a copy of its own."""
-    inputs = [request.way.names[0] for request in history.inputs()]
-    around = [each for each in inputs if is_within(way.names[0], each)]
-    entries = [each for each in history.job.tree if any(is_within(each.name, x) for x in around)]
+    """Whether a job with --share gets real copies of an input's files."""
+    entries = [each for each in history.job.tree if is_within(each.name, way.names[0])]
     return (
         way.kind in ways.SAVED
         and sum(entry.size for entry in entries) <= PRIVATE_COPY_MAX_BYTES

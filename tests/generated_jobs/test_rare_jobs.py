@@ -85,10 +85,11 @@ REMOVED_LINK = Job(
     ),
 )
 RESET_MODE = Job(
-    "own",
+    "kept",
     FILES,
     (
-        start(Way("data-directory", "D", (SET,))),
+        start(),
+        request("get-directory", "D", SET),
         Step("replace", "D", TOOL),
         request("get-directory", "G", SET),
         Step("write", "D", TOOL),
@@ -139,16 +140,6 @@ RENAMED_LARGE_TWIN = Job(
         Step("read", "D", RENAMED),
     ),
 )
-WRITE_KEPT_BY_TWIN = Job(
-    "own",
-    (Entry(DATA, size=40), Entry(TWIN, "hard-link", target=DATA)),
-    (
-        start(Way("data-file", "F", (DATA,))),
-        Step("move", "F", TWIN, ("renamed",)),
-        Step("append", "F", DATA),
-        Step("replace", "F", DATA),
-    ),
-)
 WRITE_THROUGH_ABSOLUTE_LINK = Job(
     "permanent",
     (Entry(LINK, "link", target=f"/{INDEX}"),),
@@ -172,7 +163,6 @@ ALLOWED = {
     "absolute dangling link": (ABSOLUTE_DANGLING_LINK, "A link can miss a write"),
     "write through an absolute link": (WRITE_THROUGH_ABSOLUTE_LINK, "A link can miss a write"),
     "renamed large twin": (RENAMED_LARGE_TWIN, "Hard links come apart"),
-    "write kept by a twin": (WRITE_KEPT_BY_TWIN, "Hard links come apart"),
 }
 
 

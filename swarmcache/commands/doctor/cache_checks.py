@@ -22,7 +22,7 @@ from urllib.parse import quote
 from swarmcache.base.confined import status_within
 from swarmcache.base.locations import RESULTS_DIRECTORY
 from swarmcache.base.units import rounded_size
-from swarmcache.base.views import is_view_lock
+from swarmcache.base.views import is_view_lock, view_of
 from swarmcache.commands.doctor.findings import (
     Finding,
     Found,
@@ -326,6 +326,7 @@ class _Directory:
             if (
                 top == ".swarmcache"
                 or within[:1] == [RESULTS_DIRECTORY]
+                or view_of(os.fsencode(relative_path))  # the daemon removes it after its job
                 or relative_path in cached_dirs
             ):
                 directories.clear()

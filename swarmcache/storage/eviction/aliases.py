@@ -15,7 +15,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from swarmcache.base.confined import UNREACHABLE, open_within, status_within
-from swarmcache.base.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX, OWN_DIRECTORY
+from swarmcache.base.locations import (
+    ALIASES_DIRECTORY,
+    LINK_MTIME_NS,
+    LINK_PREFIX,
+    OWN_DIRECTORY,
+    VIEW_PREFIX,
+)
 from swarmcache.errors import DiskFailed
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, disk_errors
 from swarmcache.fs.user_tree import User
@@ -82,7 +88,7 @@ class _Sweep:
 
     def _may_have_aliases(self, directory: bytes) -> bool:
         name = os.fsdecode(os.path.basename(directory))
-        if name.startswith(OWN_DIRECTORY):
+        if name.startswith((OWN_DIRECTORY, VIEW_PREFIX.decode())):
             return name == ALIASES_DIRECTORY
         return not self._disk.directories_around(self._user, directory)
 

@@ -33,6 +33,7 @@ def test_a_writable_original_does_not_replace_the_copy_of_data_on_a_failed_disk(
     with setting(tmp_path, ["ext4"]) as site:
         node = site.node("a", site.roots)
         with started(tmp_path, "--data=D=linked", socket=node.socket) as job:
+            assert job.ask("ls $D") == "file"
             site.disks[0].shut_down()
 
             assert any("except for --data D" in line for line in job.process.stderr)

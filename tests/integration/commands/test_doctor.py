@@ -286,9 +286,11 @@ def test_files_of_users_are_counted_some_are_named_and_none_is_touched(
     assert len(list(place.iterdir())) == 3 + LISTED_MAX + 5 + 1
 
 
-def test_the_lock_of_a_view_is_no_file_of_a_user(settings: Path, filled: Path) -> None:
+def test_a_view_and_its_lock_are_no_files_of_a_user(settings: Path, filled: Path) -> None:
     lock = filled / "me" / ".swarmcache-view-12.lock"
     lock.touch()
+    (filled / "me/swarmcache-view-3").mkdir()
+    (filled / "me/swarmcache-view-3/of_a_job").touch()
     for name in ("12.lock", ".swarmcache-view-my.lock", f"nfs/{lock.name}"):
         (filled / "me" / name).touch()
 

@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-import stat
 import venv
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.link_targets import UNEDITED
 from swarmcache.client.daemon_client import Client as DaemonClient
-from swarmcache.run.fetcher.view import _copy_entry, entries_of
+from swarmcache.client.views import link_into_view, reset_view
 from tests.integration.cp.test_cp_checkpoints import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
 
@@ -71,23 +70,20 @@ def plain_cp(*paths):
     return list(copy_files(DaemonClient(b"/nonexistent/daemon.sock"), sources, destination))
 
 
-def private_copy_of(copy):
-    top = os.fsdecode(user_directory_of(bytes(copy)))
-    private = Path(top, ".swarmcache-view-0", copy.relative_to(top))
-    private.parent.mkdir(parents=True)
-    if copy.is_file():
-        return shutil.copy2(copy, private)
+@pytest.fixture(params=["shared", "in a view"])
+def place(request, client):
+    """Gives the path at which a job has a copy: the shared one, or that in its own tree."""
 
-    for entry, status in entries_of(bytes(copy)):
-        path = bytes(private) + entry.removeprefix(bytes(copy))
-        if stat.S_ISDIR(status.st_mode):
-            os.mkdir(path)
-        else:
-            _copy_entry(entry, status, path, top=bytes(copy))
-    return private
+    def in_view(copy):
+        view = Path(os.fsdecode(user_directory_of(bytes(copy))), "swarmcache-view-0")
+        path = view / copy.relative_to(view.parent)
+        reset_view(client.connections, bytes(view), lambda: None)
+        assert not link_into_view(client.connections, [bytes(path)], []).must_repeat
+        return path
+
+    return Path if request.param == "shared" else in_view
 
 
-@pytest.mark.parametrize("place", [Path, private_copy_of])
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_only_an_edited_copy_replaces_its_original(get, work, data, place, is_edited):
     (work / "a").symlink_to(copy := place(get(data / "a")))
@@ -148,7 +144,6 @@ def test_a_link_to_the_original_stays(get, work, data, name):
     assert (errors(cp(f"{work}/{name}", data.parent)), os.readlink(link)) == ({}, "data")
 
 
-@pytest.mark.parametrize("place", [Path, private_copy_of])
 def test_a_link_of_the_cache_arrives_as_one_to_the_original(get, work, data, tmp_path, place):
     (mesh := tmp_path / "mesh").write_bytes(b"m" * (2 << 20))
     (data / "mesh").symlink_to(mesh)
@@ -169,10 +164,9 @@ def test_a_link_into_the_copy_of_its_destination_replaces_nothing(get, work, dat
     assert (errors(cp(f"{work}/.", data.parent)), data.is_dir()) == ({}, True)
 
 
-@pytest.mark.parametrize("place", [Path, private_copy_of])
-def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twins, place):
+def test_a_file_that_the_cache_stores_as_a_link_arrives_as_a_file(get, work, twins):
     (twins / "current").symlink_to("large")
-    copy = place(with_second_as_link(get(twins)))
+    copy = with_second_as_link(get(twins))
     (copy / "a").unlink()
     (copy / "a").symlink_to("large")
     assert (copy / "second").is_symlink()

@@ -136,7 +136,7 @@ def test_a_link_whose_copy_would_lead_through_itself_replaces_nothing(tmp_path, 
     assert file.read_text() == INPUT
 
 
-@pytest.mark.parametrize("view", ["", "/.swarmcache-view-0"])
+@pytest.mark.parametrize("view", ["", "/swarmcache-view-0"])
 @pytest.mark.parametrize("is_directory", [False, True])
 def test_a_link_to_a_cached_copy_does_not_replace_the_original(tmp_path, view, is_directory):
     (tmp_path / "cache" / OWN_DIRECTORY).mkdir(parents=True)

@@ -52,7 +52,7 @@ def test_other_links_stay_although_they_dangle(cache, top, tmp_path, monkeypatch
     (top / "nfs/empty").mkdir()
     monkeypatch.setattr(os, "rename", None)  # none is missing even for a moment
     marked_link(top / "nfs/to-an-original", Path("/nfs/gone"))
-    marked_link(top / ".swarmcache-view-0/nfs/of-a-job", gone)
+    marked_link(top / "swarmcache-view-0/nfs/of-a-job", gone)
     outside = marked_link(tmp_path / "outside", gone)
     (top / "nfs/way-out").symlink_to(tmp_path)
     before = sorted(top.rglob("*"))
