@@ -447,9 +447,11 @@ def _is_other_copy(name, place, history):
     if history.involves_links(name) or any(way.kind == "no-wait" for way in history.job.ways):
         return False
 
+    # The tree of --data is not beside the shared copies.
+    kinds = ["prefetch", "get-directory", *["data-directory"] * (place.way.kind in ways.SAVED)]
     return any(
         request.step >= history.started
-        and request.way.kind in ("data-directory", "prefetch", "get-directory")
+        and request.way.kind in kinds
         and is_within(name, request.way.names[0])
         and not history.is_mounted(request.way.names[0])
         and not any(change.step > request.step for change in history.changes_of(name))

@@ -235,6 +235,7 @@ def test_a_node_whose_var_tmp_is_on_the_file_server_has_its_socket_elsewhere(sit
 
 def test_a_path_is_valid_on_nodes_with_another_disk_or_no_daemon_and_without_exports(site):
     site.box.export.joinpath("corpus").mkdir()
+    site.box.export.joinpath("corpus").chmod(0o777)  # so the node without a daemon must mount it
     file, venv = site.box.put("corpus/text", b"words"), site.box.export / "venv"
     subprocess.run(
         ["/usr/bin/python3", "-m", "venv", "--without-pip", "--copies", venv], check=True

@@ -142,9 +142,8 @@ def test_each_match_of_a_pattern_counts_as_an_input(site, outdated, user_namespa
 def test_a_job_with_two_nodes_scans(site, outdated):
     write_program(site.directory / "ssh", '#!/bin/bash\nexec sh -c "${@: -1}"')
 
-    done = list_small(site, outdated, "--hosts=one,two")
+    done = run(site, outdated, "--prefetch=sources/data/small", "--hosts=one,two", "--", "true")
 
-    # Two agents on one machine give the job the original, so only the copy shows the scan.
     (copy,) = outdated.get(site.sources / "data/small")
     assert b"new" in os.listdir(copy)
     assert "max_stale" not in done.stderr
