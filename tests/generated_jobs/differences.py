@@ -21,6 +21,7 @@ MIB = 1 << 20
 MOUNTS_MAX = 3000
 PRIVATE_COPY_MAX_BYTES = 64 * MIB
 PRIVATE_COPY_MAX_ENTRIES = 2000
+UNMAPPED_GID = 65534
 ABSENT = ("missing", "dangling")
 
 
@@ -50,6 +51,8 @@ def link_counts(difference, history):
 
 
 def modes(difference, history):
+    if (difference.aspect, difference.seen) == ("group", UNMAPPED_GID):
+        return bool(history.mounts())  # Its user namespace shows only the primary group.
     if difference.aspect not in ("mode", "group") or not _may_be_copy(difference, history):
         return False
     if _is_on_the_way(difference, history):

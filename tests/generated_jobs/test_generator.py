@@ -34,7 +34,8 @@ def test_a_seed_gives_one_job_which_starts_with_its_pair():
 
 def test_most_jobs_end_by_reading_a_changed_file_from_a_repeated_request():
     def does_so(job):
-        read, (*earlier, last) = job.steps[-1], job.ways
+        *_, read = (step for step in job.steps if step.action != "copy-back")
+        *earlier, last = job.ways
         change = job.steps[job.steps.index(Step("request", ways=(last,))) - 1]
         is_repeated = any(way.names[0] == last.names[0] for way in earlier)
         is_changed = change.action.startswith("source-")
