@@ -64,7 +64,8 @@ def modes(difference, history):
     if difference.action == "cp" and not is_within(difference.name, UNPACKED):
         if any(change.in_copy for change in history.changes_of(difference.name)):
             private = plain & 0o700 | 0o200
-            return seen == (_mode_of_original(difference.name, history) or private)
+            original = _mode_of_original(difference.name, history)
+            return seen == original if original else seen in (private, plain & ~0o222)
         return seen == plain & 0o700 and _is_mounted_whole(difference.name, history)
 
     is_file = os.path.isfile(f"{history.plain}/{difference.name}")
@@ -155,12 +156,9 @@ def links(difference, history):
         earlier = [change.before for each in (name, *twins) for change in history.changes_of(each)]
         return is_renamed and was_link and difference.seen in earlier
 
-    # Such a link stays when its file becomes small.
-    had_large_twin = any(entry.name in twins and entry.size > MIB for entry in history.job.tree)
     return difference.aspect in ("link", "resolved") and (
         place.way.kind in ways.ENVIRONMENTS
         or is_copy_of_target
-        or had_large_twin
         or (is_single and bool(passed or twins))
     )
 
@@ -233,7 +231,8 @@ def reset_edits(difference, history):
         and (is_outdated or any(_may_reset(each, change) for each in history.requests))
     ]
     if difference.aspect != "content":
-        original = rights(f"{history.cached}/{difference.name}").get(difference.aspect)
+        real = history.route(difference.name, history.plain)[-1]
+        original = rights(f"{history.cached}/{real}").get(difference.aspect)
         is_restored = difference.seen == original
         return is_restored and any(edit.action in ("replace", "move", "remove") for edit in edits)
     return _is_unchanged(difference, edits, history)
@@ -261,24 +260,13 @@ def links_to_written_files(difference, history):
 
 
 def hard_links(difference, history):
-    real = history.route(difference.name, history.plain)[-1]
-    twins = history.twins(real)
-    edits = [change for change in history.changes_of(real) if change.in_copy]
-    if difference.aspect == "saved":
-        is_replaced = any(it.action == "replace" and it.step > difference.step for it in edits)
-        is_in_place = difference.action in ("write", "append")
-        return bool(twins) and is_in_place and is_replaced and _is_stored_by_itself(real, history)
-
-    was_large = any(entry.name in twins and entry.size > MIB for entry in history.job.tree)
-    is_renamed = any(edit.action == "move" for edit in edits)
-    if difference.aspect != "content" or not (was_large and is_renamed):
+    if difference.aspect != "saved" or difference.action not in ("write", "append"):
         return False
 
-    # The job sees the present content of the other name's original, or one that it has had.
-    changes = [each for twin in twins for each in history.changes_of(twin) if not each.in_copy]
-    return any(each.action == "replace" for each in changes) and any(
-        _shows(difference, each) for each in changes if each.action not in ("move", "remove")
-    )
+    real = history.route(difference.name, history.plain)[-1]
+    edits = [change for change in history.changes_of(real) if change.in_copy]
+    is_replaced = any(it.action == "replace" and it.step > difference.step for it in edits)
+    return bool(history.twins(real)) and is_replaced and _is_stored_by_itself(real, history)
 
 
 # By the first cell of each row.

@@ -68,7 +68,7 @@ MOUNTED_SIBLING = Job(
         start(Way("prefetch", "P", (SET,)), Way("mount-part", "M", (SET, DATA))),
         Step("source-replace", name=DATA),
         request("get-file", "F", DATA),
-        Step("walk", "F", SET),
+        Step("walk", "P", SET),
     ),
 )
 REMOVED_LINK = Job(
@@ -154,7 +154,6 @@ ALLOWED = {
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
     "replaced twin": (REPLACED_TWIN, "Outdated files become links"),
-    "shortened twin": (SHORTENED_TWIN, "Some links differ"),
     "mounted sibling": (MOUNTED_SIBLING, "Outdated files become links"),
     "removed link": (REMOVED_LINK, "Outdated files become links"),
     "reset mode": (RESET_MODE, "A later request resets an edit"),
@@ -162,13 +161,18 @@ ALLOWED = {
     "link out of a subdirectory": (LINK_OUT_OF_SUBDIRECTORY, "A link can miss a write"),
     "absolute dangling link": (ABSOLUTE_DANGLING_LINK, "A link can miss a write"),
     "write through an absolute link": (WRITE_THROUGH_ABSOLUTE_LINK, "A link can miss a write"),
-    "renamed large twin": (RENAMED_LARGE_TWIN, "Hard links come apart"),
 }
 
 
 @pytest.mark.parametrize(("job", "row"), ALLOWED.values(), ids=ALLOWED)
 def test_a_rare_job_differs_as_its_row_says(check, job, row):
-    assert {used for used, _ in check(job).allowed} == {row}
+    """Any walk also meets the read-only modes of shared copies."""
+    assert {row} <= {used for used, _ in check(job).allowed} <= {row, "Modes"}
+
+
+@pytest.mark.parametrize("job", [SHORTENED_TWIN, RENAMED_LARGE_TWIN], ids=["shortened", "renamed"])
+def test_the_second_name_of_a_large_file_acts_as_a_hard_link(check, job):
+    assert {used for used, _ in check(job).allowed} <= {"Modes"}
 
 
 @pytest.mark.parametrize("expected", EXPECTED_FAILURES.values(), ids=EXPECTED_FAILURES)
