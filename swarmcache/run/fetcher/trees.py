@@ -24,13 +24,13 @@ from swarmcache.client.files.link_names import replace_link
 from swarmcache.client.views import OnProgress
 from swarmcache.core.provenance import has_mtime
 from swarmcache.core.run.private_copies import fits_private_copy, smallest_that_fit
-from swarmcache.errors import LocalError
+from swarmcache.errors import DaemonRefused, LocalError
 from swarmcache.protocol.local import ViewNews
 from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind, TookView
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.view import View
-from swarmcache.run.reports import send
+from swarmcache.run.reports import send, send_problem
 
 Patterns = tuple[bytes, ...]
 _ALL: Patterns = (b"*",)
@@ -62,7 +62,11 @@ class Trees:
         """Link the copies of an input. False if one has changed since its request."""
         copies = {answer.copy_path: os.fsencode(answer.asked) for answer in job_input.copies}
         if self._is_small_and_shared(job_input):
-            return self._add(job_input, dict.fromkeys(copies, _ALL))
+            try:
+                return self._add(job_input, dict.fromkeys(copies, _ALL))
+            except DaemonRefused as error:
+                option = job_input.given.option
+                send_problem(f"{option}: its files are read-only, for lack of real copies: {error}")
 
         writable = {copy: self._globs_for(job_input, copy, path) for copy, path in copies.items()}
         return self._add(job_input, writable)

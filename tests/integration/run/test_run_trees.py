@@ -116,3 +116,13 @@ def test_a_large_file_behind_a_link_is_the_jobs_own_and_follows_its_get(node, tm
 
     assert done.stdout.split() == [str(len(LARGE)), str(len(LARGE) + 1)], done.stderr
     assert saved_below(tmp_path) == {}
+
+
+def test_without_room_for_real_copies_a_small_shared_input_is_read_only(tmp_path):
+    write(tmp_path, {"d/large": 4 * LARGE})
+    words = ["--share=s", "--interface=lo", "--data=D=d", "stat", "-c%a", "{D}/large"]
+
+    done = run(tmp_path, *words, HOME=str(tmp_path), SWARMCACHE_CACHE__MAX_USAGE="20MiB")
+
+    assert done.returncode == 0 and not int(done.stdout, 8) & 0o222, done.stderr
+    assert "--data D: its files are read-only" in done.stderr

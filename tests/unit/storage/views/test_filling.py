@@ -4,16 +4,20 @@ import math
 import os
 import random
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.handlers.views import change_view
-from swarmcache.errors import NoSpace
+from swarmcache.disk import User
+from swarmcache.errors import LocalError, NoSpace
 from swarmcache.protocol.local import LinkIntoView, ResetView, ViewNews
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.views import store
+from tests.support.users import ANN
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, MIB, Link, Tree, content
 
@@ -24,19 +28,20 @@ LARGE = b"x" * (MIB + 1)
 class Job:
     """A job's view in a cache."""
 
-    def __init__(self, cache, number=0):
-        self.cache = cache
+    def __init__(self, cache, number=0, user=ME):
+        self.cache, self.user = cache, user
         self.directory = cache.all_directories[0]
-        self.shared = Path(self.directory.path, "me")
+        self.shared = Path(self.directory.path, user.name)
         self.top = self.shared / f"swarmcache-view-{number}"
         self.reset()
 
     def reset(self):
-        change_view(self.cache, ME, ResetView([bytes(self.top)]))
+        change_view(self.cache, self.user, ResetView([bytes(self.top)]))
 
     def link(self, source, *writable):
         request = LinkIntoView([bytes(self.top) + os.fsencode(source)], list(writable))
-        return change_view(self.cache, ME, request)
+        as_user = partial(acting_as, Credentials(self.user.uid, self.user.uid))
+        return change_view(self.cache, self.user, request, as_user)
 
     def charge_bytes(self):
         return sum(size_bytes for _, _, size_bytes in self.directory.views.usage())
@@ -228,3 +233,28 @@ def test_a_view_is_charged_for_results_and_replaced_versions(open_cache, monkeyp
 
     job = Job(open_cache(killed=True), 1)
     assert measured_mib() == 2
+
+
+@pytest.mark.as_root
+def test_roots_daemon_gives_the_user_the_directories_and_real_copies_only(open_cache):
+    cache, ann = open_cache(), User(ANN, "ann")
+    Tree("/d", {"sub/a": b"a", "large": LARGE, "a.db": b"d"}, user=ann).get(cache)
+    job = Job(cache, user=ann)
+
+    job.link("/d", b"*.db")
+
+    owners = {path.name: path.stat().st_uid for path in (job.top / "d").rglob("*")}
+    assert owners == {"sub": ANN, "a.db": ANN, "a": 0, "large": 0}
+
+
+@pytest.mark.as_root
+def test_roots_daemon_makes_no_real_copy_of_a_file_that_the_user_cannot_read(open_cache):
+    cache, ann = open_cache(), User(ANN, "ann")
+    shared = Tree("/d", {"a": b"a"}, user=ann).get(cache)
+    (shared / "a").chmod(0o400)  # as a private file of root's that the user has moved there
+    job = Job(cache, user=ann)
+
+    with pytest.raises(LocalError, match="Permission denied"):
+        job.link("/d", b"*")
+
+    assert os.listdir(job.top) == []
