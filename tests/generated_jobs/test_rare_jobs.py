@@ -68,7 +68,7 @@ MOUNTED_SIBLING = Job(
         start(Way("prefetch", "P", (SET,)), Way("mount-part", "M", (SET, DATA))),
         Step("source-replace", name=DATA),
         request("get-file", "F", DATA),
-        Step("walk", "P", SET),
+        Step("walk", "F", SET),
     ),
 )
 REMOVED_LINK = Job(
@@ -154,7 +154,7 @@ ALLOWED = {
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
     "replaced twin": (REPLACED_TWIN, "Outdated files become links"),
-    "mounted sibling": (MOUNTED_SIBLING, "Outdated files become links"),
+    "mounted sibling": (MOUNTED_SIBLING, "Neighbours are links"),
     "removed link": (REMOVED_LINK, "Outdated files become links"),
     "reset mode": (RESET_MODE, "A later request resets an edit"),
     "replaced file": (REPLACED_FILE, "A copy misses later changes"),
