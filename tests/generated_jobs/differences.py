@@ -222,6 +222,9 @@ def reset_edits(difference, history):
         return False
 
     changes = history.changes_of(difference.name)
+    if difference.aspect == "mode" and is_within(difference.name, UNPACKED):
+        return any(each.action == "replace" and each.step < history.started for each in changes)
+
     is_outdated = any(not each.in_copy and _is_checked_after(each, history) for each in changes)
     edits = [
         change

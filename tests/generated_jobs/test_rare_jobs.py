@@ -140,6 +140,17 @@ RENAMED_LARGE_TWIN = Job(
         Step("read", "D", RENAMED),
     ),
 )
+REPLACED_FIRST_NAME = Job(
+    "permanent",
+    (Entry(DATA, size=2 << 20), Entry(TWIN, "hard-link", target=DATA)),
+    (
+        start(),
+        request("get-directory", "D", SET),
+        Step("replace", "D", DATA, ("pause", "old-mtime")),
+        request("get-file", "F", DATA),
+        Step("read", "D", TWIN),
+    ),
+)
 WRITE_THROUGH_ABSOLUTE_LINK = Job(
     "permanent",
     (Entry(LINK, "link", target=f"/{INDEX}"),),
@@ -170,7 +181,11 @@ def test_a_rare_job_differs_as_its_row_says(check, job, row):
     assert {row} <= {used for used, _ in check(job).allowed} <= {row, "Modes"}
 
 
-@pytest.mark.parametrize("job", [SHORTENED_TWIN, RENAMED_LARGE_TWIN], ids=["shortened", "renamed"])
+@pytest.mark.parametrize(
+    "job",
+    [SHORTENED_TWIN, RENAMED_LARGE_TWIN, REPLACED_FIRST_NAME],
+    ids=["shortened", "renamed", "replaced"],
+)
 def test_the_second_name_of_a_large_file_acts_as_a_hard_link(check, job):
     assert {used for used, _ in check(job).allowed} <= {"Modes"}
 

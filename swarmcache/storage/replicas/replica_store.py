@@ -111,9 +111,7 @@ class ReplicaStore:
         )
         if is_by_job:
             self.touched[version_id] = self.index.links(version_id)
-        # Any user can change the ctime, by removing their own link. That must not harm the others.
-        is_shared = len({user.uid for user in self.index.links(version_id)}) > 1
-        self.quarantine(replica, keeps_links=is_shared and stamp is not None and not changed)
+        self.quarantine(replica, is_touched=stamp is not None and not changed)
         return None
 
     def _leave_to_job(self, version_id: VersionId) -> None:
@@ -168,8 +166,8 @@ class ReplicaStore:
         if failed is not None:
             raise failed
 
-    def unlink_all(self, replica: Replica) -> list[User]:
-        """Remove all users' links to a replica; returns those users."""
+    def unlink_all(self, replica: Replica, *, twins: bool = True) -> list[User]:
+        """Remove all users' links to a replica, with any ``twins``; returns those users."""
         users = self.index.links(replica.version_id)
         for user in users:
             self.tree.unlink(user, replica.path, replica.stamp.inode)
@@ -177,7 +175,7 @@ class ReplicaStore:
         if status is not None and status.st_nlink > 1:
             # A rebuilt index may not know all links.
             users += self.tree.unlink_all(replica.path, Stamp.of(status).inode)
-            for user, path in self.copies.twins_of(replica.version_id):
+            for user, path in self.copies.twins_of(replica.version_id) if twins else ():
                 self.tree.unlink(user, path, replica.stamp.inode)
         return users
 
@@ -190,15 +188,18 @@ class ReplicaStore:
 
     # --- quarantine -------------------------------------------------------------------------------
 
-    def quarantine(self, replica: Replica, *, keeps_links: bool = False) -> None:
+    def quarantine(self, replica: Replica, *, is_touched: bool = False) -> None:
         """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError.
 
-        ``keeps_links``: the users' links stay unless the check finds a corrupt chunk.
+        ``is_touched``: only its ctime has changed, as when a job removes one of its names. Its
+        further names then stay during the check, and so do the links of several users.
         """
         version_id = replica.version_id
         self.sources.withhold(version_id)
         stamp = self.objects.stamp(version_id)
-        users = self.index.links(version_id) if keeps_links else self.unlink_all(replica)
+        users = self.index.links(version_id)
+        if not is_touched or len({user.uid for user in users}) < 2:
+            users = self.unlink_all(replica, twins=not is_touched)
         # Nothing can be salvaged from a replaced or resized file.
         same_file = stamp is not None and (stamp.inode, stamp.size_bytes) == (
             replica.stamp.inode,
