@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from blake3 import blake3
@@ -88,6 +89,23 @@ def _contents(top):
     return found
 
 
+def _count_snapshots():
+    count = 0
+    for replica in CACHE.glob(".swarmcache/objects/*/" + "[0-9a-f]" * 64):
+        with suppress(FileNotFoundError):
+            count += replica.read_bytes().startswith(b"swcSnap1")
+    return count
+
+
+def _files_besides_snapshots(daemon):
+    """None if that is changing. A scan that records more than the release's adds a snapshot, and
+    the former one goes some time later."""
+    counts = set()
+    for _ in range(3):
+        counts.add(_status(daemon)["node"]["disk"]["file_count"] - _count_snapshots())
+    return counts.pop() if len(counts) == 1 else None
+
+
 def _request(daemon):
     with swarmcache.Client(daemon.socket) as client:
         listed = list(client.get_many(LISTED))
@@ -149,6 +167,7 @@ def _use(cluster, fill):
         own["SITE__PATHS"] = ":".join(map(str, SITE_PATHS))
     if has_site_list and not fill:  # an outage, so that the daemon cannot pin the paths again
         SITE.rename(SOURCES / "unreachable")
+    stored_snapshots = _count_snapshots()
     daemon = cluster.daemon("a", **own, **settings)
     assert daemon.address
     if has_site_list:
@@ -181,7 +200,8 @@ def _use(cluster, fill):
     if (CACHE / str(BORROWER)).exists():
         observed["borrowed"] = _contents(_borrow(cluster, daemon))
         # Not the bytes: those of the environment's layer are counted at some later time.
-        observed["file_count"] = _status(daemon)["node"]["disk"]["file_count"]
+        observed["file_count"] = wait_for(lambda: _files_besides_snapshots(daemon), "a count")
+        observed["file_count"] += _count_snapshots() if fill else stored_snapshots
     observed["verify"] = daemon.run("verify").returncode
     observed["contents"] = _contents(CACHE / "root")
     peer = cluster.daemon("b", **settings)

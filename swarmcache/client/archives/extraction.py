@@ -111,7 +111,7 @@ class Extraction:
             raise
 
         is_shared = name == SHARED.name(self._source)
-        commit = CommitExtraction(take_pins=directory.offers_pins and is_shared)
+        commit = CommitExtraction(take_pins=is_shared)
         extracted = self._ask(commit, timed=False).path
         answer = archive.at(extracted)
         answer.copy_path = extracted

@@ -14,8 +14,6 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
-from msgspec import UNSET
-
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.errors import LocalError, NoSpace, UsageError
@@ -93,7 +91,7 @@ class ExtractionHandler:
             connection.on_closed[self] = lambda: self._context.spawn(self._end(connection))
         else:
             await self._end(connection)
-        return ExtractionAt(build.path, offers_pins=bool(build.predecessors) or UNSET)
+        return ExtractionAt(build.path)
 
     async def _await_session(self, waiter: LocalConnection, session: _Session) -> None:
         """Wait until a session ends, or its client has been silent for ``get.stall``.
