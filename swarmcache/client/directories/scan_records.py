@@ -13,6 +13,7 @@ from functools import cache
 
 import msgspec
 
+from swarmcache.client.directories.known_modes import KnownModes
 from swarmcache.core.directories.snapshot import (
     ENTRY_PATH_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
@@ -36,16 +37,15 @@ _decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 @cache
-def _is_ordinary(st_mode: int) -> bool:
-    """Whether a mode is that of a file that all can read, and whose ACL need not be read."""
-    is_public = st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL
-    return stat.S_ISREG(st_mode) and is_public and not may_hide_acl(st_mode)
+def _is_public_file(st_mode: int) -> bool:
+    return stat.S_ISREG(st_mode) and st_mode & _READABLE_BY_ALL == _READABLE_BY_ALL
 
 
 class ScanRecords:
     """The records of one scan. Several threads may add to them."""
 
-    def __init__(self) -> None:
+    def __init__(self, known_modes: KnownModes) -> None:
+        self._known_modes = known_modes
         self.unsorted: list[bytes] = []
 
     def add(self, entry: Entry, key: bytes | None = None) -> None:
@@ -55,24 +55,32 @@ class ScanRecords:
     def add_ordinary(
         self, examined: list[Examined], root_device: int, stable_inodes: bool
     ) -> list[Examined]:
-        """Record the small files on a device that have one name and an ordinary mode.
+        """Record the small files on a device that have one name, are public and need no call.
 
         These are most files of most trees, so this is one loop. Returns the other entries.
         """
         file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
-        group_of = cache(known_group)
+        group_of, may_have_acl = cache(known_group), cache(may_hide_acl)
         records, others = [], []
         for name, fields in examined:
-            mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns, gid = fields
-            is_ordinary = _is_ordinary(mode) and links == 1
+            st_mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns, gid = fields
+            marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
+            is_ordinary = _is_public_file(st_mode) and links == 1
             in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
-            if is_ordinary and in_range and device == root_device:
-                marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
-                rights = (mode & 0o777, group_of(gid))
-                entry = Entry(name, file_kind, *marks, mode & 0o111 > 0, b"", b"", *rights)
-                records.append(name + separator + _encode(entry))
+            if not (is_ordinary and in_range and device == root_device):
+                mode = None
+            elif may_have_acl(st_mode):
+                mode = self._known_modes.mode_of(marks, st_mode)
             else:
+                mode = st_mode & 0o777
+
+            if mode is None:
                 others.append((name, fields))
+            else:
+                entry = Entry(
+                    name, file_kind, *marks, st_mode & 0o111 > 0, b"", b"", mode, group_of(gid)
+                )
+                records.append(name + separator + _encode(entry))
 
         self.unsorted.extend(records)
         return others

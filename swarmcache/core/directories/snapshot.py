@@ -191,7 +191,7 @@ class Snapshot:
         self.rights: set[Rights] = set()
         self.entry_count = self.files = self.size_bytes = 0
         names = _NameCheck()
-        for compressed in _split_segments(data):
+        for compressed in split_segments(data):
             entries, sparse = _decode_with_sparse(compressed)
             self.sparse |= sparse
             names.check(entries)
@@ -366,7 +366,8 @@ def _decode_with_sparse(compressed: bytes) -> tuple[list[Entry], dict[bytes, int
     return entries, sparse
 
 
-def _split_segments(data: bytes) -> Iterator[bytes]:
+def split_segments(data: bytes) -> Iterator[bytes]:
+    """The compressed segments of a snapshot. Raises BadMessage."""
     if not data.startswith(MAGIC):
         raise BadMessage("the snapshot has an unknown format")
     offset = len(MAGIC)

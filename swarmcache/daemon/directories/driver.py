@@ -301,6 +301,9 @@ class RequestDriver:
         )
         if is_bucket_path(self._source.root):
             task.capacity_bytes = await self._in_thread(self._store.capacity_bytes)
+        elif task.shared and task.stable_inodes:
+            stored = await self._in_thread(self._store.snapshot_of, self._source, self._user)
+            task.former = stored[0] if stored else b""
 
         self._submit(ev.ScanBegun())
         receivers = self._shared.receivers[self._user.uid]

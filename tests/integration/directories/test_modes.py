@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
+import swarmcache
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, encode_snapshot
-from swarmcache.fs.attributes import ACL_NAME
+from swarmcache.fs.attributes import ACL_NAME, read_acl
 from swarmcache.fs.user_tree import acl_for
 from tests.integration.directories.test_directories import put
 from tests.integration.directories.test_site_copies import CLIENT, LIES
@@ -248,3 +249,27 @@ def test_a_directory_that_the_source_has_lost_goes_unless_a_job_has_made_it_agai
     get(cluster, top)
 
     assert not (copy / "lost").exists() and (copy / "remade/result").exists()
+
+
+@pytest.mark.parametrize("mode", [0o664, 0o640])
+def test_a_scan_reads_only_the_acls_of_changed_files(cluster, top, mode, monkeypatch):
+    files = [original(top / name, 100, mode) for name in ("kept", "shared")]
+    read = []
+
+    def counting(file):
+        read.extend([os.path.basename(file)] if isinstance(file, bytes) else [])
+        return read_acl(file)
+
+    monkeypatch.setattr("swarmcache.fs.attributes.read_acl", counting)
+    with swarmcache.Client(cluster.node.socket) as client:
+        client.get(top, strict=True)
+        assert sorted(read) == [b"kept", b"shared"]
+        read.clear()
+        assert client.get(top, strict=True).hit and read == []
+
+        os.setxattr(files[1], ACL_NAME, acl_for(BEN))
+        copy = Path(client.get(top, strict=True))
+        assert client.get(top, strict=True).hit
+
+    assert read == [b"shared"]
+    assert (mode_of(copy / "kept"), mode_of(copy / "shared")) == (mode & 0o555, 0o500)
