@@ -90,14 +90,8 @@ def test_a_peer_gets_the_stored_directory_without_reading_the_source(observed):
     assert observed[1]["read_by_a_peer_bytes"] == 0
 
 
-def test_the_pin_of_0_3_0_moves_when_the_archive_is_unpacked_again(
-    observed, release_with_directories
-):
-    pins = observed[1]["pins"]
-
-    assert pins["writable"] == []
-    if release_with_directories.name == "a3ec5a5":
-        assert (pins["stored"], pins["shared"]) == ([], ["root"])
+def test_the_pin_moves_when_the_archive_is_unpacked_again(observed):
+    assert observed[1]["pins"] == {"stored": [], "writable": [], "shared": ["root"]}
 
 
 def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since_0_6):

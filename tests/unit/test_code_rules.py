@@ -38,7 +38,9 @@ HIT_MODULES = {
     "base.console",
     "base.lazy_imports",
     "base.locations",
+    "base.protocol_numbers",
     "base.socket_owners",
+    "base.text_files",
 }
 HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
 

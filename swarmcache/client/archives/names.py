@@ -11,8 +11,8 @@ from swarmcache.client.files.source import Source
 
 NAME_MAX_BYTES = 128
 # Raise it when a correction changes the tree of some archive. Earlier extractions then stay for the
-# jobs that use them, but are not answered again. 0.3.0 had none.
-UNPACKER_REVISION = 1
+# jobs that use them, but are not answered again. A migration lets their pins pass on.
+UNPACKER_REVISION = 2
 
 
 def extraction_name(source: Source, variant: bytes = b"") -> bytes:

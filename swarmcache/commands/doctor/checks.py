@@ -101,8 +101,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             return report
         # A listening socket means that the daemon runs, or that systemd failed to start it.
         remedy = _start_remedy(config, may_be_head) if listener_uid is None else "check its log"
-        if isinstance(error, LocalProtocolMismatch):
-            remedy = error.remedy
+        remedy = error.remedy if isinstance(error, LocalProtocolMismatch) else remedy
         report.add([Finding(error.problem, str(config.daemon.socket), remedy)])
         report.add(check_tracker(config))
     else:

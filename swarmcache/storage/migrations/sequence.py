@@ -13,11 +13,11 @@ from swarmcache.errors import NoSpace
 from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.layout.form_marks import FORM
-from swarmcache.storage.migrations.extraction_marks import give_extractions_marks
+from swarmcache.storage.migrations.earlier_extractions import retire_extractions
 
 log = logging.getLogger(__name__)
 
-MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: give_extractions_marks}
+MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: retire_extractions}
 assert list(MIGRATIONS) == list(range(1, FORM + 1)), "each form has its migration"
 
 

@@ -1,8 +1,8 @@
-"""Migration 1: gives the extractions of 0.3.0 a name and marks.
+"""Migration 1: retires the extractions of 0.14.0 and older, whose members lack their own modes.
 
-That release named the directory after the archive, and recorded only the names of the entries. Its
-unpacker had faults, so no request asks for such an extraction again. It stays for the jobs that use
-it, and its pins pass to the next extraction of its source.
+No request asks for them again (``UNPACKER_REVISION``). Each stays for the jobs that use it, and its
+pins pass to the next extraction of its source. Those of 0.3.0 also get a name and marks: that
+release named the directory after the archive, and recorded only the names of the entries.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ class _OldRecord(msgspec.Struct):
     contents: dict[bytes, list[int]] = {}  # by directory: the CRC-32 of each name
 
 
-def give_extractions_marks(registry: Registry) -> None:
+def retire_extractions(registry: Registry) -> None:
     for cached in registry.all():
         record = cached.record
-        if record.scope is not Scope.EXTRACTION or record.archive:
+        if record.scope is not Scope.EXTRACTION or record.passes_pins_on:
             continue
 
-        if record.complete and not record.marks:  # 0.4.0 to 0.14.0 added them on first use
+        if record.complete and not record.marks:
             old = msgspec.msgpack.decode(registry.records.encoded(record), type=_OldRecord)
             with registry.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
                 record.marks = _marks(record, old, files)
-        record.archive = os.path.basename(record.root)
+        record.archive = record.archive or os.path.basename(record.root)
         record.passes_pins_on = True
         registry.save(cached)
 
