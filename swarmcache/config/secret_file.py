@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import stat
 from pathlib import Path
 
-from swarmcache.base.text_files import to_utf8
 from swarmcache.errors import ConfigError
 
 SECRET_MIN_BYTES = 16
 SECRETS_MAX_BYTES = 4096  # of the whole file
 SECRETS_MAX = 4  # the current one, its successor, and leftovers
+_MARKS_OF_ENCODINGS = re.compile(rb"\0|\xef\xbb\xbf|\xff\xfe|\xfe\xff")  # NUL and byte order marks
 
 
 def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
@@ -21,7 +22,8 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
     The first is used for sending, and all are accepted. The file must belong to ``uid`` (default:
     this process's user) or root, and be inaccessible to other users. Raises ConfigError.
 
-    The same text gives the same secrets in any encoding of Unicode.
+    A line of ASCII text gives the same secret in any encoding. Lines are taken singly, because
+    ``cat`` mixes encodings when a secret is changed.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -35,8 +37,8 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
     if len(content) > SECRETS_MAX_BYTES:
         raise ConfigError(f"{path}: longer than {SECRETS_MAX_BYTES} bytes")
 
-    secrets = _lines(to_utf8(content))
-    if min(map(len, secrets), default=0) < SECRET_MIN_BYTES:  # random bytes may resemble UTF-16
+    secrets = list(filter(None, map(_as_ascii, _lines(content))))
+    if min(map(len, secrets), default=0) < SECRET_MIN_BYTES:  # its bytes may be long enough
         secrets = _lines(content)
     if len(secrets) > SECRETS_MAX:
         raise ConfigError(f"{path}: more than {SECRETS_MAX} secrets (one per line)")
@@ -47,6 +49,12 @@ def load_secrets(path: Path, uid: int | None = None) -> list[bytes]:
             remedy=f"run (umask 077; head -c 32 /dev/urandom | base64 > {shlex.quote(str(path))})",
         )
     return secrets
+
+
+def _as_ascii(line: bytes) -> bytes:
+    """The line without what an encoding adds to ASCII text; unchanged if it is no such text."""
+    text = _MARKS_OF_ENCODINGS.sub(b"", line).strip()
+    return text if text.isascii() else line
 
 
 def _lines(content: bytes) -> list[bytes]:

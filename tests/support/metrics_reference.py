@@ -122,6 +122,10 @@ REASONS = {
     "daemon_failed": (
         "The daemon hung, was restarted during the request, or had an internal error"
     ),
+    "protocol_mismatch": (
+        "A client has another [protocol number](../administration/upgrading.md). Each of its"
+        " connections counts, and the daemon's log names its user"
+    ),
     "other": ("Anything else, including reasons that only a newer version of swarmcache knows"),
 }
 FALLBACK_NOTES = """\
@@ -131,7 +135,7 @@ or an archive that cannot be unpacked is an error, and does not count.
 No metric counts the fallbacks of a client that cannot connect to the daemon. If the daemon is down,
 the alerts `SwarmcacheDaemonDown` and `SwarmcacheNodesLost` show that. Otherwise only the job can
 tell: `get --strict` fails, and in Python the result of `Client.get` has `reason_code ==
-"no_daemon"`, or `"protocol_mismatch"` if client and daemon refuse each other.
+"no_daemon"`.
 """
 ALERT_NOTES = """\
 The alerts of the group `swarmcache-daemon` need the daemons' metrics. If you scrape those,

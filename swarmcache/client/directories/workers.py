@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty, Queue
 
 from swarmcache.client.calls.threads import Wakeup, note_exit, start_thread
 
@@ -36,7 +36,8 @@ class Workers:
         self._thread_ended = Wakeup()
         self._closed = False
         self._lock = threading.Lock()
-        self._queue: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        # Not ``SimpleQueue``, whose wait would block all greenlets under gevent.
+        self._queue: Queue[Callable[[], None] | None] = Queue()
 
     def submit(self, task: Callable[[], None]) -> None:
         """Queue a task, and start another thread if the limit allows.

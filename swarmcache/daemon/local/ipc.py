@@ -364,7 +364,9 @@ class LocalConnection:
         self._is_greeted = protocol == LOCAL_PROTOCOL
         if not self._is_greeted:
             releases = describe_release("", protocol), describe_release(version, LOCAL_PROTOCOL)
-            self.send(Failed(str(LocalProtocolMismatch(*releases)), version=version))
+            mismatch = LocalProtocolMismatch(*releases)
+            self._server.on_mismatch(self.user.name, mismatch)
+            self.send(Failed(str(mismatch), version=version))
             self.close()
 
     def _take(self, line: bytes) -> None:
@@ -406,6 +408,8 @@ class LocalServer:
         self.version = software_version()  # read now, since an upgrade replaces it on disk
         self.own_pids: Container[int] = ()  # the clients that the daemon has started itself
         self.observer = observer
+        # Called with the user's name when a client with another protocol number is refused.
+        self.on_mismatch: Callable[[str, LocalProtocolMismatch], None] = lambda *_: None
         # One thread per user, kept when idle: starting one for each small file would be slow.
         self.closer = BulkheadPool("close", 1, 1, idle_max=4)
         self._names = UserNames()

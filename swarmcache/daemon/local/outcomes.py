@@ -9,6 +9,7 @@ Invariant: a path that a job gets as the original is counted at most once.
 
 from __future__ import annotations
 
+import logging
 import threading
 from bisect import bisect_left
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from itertools import accumulate
 
 from swarmcache.core.node.events import FallbacksCounted, NodeEvent
 from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.errors import LocalProtocolMismatch
 from swarmcache.protocol.directories import Done, Fallback, Open
 from swarmcache.protocol.local import (
     Answer,
@@ -28,6 +30,8 @@ from swarmcache.protocol.local import (
     Original,
 )
 from swarmcache.protocol.status import Histogram
+
+log = logging.getLogger(__name__)
 
 # From a hit to a terabyte. Every bound adds three time series per node.
 BOUNDS_S = (0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 30.0, 120.0, 600.0, 3600.0)
@@ -53,6 +57,7 @@ class Outcomes:
 
     def __init__(self, submit: Callable[[NodeEvent], None]) -> None:
         self._submit = submit
+        self._refused_users: set[str] = set()
         self._lock = threading.Lock()
         self._counts = {outcome: [0] * (len(BOUNDS_S) + 1) for outcome in OUTCOMES}
         self._sums_s = dict.fromkeys(OUTCOMES, 0.0)
@@ -91,6 +96,16 @@ class Outcomes:
         """Count the fallbacks that a client has decided itself and reports with ``FellBack``."""
         if connection.is_counted:
             self._submit(FallbacksCounted(report.counts))
+
+    def refused(self, user: str, mismatch: LocalProtocolMismatch) -> None:
+        """Count a client with another protocol number, and log its user once.
+
+        Such a client cannot report its fallbacks, and may not tell its user either.
+        """
+        self._submit(FallbacksCounted({mismatch.reason_code: 1}))
+        if user not in self._refused_users:
+            self._refused_users.add(user)
+            log.warning("refusing a client of %s: %s", user, mismatch)
 
     def durations(self) -> dict[str, Histogram]:
         """The durations since the daemon started, by outcome."""

@@ -20,8 +20,8 @@ def start_swarm(hosts: str | None, options: Options, start_timeout_s: float) -> 
     Returns the exit code.
     """
     if mismatch := protocol_mismatch():  # the job's commands would not find another daemon
-        report(f"cannot start a swarm, so use 'swarmcache run': {mismatch}")
-        return EXIT_FAILED
+        report(f"the job will read the originals, unless it uses 'swarmcache run': {mismatch}")
+        return 0
     plan, launchers = prepare(hosts, options)
     if not encrypts_if_asked(plan):
         return EXIT_FAILED

@@ -147,13 +147,33 @@ def test_cp_copies_without_waiting_for_a_restart(later, files, tmp_path, monkeyp
     assert (tmp_path / "copy").read_text() == "a"
 
 
-@pytest.mark.parametrize("words", ["status", "ls", "doctor", "start", "cf --ping"])
+@pytest.mark.parametrize("words", ["status", "ls", "doctor", "cf --ping"])
 def test_other_commands_fail_with_the_cause(later, words):
     done = run(later, *words.split())
 
     assert done.returncode != 0
     assert "the daemon is swarmcache 9.1.0 (protocol 99)" in done.stdout + done.stderr
     assert "install one release for both" in done.stdout + done.stderr
+
+
+def test_start_warns_and_lets_the_job_go_on(later):
+    done = run(later, "start")
+
+    assert done.returncode == 0
+    assert f"read the originals, unless it uses 'swarmcache run': {CAUSE}" in done.stderr
+
+
+def test_the_admin_learns_of_refused_clients(tmp_path):
+    with LocalDaemons(tmp_path) as daemons:
+        node = daemons.start_daemon()
+        for _ in range(3):
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.connect(str(node.socket))
+                sock.sendall(b'{"op":"status"}\n')
+                assert sock.recv(1000)
+
+        assert node.status()["node"]["fallbacks"]["protocol_mismatch"] == 3
+        assert node.said().count("refusing a client of") == 1
 
 
 def test_run_starts_daemons_of_its_own(later, files, tmp_path):
