@@ -3,7 +3,8 @@
 The ``get`` of the copy has restored the files of the source. It leaves the files that jobs add,
 which would mix two versions of a package. The installer's ``RECORD`` names them.
 
-Invariant: nothing is removed that the source has, or that lies outside the copy.
+Invariant: nothing is removed that the source has, that the copy has from it, or that lies outside
+the copy.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ _SUFFIX = b".dist-info"
 _PACKAGES = b"python*/site-packages/*" + _SUFFIX
 
 
-def missing_from(source: bytes) -> Callable[[bytes], bool]:
-    """A function that tells whether a source lacks a name. It raises OSError.
+def added_to_copy(source: bytes, scanned: Callable[[], set[bytes]]) -> Callable[[bytes], bool]:
+    """A function that tells whether a job has added a name to a source's copy. It raises OSError.
 
-    One listing of site-packages answers for all its packages.
+    One listing of site-packages answers for all packages that the source has. The copy may show an
+    older state, so any other name is looked up in its snapshot, whose names ``scanned`` fetches.
     """
+    scanned = cache(scanned)
 
     @cache
     def names_in(directory: bytes) -> set[bytes]:
@@ -35,14 +38,18 @@ def missing_from(source: bytes) -> Callable[[bytes], bool]:
         except (FileNotFoundError, NotADirectoryError):
             return set()
 
-    return lambda name: os.path.basename(name) not in names_in(os.path.dirname(name))
+    def is_added(name: bytes) -> bool:
+        directory, base_name = os.path.split(name)
+        return base_name not in names_in(directory) and name not in scanned()
+
+    return is_added
 
 
 def remove_added_packages(layer: Layer, is_added: Callable[[bytes], bool]) -> list[str]:
     """Remove the packages that jobs have installed, and return their names and versions.
 
-    ``is_added`` tells whether the source lacks a name. The next ``Layer.write`` cleans up the layer
-    itself. Raises OSError.
+    ``is_added`` tells whether a name is not from the source. The next ``Layer.write`` cleans up the
+    layer itself. Raises OSError.
     """
     is_added = cache(is_added)
     packages = [

@@ -455,6 +455,23 @@ def test_what_a_job_has_installed_with_pip_is_gone_for_the_next(client, tmp_path
     assert client.env(prefix).reason == ""
 
 
+def test_an_older_state_keeps_a_package_that_the_source_has_lost_but_not_a_jobs(client, source):
+    write(source / SITE / "old-1.dist-info/RECORD", "package.py,,\n")
+    layer = client.env(source, strict=True)
+    shutil.rmtree(source / SITE / "old-1.dist-info")
+    (source / SITE / "package.py").unlink()
+    before = packages(layer)
+
+    assert client.env(source, max_stale_s=3600).reason == ""
+    assert packages(layer) == before
+
+    write(Path(layer, SITE, "new/__init__.py"), "")
+    write(Path(layer, SITE, "new-1.dist-info/RECORD"), "new/__init__.py,,\npackage.py,,\n")
+
+    assert client.env(source, max_stale_s=3600).reason.startswith("removed new-1, which")
+    assert packages(layer) == before
+
+
 def test_a_separate_lib64_is_relocated_and_cleaned_like_lib(client, source, tmp_path):
     separate_lib64(source)
     (source.parent / "beside").mkdir()
