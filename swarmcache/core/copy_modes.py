@@ -1,7 +1,7 @@
 """Decides the mode, group and owner of a copy, so that ``cp`` or ``rsync`` of it changes no rights.
 
 A copy has its original's mode and group. Root's daemon keeps a file as its own wherever those two
-let the reader in, so that users can share it. Any other file belongs to its one reader.
+let the reader use it, so that users can share it. Any other file belongs to its one reader.
 
 Invariant: apart from its owner, who can always read it, a copy admits nobody whom its original
 keeps out. No file is setuid, setgid or sticky.
@@ -24,22 +24,33 @@ _OF_DIRECTORIES = 0o3777
 
 
 class Rights(NamedTuple):
-    """The mode and group of an original. The group's bits are its own, not the mask of an ACL."""
+    """The mode and group of an original. The group's bits are its own, not the mask of an ACL.
+
+    ``own_program``: the reader owns the original, and ``is_owners_program`` holds for its mode.
+    """
 
     mode: int = UNKNOWN
     group: int = NO_ID
+    own_program: bool = False
+
+    def for_reader(self, reader_uid: int, owner_uid: int) -> Rights:
+        """These rights of a file, with ``own_program`` set for one reader."""
+        return self._replace(own_program=reader_uid == owner_uid and is_owners_program(self.mode))
 
     def admit(self, groups: Collection[int]) -> bool:
-        """Whether a member of these groups can read a copy that belongs to somebody else."""
+        """Whether a reader in these groups can use a copy that belongs to somebody else."""
         if self.mode == UNKNOWN:
             return True
         mode = self.mode if self.group != NO_ID else without_group(self.mode)
-        return bool(mode & (stat.S_IRGRP if self.group in groups else stat.S_IROTH))
+        granted = mode >> 3 if self.group in groups else mode
+        needed = stat.S_IROTH | (stat.S_IXOTH if self.own_program else 0)
+        return granted & needed == needed
 
     @property
     def are_private(self) -> bool:
         """Whether only its owner could read a copy."""
-        return not (self.admit(()) or self.admit([self.group]))
+        to_read = Rights(self.mode, self.group)
+        return not (to_read.admit(()) or to_read.admit([self.group]))
 
 
 class Account(NamedTuple):
@@ -90,6 +101,11 @@ def source_mode(st_mode: int) -> int:
     return st_mode & kept | stat.S_IRUSR
 
 
+def is_owners_program(mode: int) -> bool:
+    """Whether a file's owner can execute it, but not everybody, as after ``chmod u+x``."""
+    return bool(mode & stat.S_IXUSR) and mode & _EXECUTE_BY_ALL != _EXECUTE_BY_ALL
+
+
 def without_group(mode: int) -> int:
     """The mode for a copy in another group: that and others get only what both of them had."""
     common = mode >> 3 & mode & stat.S_IRWXO
@@ -118,7 +134,7 @@ class CopyModes:
     editable: bool = False
 
     def owner_for(self, rights: Rights, reader: Account) -> int:
-        """The user who must own a file to read it; ``NO_ID`` if it can stay the daemon's."""
+        """The user who must own a file to use it; ``NO_ID`` if it can stay the daemon's."""
         return NO_ID if rights.admit(reader.groups) else self._as_owner(reader)
 
     def of_file(self, rights: Rights, executable: bool | None, owner: int = NO_ID) -> Attributes:

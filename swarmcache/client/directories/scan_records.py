@@ -7,6 +7,7 @@ take half the memory of objects.
 from __future__ import annotations
 
 import errno
+import os
 import stat
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -14,6 +15,7 @@ from functools import cache
 import msgspec
 
 from swarmcache.client.directories.known_modes import KnownModes
+from swarmcache.core.copy_modes import is_owners_program
 from swarmcache.core.directories.snapshot import (
     ENTRY_PATH_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
@@ -61,9 +63,10 @@ class ScanRecords:
         """
         file_kind, separator = Kind.FILE, b"\0" + _UNIQUE
         group_of, may_have_acl = cache(known_group), cache(may_hide_acl)
+        is_program, reader_uid = cache(is_owners_program), os.geteuid()
         records, others = [], []
         for name, fields in examined:
-            st_mode, inode, device, links, _, size_bytes, _, mtime_ns, ctime_ns, gid = fields
+            st_mode, inode, device, links, uid, size_bytes, _, mtime_ns, ctime_ns, gid = fields
             marks = (size_bytes, mtime_ns, ctime_ns, inode if stable_inodes else 0)
             is_ordinary = _is_public_file(st_mode) and links == 1
             in_range = size_bytes <= PACKED_FILE_MAX_BYTES and 0 <= mtime_ns < _TIME_END_NS
@@ -77,9 +80,8 @@ class ScanRecords:
             if mode is None:
                 others.append((name, fields))
             else:
-                entry = Entry(
-                    name, file_kind, *marks, st_mode & 0o111 > 0, b"", b"", mode, group_of(gid)
-                )
+                rights = (mode, group_of(gid), uid == reader_uid and is_program(mode))
+                entry = Entry(name, file_kind, *marks, st_mode & 0o111 > 0, b"", b"", *rights)
                 records.append(name + separator + _encode(entry))
 
         self.unsorted.extend(records)

@@ -80,7 +80,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     An ORIGINAL that a portion leaves out has the latest mtime at or below it.
     ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
     of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
-    ``mode`` and ``group`` are the ``Rights`` of a FILE or DIRECTORY. Older snapshots lack them.
+    The last three fields are the ``Rights`` of a FILE or DIRECTORY. Older snapshots lack them.
     """
 
     name: _Path
@@ -94,10 +94,11 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     source: _Path = b""
     mode: Annotated[int, Meta(ge=0, le=0o3777)] = 0
     group: Annotated[int, Meta(ge=NO_ID, lt=2**32 - 1)] = NO_ID
+    own_program: bool = False
 
     @property
     def rights(self) -> Rights:
-        return Rights(self.mode, self.group)
+        return Rights(self.mode, self.group, self.own_program)
 
     @property
     def packed(self) -> bool:
@@ -257,7 +258,7 @@ class DirectorySource:
     @property
     def root_entry(self) -> Entry:
         """What a snapshot of the parent would say of the root."""
-        mode, group = self.rights
+        mode, group, _ = self.rights
         return Entry(b"", Kind.DIRECTORY, mtime_ns=self.mtime_ns, mode=mode, group=group)
 
     def snapshot_version(self, digest: Digest, size_bytes: int) -> FileVersion:

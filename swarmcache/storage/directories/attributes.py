@@ -13,6 +13,8 @@ import os
 import stat
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from swarmcache.core.copy_modes import NO_ID, UNKNOWN, Attributes
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.fs.attributes import set_attributes
@@ -36,7 +38,7 @@ class CopyAttributes:
         """What a new file gets."""
         if writable:
             return self._modes.of_writable_file(entry.rights, entry.executable, self._record.reader)
-        return self.by_rights(entry.mode, entry.group, entry.executable)
+        return self.by_rights(entry)
 
     def can_be_borrowed(self, status: os.stat_result, entry: Entry) -> bool:
         """Whether root's file with this status can stand for an entry."""
@@ -47,7 +49,7 @@ class CopyAttributes:
         """What an existing file should have. A scan in a user namespace sees no groups, so it
         leaves a file as it is if that would be right for the file's present group."""
         if entry.group == NO_ID:
-            in_its_group = self.by_rights(entry.mode, status.st_gid, entry.executable)
+            in_its_group = self.by_rights(replace(entry, group=status.st_gid))
             if in_its_group.are_those_of(status):
                 return in_its_group
         return self.of(entry)

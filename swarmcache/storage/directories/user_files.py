@@ -51,8 +51,7 @@ _NOT_REMOVED = (
     errno.EPERM,
 )
 
-# Takes the mode, group and ``executable`` of an entry.
-AttributesOf = Callable[[int, int, bool], Attributes]
+AttributesOf = Callable[[Entry], Attributes]
 
 
 class UserFiles:
@@ -221,11 +220,11 @@ class UserFiles:
         """A quick function that gives the attributes of a read-only file for this reader."""
 
         @cache
-        def attributes_of(mode: int, group: int, executable: bool) -> Attributes:
-            rights = Rights(mode, group)
+        def attributes_of(mode: int, group: int, own_program: bool, executable: bool) -> Attributes:
+            rights = Rights(mode, group, own_program)
             return self.modes.of_file(rights, executable, self.modes.owner_for(rights, reader))
 
-        return attributes_of
+        return lambda file: attributes_of(file.mode, file.group, file.own_program, file.executable)
 
     def names(self, directory: bytes) -> set[bytes]:
         """The names in a directory; none if ``walk`` would not enter it."""
@@ -421,7 +420,7 @@ def _create_in(
     start, end = files[0][0], files[-1][0] + files[-1][1].size_bytes
     items = []
     for offset, entry in files:
-        attributes = tuple(attributes_of(entry.mode, entry.group, entry.executable))
+        attributes = tuple(attributes_of(entry))
         name = entry.name[prefix_bytes:]
         items.append((name, offset - start, entry.size_bytes, entry.mtime_ns, attributes))
 

@@ -132,6 +132,27 @@ def test_a_file_stays_roots_unless_that_keeps_its_reader_out(cluster, top, size)
 
 
 @as_root
+@both_sizes
+@pytest.mark.parametrize("whole", [True, False])
+def test_an_owner_can_run_their_program_and_its_readers_share_it(cluster, top, size, whole):
+    modes = {"744": 0o744, "740": 0o740, "764": 0o764, "774": 0o774, "755": 0o755}
+    for name, mode in modes.items():
+        original(top / name, b"#!/bin/sh\nexit\n".ljust(size), mode, ANN, TEAM)
+
+    def copy_of(name, uid):
+        copy, _ = get(cluster, top if whole else top / name, uid, [TEAM])
+        return copy / name if whole else copy
+
+    for name, mode in modes.items():
+        bens, anns = copy_of(name, BEN), copy_of(name, ANN)
+
+        assert can(ANN, [TEAM], '"$0"', anns)
+        assert attributes(anns) == (mode & 0o555, 0 if mode & 0o010 else ANN, TEAM)
+        assert attributes(bens) == (mode & 0o555, 0, TEAM)
+        assert size != LARGE or bens.samefile(copy_of(name, 0))
+
+
+@as_root
 def test_a_file_that_a_reader_owns_is_in_no_other_users_copy(cluster, top):
     file = original(top / "file", LARGE, 0o600, ANN, TEAM)
     os.setxattr(file, ACL_NAME, acl_for(BEN))

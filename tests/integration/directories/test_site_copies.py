@@ -113,6 +113,18 @@ def test_all_users_on_all_nodes_get_a_hit_on_roots_files(site, tree):
             assert shared_names(node, copy, tree) >= contents(tree).keys() - {"large"}
 
 
+def test_a_program_that_only_its_owner_can_run_is_shared_with_the_others(site, tree):
+    os.chown(tree / "a/0", ANN, ANN)
+    (tree / "a/0").chmod(0o744)
+    prefetch(site, tree)
+
+    anns, bens = (get(site.a, tree, uid)[0] for uid in (ANN, BEN))
+
+    assert (anns / "a/0").stat().st_uid == ANN
+    assert shared_names(site.a, anns, tree) == contents(tree).keys() - {"a/0"}
+    assert shared_names(site.a, bens, tree) == contents(tree).keys()
+
+
 def test_a_subdirectory_and_a_directory_of_links_are_shared_too(site, tree):
     links = tree.with_name(tree.name + "-links")
     links.mkdir()

@@ -88,10 +88,17 @@ def test_no_copy_is_more_open_than_its_original_and_its_reader_can_read_it():
 
 def test_a_replica_that_belongs_to_a_reader_is_that_of_no_other():
     for mode, owner_uid in product(range(0o1000), (0, ANN.uid, BEN.uid)):
-        original = rights(mode)
-        sharers = [
-            each for each in (ROOT, ANN, BEN) if not needs_own_version(original, owner_uid, each)
-        ]
-        owners = {CopyModes(ROOT).owner_for(original, each) for each in sharers}
+        seen = [(rights(mode).for_reader(each.uid, owner_uid), each) for each in (ROOT, ANN, BEN)]
+        sharers = [(its, each) for its, each in seen if not needs_own_version(its, owner_uid, each)]
+        owners = {CopyModes(ROOT).owner_for(*sharer) for sharer in sharers}
 
         assert len(sharers) == 1 or owners == {NO_ID}
+
+
+def test_an_originals_owner_gets_roots_file_just_if_they_can_read_and_execute_it_as_before():
+    for mode, owner in product(range(0o400, 0o1000), (ANN, BEN)):
+        needed = mode >> 6 & 0o5
+        is_enough = granted(mode, TEAM, owner) & needed == needed
+        original = rights(mode).for_reader(owner.uid, owner.uid)
+
+        assert CopyModes(ROOT).owner_for(original, owner) == (NO_ID if is_enough else owner.uid)
