@@ -1,7 +1,7 @@
 """The mode that ``cp`` gives to the result: that of the source or, in a cache, of its original.
 
-The modes in a cache may differ from the originals'. Its directories are sticky and admit one user
-(see ``fs/user_tree.py``), and a permanent daemon's files are readable by all.
+The modes in a cache may differ from the originals' (see ``core/copy_modes.py``): shared files lack
+write permission, and a directory that only leads to copies is sticky and admits one user.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 PRIVATE = "only you can read it, because its source is a cached copy whose original is missing"
 _HIDDEN = "only you can read it, because run --mount hides the mode of its original"
-_SHARED_MODES = (0o444, 0o555)  # of a permanent daemon's copies, whatever their originals have
+_WRITE_BY_ANY = 0o222  # which no shared copy has, whatever its original has
 
 
 class Modes:
@@ -102,7 +102,7 @@ class Modes:
 
     def _may_be_copy(self, top: bytes, path: bytes, status: os.stat_result) -> bool:
         """Whether a file in a cache may be a copy, even a renamed one, which no record lists."""
-        if stat.S_IMODE(status.st_mode) in _SHARED_MODES or status.st_uid != os.geteuid():
+        if not status.st_mode & _WRITE_BY_ANY or status.st_uid != os.geteuid():
             return True
 
         with suppress(OSError):

@@ -67,15 +67,15 @@ def test_without_their_originals_the_files_are_private(client, original):
     assert [each.notes for each in outcomes if each.notes] == [[PRIVATE]] * 2
 
 
-@pytest.mark.parametrize("name", ["open/secret", "team/tool"])
+@pytest.mark.parametrize(("name", "mode"), [("open/secret", 0o600), ("team/tool", 0o700)])
 @pytest.mark.parametrize("give_name", [os.rename, os.link, shutil.copy])
-def test_a_copy_under_another_name_publishes_nothing(client, original, give_name, name):
+def test_a_copy_under_another_name_gives_a_private_result(client, original, give_name, name, mode):
     copy, result = client.get(original / name, strict=True), original.with_name("result")
     give_name(copy, f"{copy}.old")
 
     [outcome] = cp(f"{copy}.old", result, register=False)
 
-    assert (stat.S_IMODE(result.stat().st_mode), outcome.notes) == (FILES[name] & 0o555, [])
+    assert (stat.S_IMODE(result.stat().st_mode), outcome.notes) == (mode, [PRIVATE])
 
 
 @pytest.mark.parametrize("name", FILES)
