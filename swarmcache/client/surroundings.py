@@ -1,7 +1,8 @@
 """Makes the inputs in a job's *view* (``base/views.py``) follow that job's own requests.
 
 - An input gets the new versions of its files, except where the job has changed them.
-- The answer for a directory in an input is the job's own tree, so that it shows those changes.
+- The answer for a directory in an input is the job's own tree, so that it shows those changes. If
+  that lacks a file or hides a newer one, the answer is the shared copy.
 - The view gets a link to any other new copy, which the job may look for through ``..``.
 """
 
@@ -93,7 +94,7 @@ class Follower:
                 self._link(path)
 
     def _link(self, path: bytes) -> bool:
-        """Bring a path in an input up to date. Returns whether it hides no newer original."""
+        """Bring a path in an input up to date. Returns whether it can stand for the original."""
         from swarmcache.client.views import link_into_view
 
         top = self._input_around(path)

@@ -55,7 +55,7 @@ class Step(Enum):
 
     KEEP = auto()
     FOLLOW = auto()  # make it like the shared copy, which may mean to remove it
-    CONFLICT = auto()  # keep the job's entry, although the original has changed too
+    CONFLICT = auto()  # keep the job's change, although it hides a newer original, or removes one
 
 
 def step_for(given: Given | None, found: State | None, shared: State | None) -> Step:
@@ -67,7 +67,7 @@ def step_for(given: Given | None, found: State | None, shared: State | None) -> 
 
     # The daemon also gives a shared file a new inode if this job has edited it in place.
     if _version(shared) == _version(was_shared):
-        return Step.KEEP
+        return Step.CONFLICT if found is None else Step.KEEP
     if found is None:
         return Step.FOLLOW
     return Step.KEEP if found == shared == DIRECTORY else Step.CONFLICT

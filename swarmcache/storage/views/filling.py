@@ -55,7 +55,7 @@ class Findings:
     """The result of a request.
 
     ``elsewhere``: the symbolic links that stand for a large file, each with its size and mtime.
-    ``has_conflict``: an entry of the job's hides a newer original.
+    ``has_conflict``: the job has removed an entry, or hides a newer original.
     """
 
     elsewhere: list[tuple[bytes, int, int]] = field(default_factory=list)

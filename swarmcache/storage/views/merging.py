@@ -30,7 +30,7 @@ _READABLE = Attributes(0o444)
 class Merge:
     """One request's changes to a view. Paths are those of the shared copies.
 
-    ``has_conflict``: an entry of the job's hides a newer original.
+    ``has_conflict``: the job has removed an entry, or hides a newer original.
     Methods raise OSError and LocalError.
     """
 

@@ -53,6 +53,7 @@ def test_the_jobs_own_get_brings_new_originals_and_keeps_its_changes(socket, tmp
     task = """cd $D; sed -i s/old/mine/ replaced; rm -f removed
         echo mine | tee in_place large >added
         cd - >&2; echo newer | tee d/updated >d/new; rm d/gone
+        test -f $(swarmcache get --strict d)/removed; test ! -e $D/removed; rm d/removed
         test $(swarmcache get --strict d) -ef $D; cd $D; grep . *"""
     options = ["--data=D=d", "--writable=in_place", "--writable=large", "--"]
 

@@ -32,7 +32,8 @@ def test_an_edit_or_removal_stays_while_the_original_is_unchanged():
     restored = GIVEN.shared._replace(inode=2)
 
     for shared in (GIVEN.shared, restored):
-        assert step_for(GIVEN, EDITED, shared) is step_for(GIVEN, None, shared) is Step.KEEP
+        assert step_for(GIVEN, EDITED, shared) is Step.KEEP
+        assert step_for(GIVEN, None, shared) is Step.CONFLICT
 
 
 def test_a_newer_original_conflicts_with_an_edit_but_replaces_a_removal():
