@@ -85,6 +85,15 @@ class Exclusions:
         names = [os.path.split(path), os.path.split(os.path.realpath(path))]
         return any(each.spellings.match(*name) for each in self._writable for name in names)
 
+    def may_be_writable_in(self, directory: bytes) -> bool:
+        """Whether ``--writable`` may match in a directory: by a relative glob, or a path in it."""
+        if not all(os.path.isabs(each.text) for each in self._writable):
+            return True
+
+        top = os.path.realpath(directory).rstrip(b"/") + b"/"
+        starts = (literal_start(it) for each in self._writable for it in each.spellings.globs)
+        return any(start.startswith(top) or top.startswith(start) for start in starts)
+
     def writable_in(self, directories: list[bytes]) -> list[bytes]:
         """The globs of ``--writable`` for the daemon, which matches them relative to a directory.
 

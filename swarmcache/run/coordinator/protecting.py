@@ -34,12 +34,14 @@ def protect_originals(options: Options, swarm: Swarm) -> protection.Result:
 
 
 def _may_be_edited(given: Input, options: Options) -> bool:
-    """Whether ``--writable`` may match an input; always for a directory, which is not listed."""
+    """Whether ``--writable`` may match an input. A directory is not listed."""
     from swarmcache.run.exclusions import Exclusions  # few jobs get here
 
     if not options.writable:
         return False
-    if os.path.isdir(given.path) or may_be_bundle(given.path, None):
+    if os.path.isdir(given.path):
+        return Exclusions(options).may_be_writable_in(given.path)
+    if may_be_bundle(given.path, None):
         return True
     files = [given.path] if os.path.lexists(given.path) else members_of(given.path)
     return any(map(Exclusions(options).is_writable_file, files))

@@ -56,6 +56,17 @@ def test_a_job_that_would_write_to_it_does_not_start(tmp_path):
     assert "--data A: " in line and "give --prefetch and call 'swarmcache get'" in line
 
 
+@pytest.mark.usefixtures("user_namespaces")
+@pytest.mark.parametrize(("path", "starts"), [("big2/ini", True), ("big/x", False), ("b*", False)])
+def test_only_a_writable_path_in_the_uncached_directory_stops_the_job(tmp_path, path, starts):
+    write(tmp_path, {"big/x": LARGE, "big2/ini": "1"})
+    options = ["--data=B=big", "--data=W=big2", f"--writable={tmp_path}/{path}"]
+
+    done = run(tmp_path, *options, "--", "echo", "started", **SMALL_DISK)
+
+    assert (done.stdout == "started\n") == starts, done.stderr
+
+
 @pytest.fixture
 def run_without_namespaces(tmp_path, user_namespaces):
     """Runs a job as an ordinary user who can create no further namespace."""

@@ -25,7 +25,7 @@ def test_a_file_in_a_large_directory_gets_its_own_companions(listed_max, tmp_pat
 
 def test_the_indexes_of_a_file_are_the_regular_files_that_extend_its_name(tmp_path):
     for name in ("s.bam", "s.bam.bai", "s.bai", "s.bam2", "s.bam.bundle", "blob", "blob.idx"):
-        (tmp_path / name).touch()
+        (tmp_path / name).write_text("text")
     (tmp_path / "s.bam.parts").mkdir()
     (tmp_path / "link").symlink_to("blob")
     file, link = bytes(tmp_path / "s.bam"), bytes(tmp_path / "link")
@@ -33,3 +33,12 @@ def test_the_indexes_of_a_file_are_the_regular_files_that_extend_its_name(tmp_pa
     indexes = neighbours.indexes_of([file, link])
 
     assert indexes == {file: [file + b".bai"], link: [bytes(tmp_path / "blob.idx")]}
+
+
+def test_locks_logs_and_markers_are_no_indexes(tmp_path):
+    for name in ("in", "in.idx", "in.lock", "in.lck", "in.log"):
+        (tmp_path / name).write_text("text")
+    (tmp_path / "in.done").touch()
+    file = bytes(tmp_path / "in")
+
+    assert neighbours.indexes_of([file]) == {file: [file + b".idx"]}
