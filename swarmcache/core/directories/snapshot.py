@@ -10,7 +10,7 @@ another user. For the same reason ``Snapshot`` validates everything that it deco
 
 Format: ``MAGIC``, then for each segment a 4-byte length and a zlib-compressed msgpack array of
 ``Entry``. If it has large sparse files, a msgpack map from their names to the bytes of their data
-follows the zlib stream, where 0.3.0 ignores it. That is an estimate, so it is no part of an entry.
+follows the zlib stream. That is an estimate, so it is no part of an entry.
 
 Pure values: nothing here opens a file or a socket.
 """
