@@ -7,8 +7,9 @@ import tarfile
 from tests.unit.client.archives.trees import unpack
 
 
-def test_a_member_has_its_own_mode_whatever_the_umask(tmp_path):
+def test_a_member_has_its_own_mode_whatever_the_umask_unless_all_could_write(tmp_path):
     modes = {"d/": (0o2550, 0o2750), "d/key": (0o600, 0o400), "d/tool": (0o6755, 0o555)}
+    modes |= {"team/": (0o775, 0o775), "from-windows/": (0o777, 0o755)}
     with tarfile.open(tmp_path / "a.tar", "w") as archive:
         for name, (mode, _) in modes.items():
             member = tarfile.TarInfo(name)
