@@ -14,6 +14,8 @@ from collections.abc import Callable
 NAMESAKES_MAX = 128
 # A directory of this size has about 2,000 names, which take as long to list as a question takes.
 BYTES_PER_QUESTION = 64 << 10
+# The index of a whole genome's reads has about 9 MB.
+INDEX_MAX_BYTES = 16 << 20
 _COMPRESSIONS = (b".gz", b".bgz", b".bz2", b".xz", b".zst")
 
 
@@ -27,6 +29,14 @@ def prefix_of(name: bytes) -> bytes:
         name = stem
         stem, suffix = os.path.splitext(name)
     return (name if suffix[1:].isdigit() else stem) + b"."
+
+
+def may_be_index(namesake: bytes, size_bytes: int, file: bytes, file_bytes: int) -> bool:
+    """Whether a file's request waits for a namesake, as ``s1.json`` must not for ``s1.bam``.
+
+    One that begins with the whole name can have any size, like the indexes of ``ref.fa``.
+    """
+    return namesake.startswith(file + b".") or size_bytes <= max(file_bytes, INDEX_MAX_BYTES)
 
 
 class Namesakes:

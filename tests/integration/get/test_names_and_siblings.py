@@ -465,6 +465,19 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
     assert (others[8].name, copies[10].is_symlink()) == ("s10.bai", True)
 
 
+def test_a_small_file_does_not_wait_for_a_large_namesake_but_for_its_own_index(client, tmp_path):
+    others = [write(tmp_path / name, "old") for name in ("s1.bam", "s1.json.idx")]
+    copies = [Path(get(client, path)) for path in others]
+    size_bytes = (16 << 20) + 1
+    for path in others:
+        os.truncate(path, size_bytes)
+
+    get(client, write(tmp_path / "s1.json", "{}"))
+
+    assert [copy.is_symlink() for copy in copies] == [True, False]
+    assert [copy.stat().st_size for copy in copies] == [size_bytes] * 2
+
+
 @pytest.mark.parametrize("has_result", [False, True])
 def test_the_links_for_outdated_copies_go_with_the_last_copy(node, client, tmp_path, has_result):
     data, labels = (write(tmp_path / "set" / name, "old") for name in ("data", "labels"))
