@@ -192,7 +192,8 @@ def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
     copy = get(cluster.a, model, USER)
 
     def can(uid, command):
-        return not subprocess.run(["sh", "-c", command], cwd=copy, user=uid, check=False).returncode
+        script = ["sh", "-c", f'cd "$0" && {command}', copy]  # ``cwd`` would be entered as root
+        return not subprocess.run(script, cwd="/", user=uid, check=False).returncode
 
     assert can(USER, "cat config weights >/dev/null && echo >lock.mdb && mkdir c && echo >c/added")
     assert not any(can(USER, each) for each in ("echo >config", "chmod u+w config weights"))
