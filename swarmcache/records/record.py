@@ -97,6 +97,7 @@ class Record(Struct, omit_defaults=True):
     writable: list[bytes] = []  # the globs of ``--writable``
     lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
     groups: tuple[int, ...] = ()  # of the user, at the last build
+    needed_groups: tuple[int, ...] = ()  # those of them that a file may have
     has_users_files: bool = False  # root's daemon has had to give files to the user
     snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
     permit_id: VersionId = NO_VERSION  # the same for the permit of its last build
@@ -173,7 +174,7 @@ class Record(Struct, omit_defaults=True):
 
     def has_lost_group(self, groups: tuple[int, ...]) -> bool:
         """Whether the user, who now has these groups if they are known, may be unable to read."""
-        return bool(groups) and not set(self.groups) <= set(groups)
+        return bool(groups) and not set(self.needed_groups) <= set(groups)
 
     def ids_of_pack(self, index: int) -> list[VersionId]:
         alias = self.aliases.get(index)

@@ -131,6 +131,7 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
 # What identifies the state of an entry. New rights show in the ctime, and not all scans have any.
 state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name not in Rights._fields))
 _size_of = attrgetter("size_bytes")
+_group_of = attrgetter("group")
 _rights_of = attrgetter(*Rights._fields)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Annotated[list[Entry], Meta(max_length=SEGMENT_ENTRIES_MAX)])
@@ -179,7 +180,7 @@ class Snapshot:
     or an earlier DIRECTORY. ``files`` and ``size_bytes`` count FILE entries, large ones included.
     ``originals`` are the ORIGINAL entries. Hard link targets are safe names but may not exist.
     ``sparse``: the ``FileVersion.data_bytes`` of large files, by name. ``rights``: all that its
-    packed files have.
+    packed files have. ``groups``: those of all its files.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -190,6 +191,7 @@ class Snapshot:
         self.originals: list[Entry] = []
         self.sparse: dict[bytes, int] = {}
         self.rights: set[Rights] = set()
+        self.groups: set[int] = set()
         self.entry_count = self.files = self.size_bytes = 0
         names = _NameCheck()
         for compressed in split_segments(data):
@@ -215,8 +217,13 @@ class Snapshot:
         )
         self.originals += [entry for entry in entries if entry.kind is _ORIGINAL]
         self.rights.update(map(Rights._make, set(map(_rights_of, packed))))
+        self.groups.update(map(_group_of, files))
         self.files += len(files)
         self.size_bytes += sum(map(_size_of, files))
+
+    def may_have_group(self, group: int) -> bool:
+        """Whether the copy of a file may be in a group. One with an unknown group keeps its own."""
+        return group in self.groups or NO_ID in self.groups
 
     def entries(self) -> Iterator[Entry]:
         for segment in self.segments:

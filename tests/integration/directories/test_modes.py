@@ -153,6 +153,18 @@ def test_an_owner_can_run_their_program_and_its_readers_share_it(cluster, top, s
 
 
 @as_root
+@both_sizes
+def test_a_user_who_has_left_a_group_can_read_an_older_state_too(cluster, top, size):
+    original(top / "team", size, 0o640, ANN, TEAM)
+    accepting_older = CLIENT.replace("strict=True", "strict=True, max_stale_s=3600")
+    copy, _ = get(cluster, top, ANN, [TEAM])
+
+    get(cluster, top, ANN, [], accepting_older)
+
+    assert can(ANN, [], 'cat "$0"/team', copy)
+
+
+@as_root
 def test_a_file_that_a_reader_owns_is_in_no_other_users_copy(cluster, top):
     file = original(top / "file", LARGE, 0o600, ANN, TEAM)
     os.setxattr(file, ACL_NAME, acl_for(BEN))

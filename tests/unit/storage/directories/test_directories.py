@@ -7,6 +7,7 @@ import stat
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -539,3 +540,16 @@ def test_new_files_begin_without_a_name_except_on_zfs(open_cache, monkeypatch, m
 
     assert content(Tree("/data", files).get(cache)) == files
     assert link.call_count == nameless
+
+
+def test_a_copy_stays_a_hit_without_a_group_that_none_of_its_files_has(open_cache):
+    """Grid Engine gives each job a group of its own."""
+    cache, team = open_cache(), os.getegid()
+    file = Entry(b"a", Kind.FILE, 1, MTIME_NS, _ctime(b"x"), mode=0o640, group=team)
+    tree = Tree("/nfs/set", {"a": b"x"}, extra=[file])
+    tree.source = replace(tree.source, groups=(team, 20001))
+    tree.get(cache)
+
+    for groups, is_hit in {(team, 20002): True, (20001,): False}.items():
+        tree.source = replace(tree.source, groups=groups)
+        assert tree.is_hit(cache) == is_hit
