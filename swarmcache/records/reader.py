@@ -19,6 +19,7 @@ from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.provenance import Provenance
+from swarmcache.core.views import State
 from swarmcache.errors import LocalError
 from swarmcache.fs.attributes import birth_of
 from swarmcache.fs.disk_calls import OPEN_DIRECTORY, Stamp
@@ -46,6 +47,7 @@ class RecordReader:
         self._objects_path = f"{cache}/{OWN_DIRECTORY}/objects"
         self._objects: ObjectFiles | None = None
         self._given: dict[bytes, Ledger] = {}  # by view
+        self._sources: dict[bytes, dict[tuple[State, bytes], bytes]] = {}  # by view, state and name
         self._resources = ExitStack()
 
         with suppress(OSError):
@@ -84,6 +86,8 @@ class RecordReader:
         given = self._given_to(view).get(source) if view else None
         if given and given.in_view == (status.st_ino, status.st_size, status.st_mtime_ns):
             return False
+        if view and self._is_in_renamed_directory(view, source, status):
+            return False
 
         link_text = b""
         with suppress(OSError):
@@ -97,6 +101,16 @@ class RecordReader:
             )
             return found is Provenance.JOB
         return True
+
+    def _is_in_renamed_directory(self, view: bytes, source: bytes, status: os.stat_result) -> bool:
+        """Whether an entry is unchanged, and was given in a directory that is no longer there."""
+        if view not in self._sources:
+            given = self._given_to(view).items()
+            self._sources[view] = {(it.in_view, os.path.basename(at)): at for at, it in given if it}
+
+        state = State(status.st_ino, status.st_size, status.st_mtime_ns)
+        former = self._sources[view].get((state, os.path.basename(source)))
+        return former is not None and not os.path.lexists(view + os.path.dirname(former))
 
     def _given_to(self, view: bytes) -> Ledger:
         if view not in self._given:

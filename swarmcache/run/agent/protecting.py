@@ -33,7 +33,8 @@ def protect_originals(
         points = read_only.mount_points()
         for index, given in inputs.items():
             place = os.path.join(link_directories[0], b"original-%d" % index)
-            mount = partial(read_only.mount_original, given.path, place, points)
+            holder = jobs_namespace.holder
+            mount = partial(read_only.mount_original, given.path, place, points, holder)
             path = jobs_namespace.call_inside(mount, _MOUNT_MAX_S)
             for directory in link_directories:
                 links.point(directory, given, path)

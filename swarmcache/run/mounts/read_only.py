@@ -1,9 +1,17 @@
 """Mounts the original of a ``--data`` input read-only, in the job's directory of links.
 
-    DIRECTORY/original-INDEX/nfs/corpus/train
+    DIRECTORY/original-INDEX/entry/nfs/corpus/train
 
 The original's own path stays writable. The mount begins as far above the input as it can, so that
-relative symbolic links still resolve. A process outside the job's namespace finds it empty.
+relative symbolic links still resolve.
+
+A process outside the job's namespace, such as a worker that ssh has started, must find the same
+files. So ``original-INDEX`` has other entries there:
+
+| entry | inside | outside |
+| --- | --- | --- |
+| ``entry`` | A link to ``mounted`` | A link to the inner ``mounted``, through ``/proc/PID/root`` |
+| ``mounted`` | Has the mount | Has a link to the original, where ``realpath`` ends up |
 """
 
 from __future__ import annotations
@@ -24,16 +32,27 @@ def mount_points() -> list[bytes]:
     return [unescaped(mount.point) for mount in read_mountinfo()]
 
 
-def mount_original(original: bytes, place: bytes, host_points: Collection[bytes]) -> bytes:
+def mount_original(
+    original: bytes, place: bytes, host_points: Collection[bytes], holder: int
+) -> bytes:
     """In the job's namespace: mount an input below ``place``, and return its path there.
 
-    ``host_points``: the ``mount_points`` outside the namespace. Raises OSError.
+    ``host_points``: the ``mount_points`` outside the namespace. ``holder``: a process that stays in
+    it. Raises OSError.
     """
     path = _without_links(original)
     directory = path if os.path.isdir(path) else os.path.dirname(path)
     top = _top_for(directory, host_points)
-    point = os.path.normpath(place + top)
+    entry, mounted = place + b"/entry", place + b"/mounted"
+    point = os.path.normpath(mounted + top)
 
+    os.makedirs(os.path.dirname(point))
+    os.symlink(top, point)
+    os.symlink(b"/proc/%d/root%s" % (holder, mounted), entry)
+
+    os.mkdir(place + b".inside")
+    system_calls.bind(place + b".inside", place)
+    os.symlink(b"mounted", entry)
     os.makedirs(point)
     system_calls.bind(top, point, recursive=True)
     system_calls.make_private(point)  # or a later mount of the host would arrive writable
@@ -41,7 +60,7 @@ def mount_original(original: bytes, place: bytes, host_points: Collection[bytes]
     for below in mount_points():
         if is_below(below, point):
             _make_read_only_if_reachable(below)
-    return place + path
+    return entry + path
 
 
 def _without_links(original: bytes) -> bytes:

@@ -55,5 +55,5 @@ def test_a_job_gets_its_copy_and_inherits_no_setting(tmp_path):
 def test_with_too_little_a_job_gets_the_original_and_is_told_the_limit(tmp_path):
     done = run_job(400, tmp_path)
 
-    assert done.stdout.splitlines()[0].endswith(f"/original-0{tmp_path}/file")
+    assert done.stdout.splitlines()[0].endswith(f"/original-0/mounted{tmp_path}/file")
     assert done.stderr.count("limited to 400 MiB (ulimit -v") == 1

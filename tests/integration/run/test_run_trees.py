@@ -127,3 +127,12 @@ def test_without_room_for_real_copies_a_small_shared_input_is_read_only(tmp_path
 
     assert done.returncode == 0 and not int(done.stdout, 8) & 0o222, done.stderr
     assert "--data D: its files are read-only" in done.stderr
+
+
+def test_of_a_renamed_directory_only_the_changes_are_saved(socket, tmp_path):
+    write(tmp_path / "d", {"old/kept": "k", "old/deep/large": LARGE, "old/edited": "old"})
+    task = "cd $D; mv old new; sed -i s/old/mine/ new/edited; echo >new/added"
+
+    done = run(tmp_path, "--data=D=d", "sh", "-ec", task, socket=socket)
+
+    assert sorted(saved_below(tmp_path)) == ["D/new/added", "D/new/edited"], done.stderr

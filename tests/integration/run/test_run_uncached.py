@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +31,24 @@ def test_the_original_is_read_only_at_the_path_of_data_and_nowhere_else(tmp_path
     assert sorted(os.listdir(tmp_path / "y=1/d")) == ["large", "link", "result"]
     assert (tmp_path / "f/large").exists() and (tmp_path / "small/a").exists()
     assert done.stderr.count("the original read-only, which takes a user namespace") == 2
+
+
+@pytest.mark.usefixtures("user_namespaces")
+def test_a_process_outside_the_job_reads_the_original_too_and_cannot_write_it(tmp_path):
+    """As a worker does that ssh has started."""
+    write(tmp_path, {"d/large": LARGE})
+    command = [SWARMCACHE, "run", "--cache-dir=cache", "--data=D=d", "sh", "-c", "echo $D; cat"]
+    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": f"{tmp_path}/none", **SMALL_DISK}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+
+    with subprocess.Popen(command, cwd=tmp_path, env=environ, text=True, **pipes) as job:
+        large = Path(job.stdout.readline().strip(), "large")
+
+        assert large.read_text() == large.resolve().read_text() == LARGE
+        with pytest.raises(OSError, match="Read-only"):
+            large.unlink()
+
+    assert (job.returncode, os.listdir(tmp_path / "d")) == (0, ["large"])
 
 
 @pytest.mark.usefixtures("user_namespaces")
