@@ -162,11 +162,6 @@ class Record(Struct, omit_defaults=True):
         return self.complete or self.staged
 
     @property
-    def written_packs(self) -> set[VersionId]:
-        """The version ids of the packs whose files it has."""
-        return {self.packs[index] for index in list(self.checksums)}
-
-    @property
     def all_loans(self) -> list[Loan]:
         """The loans that it has made or taken, as ``loans.Ledger`` wants them."""
         borrowed = [loan for loans in list(self.loans.values()) for loan in loans]

@@ -21,7 +21,7 @@ from swarmcache.base.paths import is_below
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.recency import PassedCheck
-from swarmcache.core.directories.snapshot import DirectorySource, Snapshot
+from swarmcache.core.directories.snapshot import DirectorySource, Snapshot, packed_among
 from swarmcache.errors import DiskFailed, NoSpace, SourceChanged
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import (
@@ -289,7 +289,8 @@ class DirectoryStore:
         if found is not None:
             own_disk, cached = found
             disks = [own_disk] if own_disk in disks else []
-            written = cached.record.written_packs
+            with suppress(DiskFailed):
+                written = _complete_packs(own_disk, cached) if disks else written
 
         wanted = {
             index: segment
@@ -475,3 +476,19 @@ class DirectoryStore:
                 self._builds.pop(key, None)
         found = [build.earmark(version) for build in list(self._builds.values())]
         return list(filter(None, found))
+
+
+def _complete_packs(disk: Registry, cached: CachedDirectory) -> set[VersionId]:
+    """The version ids of a copy's written packs, except those whose files a job has removed or
+    replaced."""
+    with disk.lock:
+        record, listing = cached.record, cached.listing
+
+    complete = set()
+    with disk.visiting(record.user, "examine a copy") as files:
+        for index in list(record.checksums):
+            packed = packed_among(listing.segment(index).values())
+            plain = [entry for entry in packed if record.is_plain(entry)]
+            if all(map(files.is_copy, files.statuses(record.root, plain), plain)):
+                complete.add(record.packs[index])
+    return complete

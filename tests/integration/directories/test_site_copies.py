@@ -290,3 +290,13 @@ def test_what_a_users_client_has_made_up_reaches_no_other_user(site, tree):
 
     assert (made_up / "a" / "0").read_bytes() == bytes(SIZE)
     assert contents(get(site.a, tree, BEN)[0]) == contents(tree)
+
+
+@pytest.mark.parametrize("removed", ["a/0", "a", "."])
+def test_files_that_a_user_has_removed_are_shared_again(site, tree, removed):
+    prefetch(site, tree)
+    copy, _ = get(site.a, tree, ANN)
+    subprocess.run(["find", copy / removed, "-type", "f", "-delete"], user=ANN, cwd="/", check=True)
+
+    assert get(site.a, tree, ANN) == (copy, 0)
+    assert shared_names(site.a, copy, tree) == contents(tree).keys()
