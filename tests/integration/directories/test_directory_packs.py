@@ -13,9 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import packs, trees
+from swarmcache.client.directories import trees
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
-from swarmcache.errors import SourceChanged
 from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.integration.directories.test_directories import contents, put
@@ -213,10 +212,7 @@ def test_a_request_asks_the_tracker_once_for_the_holders_of_aliased_packs(cluste
     assert cluster.nodes[0].said().count("query for holders") == before + 1
 
 
-@pytest.mark.parametrize(("old_client", "scans"), [(False, 2), (True, 3)])
-def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
-    cluster, tree, monkeypatch, old_client, scans
-):
+def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(cluster, tree, monkeypatch):
     put(tree.joinpath(*["d" * 100] * 6, "denied"))
     careful, scan_directory, read_file = [], trees.scan_directory, operations._read_source
 
@@ -231,8 +227,6 @@ def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(
 
     monkeypatch.setattr(trees, "scan_directory", scan)
     monkeypatch.setattr(operations, "_read_source", deny)
-    if old_client:
-        monkeypatch.setattr(packs, "_OUTDATED", {errno.EACCES: SourceChanged})
 
     assert cluster.a.get(tree).cached
-    assert careful == [False] * (scans - 1) + [True]
+    assert careful == [False, True]
