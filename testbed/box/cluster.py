@@ -17,8 +17,6 @@ from testbed.box.processes import (
 from testbed.box.topology import Box
 from testbed.box.waiting import START_TIMEOUT_S
 
-SQUASH_ROOT = ("setpriv", "--bounding-set=-dac_override,-dac_read_search", "--inh-caps=-all")
-
 
 class Cluster:
     """swarmcache in a box: the tracker on `head`, and daemons on nodes.
@@ -125,9 +123,8 @@ class Cluster:
         arguments += ["--listen", f"{node.address}:{self.DAEMON_PORT}"]
         arguments += ["--cache-dir", node.disk / "cache", "--socket", self.SOCKET]
         arguments += ["--secret-file", self.secret_file]
-        wrapper = SQUASH_ROOT if self.box.root_squash else ()
         env = setting_variables(settings)
-        return self._command(node, arguments, env, program=program, wrapper=wrapper)
+        return self._command(node, arguments, env, program=program)
 
     def _command(
         self,
@@ -137,16 +134,15 @@ class Cluster:
         uid: int = 0,
         program: Sequence[str] = PROGRAM,
         gate: Gate | None = None,
-        wrapper: Sequence[str] = (),
     ) -> Process:
         settings = setting_variables(self._settings)
-        plain = program == self.PROGRAM and not (uid or gate or wrapper)
+        plain = program == self.PROGRAM and not (uid or gate)
         forked = self._forked and plain and arguments[0] != "get"
         command = [sys.executable, *(self._FORKED_PROGRAM if forked else program)]
         if self._installed:
             command = [str(self._installed)]
         return host.start(
-            [*wrapper, *command, *arguments],
+            [*command, *arguments],
             env={"PYTHONPATH": str(REPOSITORY), **settings, **(env or {})},
             uid=uid,
             log=f"swarmcache-{os.fsdecode(arguments[0])}",

@@ -28,7 +28,7 @@ class Box:
     Parameters: `hosts`, the number of nodes; `rate_mbit`, the rate of every link in each direction
     in Mbit/s, None for no limit; `directory`, an existing directory for this box alone; `disk_mib`,
     the size of each host's disk in MiB; `attr_timeout_s`, the lifetime of the nodes' attribute
-    cache; `root_squash`, see below; `delay_line`, the compiled `benchmarks/tools/delayline.c` and
+    cache; `delay_line`, the compiled `benchmarks/tools/delayline.c` and
     the round trip in milliseconds that it adds between any two hosts; `server_latency_ms`, what the
     delay line adds to that for `fs`; `dilation`, the time of the hosts, in which these rates and
     durations are given.
@@ -41,11 +41,6 @@ class Box:
     data until an `open` finds another size or mtime. SFTP carries mtime in whole seconds, so nodes
     miss a replacement of the same size within the same second. Use `put` to avoid that.
 
-    With `root_squash` a daemon gets EACCES in a closed directory of another user, as on NFS. SFTP
-    does not identify the caller, so the daemon lacks the capabilities that override file
-    permissions instead. Unlike real root squash, that also holds on the node's own disk, and root's
-    own files stay readable.
-
     Raises BoxUnavailable with the reasons from `missing()`.
     """
 
@@ -57,7 +52,6 @@ class Box:
         directory: Path,
         disk_mib: int = 2048,
         attr_timeout_s: float = 0.0,
-        root_squash: bool = False,
         delay_line: tuple[Path, float] | None = None,
         server_latency_ms: float = 0.0,
         dilation: Dilation = REAL_TIME,
@@ -66,7 +60,6 @@ class Box:
         self.directory = directory.resolve(strict=True)
         self.export = self.directory / "export"
         self.rate_mbit = rate_mbit
-        self.root_squash = root_squash
         self.dilation = dilation
         self._node_names = [f"node{number}" for number in range(1, hosts + 1)]
         self._delay_line = delay_line

@@ -57,6 +57,24 @@ def test_private_files_are_cached_and_written_with_subtree_check(nfs, subtree_ch
     assert nfs.served_bytes() == before
 
 
+@pytest.mark.parametrize("nfs", ["4.2"], indirect=True)
+def test_a_job_in_a_mount_namespace_gets_copies_and_slots_where_root_is_squashed(nfs):
+    """The job enters the project through a supplementary group, and the daemon cannot."""
+    nfs.server.run("""mkdir data; head -c 900000 /dev/urandom | split -b 300000 - data/
+        chmod -R a+rX data; chown 6001:7000 .; chmod 770 .""")
+    script = f"""cd {nfs.directory}
+        swarmcache get --strict data/aa data; swarmcache locate data/*
+        swarmcache cp data/aa result; cmp data/aa result"""
+    as_member = "unshare --mount setpriv --reuid=6002 --regid=6002 --groups=7000"
+
+    job = nfs.n1.start(f"! ls {nfs.directory} || exit 9; {as_member} bash -ec '{script}'", "root")
+
+    file, directory, *located = job.output().splitlines()
+    assert all(copy.startswith("/var/cache/swarmcache/") for copy in (file, directory))
+    assert len(located) == 3
+    assert "without a slot" not in job.stderr
+
+
 OWN_DAEMON = """
     export SWARMCACHE_CONFIG=/dev/null SWARMCACHE_SOCKET=$(mktemp -d)/socket
     export SWARMCACHE_CACHE__DIR={cache}
