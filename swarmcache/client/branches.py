@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from swarmcache.client.calls.threads import CLEANUP_S, Call, Wakeup, check_cancelled
-from swarmcache.client.directories.workers import Workers
+from swarmcache.client.calls.workers import Workers
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmcache.base.ids import VersionId
 from swarmcache.core.node import events
-from swarmcache.disk import User
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import Holders
 from swarmcache.protocol.status import Cluster
 

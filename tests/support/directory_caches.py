@@ -3,7 +3,8 @@
 import os
 from contextlib import contextmanager
 
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 
 ME = User(os.getuid(), "me")

@@ -18,7 +18,7 @@ import pytest
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.disk import Cache, Partial, Removal
+from swarmcache.disk import Cache
 from swarmcache.errors import (
     CacheDirUnusable,
     DirectoryUnusable,
@@ -31,7 +31,8 @@ from swarmcache.fs import in_use
 from swarmcache.fs.disk_calls import reserve
 from swarmcache.fs.process_scan import Scan
 from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.cache_dir import CacheDir, Removal
+from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES

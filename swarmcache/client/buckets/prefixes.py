@@ -12,9 +12,9 @@ from swarmcache.client.buckets.listing import pages, start_of_keys, version_with
 from swarmcache.client.buckets.objects import entries_of, prefix_of, version_in
 from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.buckets.urls import BucketUrl, ListedUrl
+from swarmcache.client.calls.workers import TaskGroup
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
-from swarmcache.client.directories.workers import TaskGroup
 from swarmcache.core.directories.scan_limits import THREADS_REMOTE
 from swarmcache.core.directories.snapshot import Entry, encode_snapshot
 from swarmcache.core.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests

@@ -17,10 +17,10 @@ from itertools import accumulate, chain
 
 from swarmcache.chunks import FileVersion
 from swarmcache.client.calls.names import nfs_options
+from swarmcache.client.calls.workers import TaskGroup, Workers
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.directories.listings import Listings
 from swarmcache.client.directories.root import DIRECTORY, Root
-from swarmcache.client.directories.workers import TaskGroup, Workers
 from swarmcache.core.directories.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable

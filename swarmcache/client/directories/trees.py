@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.packs import Pack, read_pack
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.scan import scan_directory, scan_selection
-from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.directories import UNREADABLE, EntryUnreadable, Scan

@@ -33,7 +33,6 @@ from swarmcache.commands.doctor.findings import (
 from swarmcache.commands.doctor.tree_walk import walk
 from swarmcache.config import Config
 from swarmcache.daemon.sources.mounts import misplaced_cache
-from swarmcache.disk import check_places
 from swarmcache.errors import (
     CacheDirUnusable,
     LocalError,
@@ -46,6 +45,7 @@ from swarmcache.fs.user_tree import acl_for
 from swarmcache.protocol.status import Document
 from swarmcache.records.record_files import RecordFiles, read_records
 from swarmcache.storage.index.rows import Trust
+from swarmcache.storage.layout.cache_places import check_places
 from swarmcache.storage.layout.cache_root import open_cache_root
 from swarmcache.storage.ledgers.charges import Charges
 

@@ -25,8 +25,8 @@ from swarmcache.commands.setup.settings import (
 from swarmcache.commands.setup.systemd import unit_files
 from swarmcache.commands.setup.trial_run import check_command
 from swarmcache.config import Config, load_secrets
-from swarmcache.disk import check_places
 from swarmcache.errors import ConfigError, LocalError, UsageError
+from swarmcache.storage.layout.cache_places import check_places
 
 SECRET_BYTES = 32
 SECRET_MODE = 0o600

@@ -43,7 +43,6 @@ from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.local.call_holds import CallHold
 from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
-from swarmcache.disk import User
 from swarmcache.errors import (
     BadMessage,
     NotCached,
@@ -53,6 +52,7 @@ from swarmcache.errors import (
     SwarmcacheError,
 )
 from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import SnapshotId
 from swarmcache.protocol.directories import GetFiles, Scan
 from swarmcache.protocol.relay import is_bucket_path

@@ -16,8 +16,8 @@ from swarmcache.core.directories.events import Scanned
 from swarmcache.core.directories.request import DirectoryRequest, Goal
 from swarmcache.core.directories.snapshot import SNAPSHOT_MAX_BYTES, DirectorySource, Snapshot
 from swarmcache.daemon.directories.driver import Directories, RequestDriver, Subject
-from swarmcache.disk import User
 from swarmcache.errors import BadMessage, NotCached
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import PlacedTree
 
 

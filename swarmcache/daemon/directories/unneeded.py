@@ -20,7 +20,7 @@ from swarmcache.core.directories.revision import Ration
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.local.source_waits import late
 from swarmcache.daemon.sources.examiner import SourceDirectory
-from swarmcache.disk import User
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.directories import Open
 
 

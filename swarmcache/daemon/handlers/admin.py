@@ -19,7 +19,6 @@ from swarmcache.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.daemon.stored.unfinished import UnfinishedFiles
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import Forgotten, Surveyed
 from swarmcache.errors import BadMessage, LocalError
 from swarmcache.net.admin_calls import NodeReply, Query, ask_each, remote_pages
 from swarmcache.net.rpc import Channel
@@ -44,6 +43,8 @@ from swarmcache.protocol.local import (
     NotForgotten,
 )
 from swarmcache.protocol.path_digests import PathMatcher, path_digest
+from swarmcache.storage.cache_listing import Forgotten
+from swarmcache.storage.index.rows import Surveyed
 
 Page: TypeAlias = list[Surveyed] | Forgotten
 

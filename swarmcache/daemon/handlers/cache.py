@@ -29,8 +29,8 @@ from swarmcache.daemon.stored.selection import Selection
 from swarmcache.daemon.stored.unfinished import UnfinishedFiles
 from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
-from swarmcache.disk import User
 from swarmcache.errors import LocalError
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
     AboutCache,
     CachedFile,

@@ -44,7 +44,7 @@ from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.transfers.rereads import REREADS_MAX, Histories, Reread
 from swarmcache.daemon.upkeep import shortages
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
 from swarmcache.errors import (
     LocalError,
     NoThread,
@@ -53,6 +53,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
     Answer,
     Cached,

@@ -28,8 +28,8 @@ from swarmcache.daemon.credentials import side_by_side_as
 from swarmcache.daemon.handlers.write import READ_MAX_S, written_version
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import User
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import End, Kept, OfferReplicas
 
 log = logging.getLogger(__name__)

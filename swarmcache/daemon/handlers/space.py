@@ -14,8 +14,9 @@ from swarmcache.base.paths import with_ancestors
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.handlers.read_access import ReadAccess
 from swarmcache.daemon.local.ipc import LocalConnection
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
 from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import Answer, End, Space, SpaceAt
 from swarmcache.storage.cache_dir import CacheDir
 

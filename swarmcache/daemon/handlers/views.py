@@ -14,8 +14,9 @@ from swarmcache.core.directories.snapshot import is_safe_name
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import acting_as
 from swarmcache.daemon.local.ipc import LocalConnection
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
 from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import AboutViews, Answer, End, ResetView, ViewNews
 from swarmcache.storage.views.filling import Order
 from swarmcache.storage.views.relinking import CopyChanged

@@ -21,8 +21,8 @@ from swarmcache.core.site_list.owners import owner_of
 from swarmcache.core.site_list.path_state import Confirmation
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.site_list.get_process import GetProcess
-from swarmcache.disk import User
 from swarmcache.errors import ConfigError, LocalError, ReasonCode
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import SiteCopy
 from swarmcache.protocol.status import INCOMPLETE, RunningSettings
 from swarmcache.runtime.driver import Driver

@@ -23,10 +23,12 @@ from swarmcache.daemon.stored.interface import (
     user_names,
 )
 from swarmcache.daemon.upkeep.maintenance import Maintenance
-from swarmcache.disk import USERS_MAX, Entry, Removal, User
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import CachedFile, Outcome
+from swarmcache.storage.cache_dir import Removal
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.eviction.postponed import postpone_removal
+from swarmcache.storage.index.rows import USERS_MAX, Entry
 
 IN_USE = "it is in use: its space is freed when it is closed"
 UNVERIFIED = "unverified after a crash; it is hashed before its next use"

@@ -16,10 +16,11 @@ from swarmcache.daemon.local.ipc import is_admin
 from swarmcache.daemon.stored.directories import StoredDirectory
 from swarmcache.daemon.stored.files import FilePage, StoredFile, Verifier
 from swarmcache.daemon.stored.interface import Page
-from swarmcache.disk import Entry, User
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import AboutCache, Ls, Rm
 from swarmcache.storage.directories.mounted import MountedCopy, mounted_copies
 from swarmcache.storage.directory_catalog import Selected, select
+from swarmcache.storage.index.rows import Entry
 
 
 class Selection:

@@ -21,8 +21,8 @@ from swarmcache.core.node import events
 from swarmcache.core.node.fetching import Fetching
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.sources.reader import SourceReader
-from swarmcache.disk import User
 from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
+from swarmcache.fs.user_tree import User
 from swarmcache.net.chunk_client import (
     ChunkFetcher,
     FetchCut,

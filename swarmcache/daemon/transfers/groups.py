@@ -32,8 +32,8 @@ from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.daemon.transfers.disk_progress import eviction_progress
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import ChunkSource, User
 from swarmcache.errors import DiskFailed, LocalError, SourceChanged, SourceFailed
+from swarmcache.fs.user_tree import User
 from swarmcache.net.buffer_pool import BufferPool
 from swarmcache.records.manifest_files import SUFFIX
 from swarmcache.storage.downloads.group_files import (
@@ -42,6 +42,7 @@ from swarmcache.storage.downloads.group_files import (
     GroupWriter,
     HashedFragment,
 )
+from swarmcache.storage.layout.chunk_sources import ChunkSource
 
 log = logging.getLogger(__name__)
 

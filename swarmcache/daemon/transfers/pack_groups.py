@@ -27,9 +27,9 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.daemon.transfers.served_packs import PackGroupSource, ServedPacks
-from swarmcache.disk import ChunkSource
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack
+from swarmcache.storage.layout.chunk_sources import ChunkSource
 
 
 class FragmentsRead(NamedTuple):

@@ -23,11 +23,11 @@ from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import ChunkSource
 from swarmcache.errors import LeaseExpired
 from swarmcache.protocol.control import LOCATE_MAX
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout, read_from_copy
+from swarmcache.storage.layout.chunk_sources import ChunkSource
 
 # Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
 # from the file server.

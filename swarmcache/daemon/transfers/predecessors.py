@@ -15,8 +15,9 @@ from swarmcache.base.ids import VersionId
 from swarmcache.chunks import DIGEST_BYTES, FileVersion, Manifest
 from swarmcache.core.node.events import FetchChunk
 from swarmcache.daemon.transfers.span_writer import FileSection, SpanWriter
-from swarmcache.disk import Cache, Partial
+from swarmcache.disk import Cache
 from swarmcache.fs.disk_calls import disk_errors
+from swarmcache.storage.downloads.partial import Partial
 
 # A file that changes often has many outdated copies. The newest are the most likely to match.
 PREDECESSORS_MAX = 2

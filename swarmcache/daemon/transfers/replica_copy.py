@@ -21,10 +21,11 @@ from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.sources.relayed import source_for
-from swarmcache.disk import Cache, Partial, User
+from swarmcache.disk import Cache
 from swarmcache.errors import LocalError, SourceChanged, SourceFailed
 from swarmcache.fs.disk_calls import disk_errors
-from swarmcache.storage.downloads.partial import READ_SIZE_BYTES, digest_range
+from swarmcache.fs.user_tree import User
+from swarmcache.storage.downloads.partial import READ_SIZE_BYTES, Partial, digest_range
 
 
 class Waits:

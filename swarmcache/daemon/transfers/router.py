@@ -15,8 +15,8 @@ from swarmcache.core.node import events
 from swarmcache.daemon.transfers.groups import GroupTransfers
 from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
-from swarmcache.disk import ChunkSource
 from swarmcache.storage.directories.packs import is_pack
+from swarmcache.storage.layout.chunk_sources import ChunkSource
 
 
 class Transfers(Protocol):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from swarmcache.chunks import DIGEST_BYTES, chunk_digests, split_digests
 from swarmcache.core.node.events import FetchChunk
-from swarmcache.disk import Partial
+from swarmcache.storage.downloads.partial import Partial
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,8 +21,9 @@ from swarmcache.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
 from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.daemon.upkeep.shortages import Shortages
 from swarmcache.daemon.upkeep.spare_resources import release_when_due
-from swarmcache.disk import Partial, together
+from swarmcache.disk import together
 from swarmcache.errors import LocalError
+from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.eviction.aliases import remove_dangling_aliases
 from swarmcache.storage.eviction.retention import PASS_S
 

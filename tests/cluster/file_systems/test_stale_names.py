@@ -6,9 +6,9 @@ from math import inf
 
 import pytest
 
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.root import FileSystemTypes, Root
 from swarmcache.client.directories.scan import scan_directory, scan_selection
-from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.snapshot import Kind, Snapshot
 from swarmcache.fs import stale_names
 from swarmcache.protocol.directories import Scan

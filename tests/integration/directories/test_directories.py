@@ -17,10 +17,10 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.directories import scan, session, trees
 from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.grants import GRANT_S
 from swarmcache.core.directories.snapshot import (
     PACKED_FILE_MAX_BYTES,
@@ -405,7 +405,7 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
 
     monkeypatch.setattr(operations, "_read_source", read_slowly)
     monkeypatch.setattr(threading.Thread, "start", start_few)
-    monkeypatch.setattr("swarmcache.client.directories.workers.start_thread", start_few_workers)
+    monkeypatch.setattr("swarmcache.client.calls.workers.start_thread", start_few_workers)
     refuse_call_threads(monkeypatch)
     answer = cluster.a.get(tree, strict=True)
     monkeypatch.undo()

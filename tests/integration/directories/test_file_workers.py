@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories import agent, scan, trees
 from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.workers import Workers
 from swarmcache.protocol.directories import Scan
 from swarmcache.runtime.buffers import shared_place
 from swarmcache.runtime.file_workers import operations

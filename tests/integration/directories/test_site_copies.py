@@ -11,9 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.scan import scan_directory
-from swarmcache.client.directories.workers import Workers
 from swarmcache.protocol.directories import Scan
 from testbed import fork_server
 from testbed.box import wait_until

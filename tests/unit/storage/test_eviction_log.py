@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 from swarmcache.core.eviction_figures import describe_evictions
-from swarmcache.disk import Cache, UserLimits
+from swarmcache.disk import Cache
 from swarmcache.protocol.control import Evictions
 from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.space import UserLimits
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store, version_of
 from tests.unit.storage.test_disk_order import age

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from swarmcache.core.site_list.owners import OWNER_MIN
-from swarmcache.disk import User
 from swarmcache.errors import NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.site_pins import SitePins
 from tests.support import disk_helpers
 from tests.support.users import ANN

@@ -9,9 +9,9 @@ from swarmcache.client.buckets import inventory, prefixes
 from swarmcache.client.buckets.inventory import Inventory
 from swarmcache.client.buckets.prefixes import Prefix
 from swarmcache.client.buckets.urls import BucketUrl
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
-from swarmcache.client.directories.workers import Workers
 from swarmcache.client.hub.name import parse
 from swarmcache.core.directories.snapshot import Kind, Snapshot
 from swarmcache.core.further_requests import SLOW_SMALL_MAX

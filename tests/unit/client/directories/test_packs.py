@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories import packs
 from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.workers import Workers
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LeaseExpired, SourceChanged
 from swarmcache.runtime.file_workers import pool

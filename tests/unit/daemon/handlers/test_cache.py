@@ -30,8 +30,9 @@ from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.stored import selection
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import Cache, Entry, User
+from swarmcache.disk import Cache
 from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.local import (
     AboutCache,
@@ -52,7 +53,7 @@ from swarmcache.protocol.local import (
 from swarmcache.runtime.driver import Driver
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.index.cache_index import LISTED_ROWS
-from swarmcache.storage.index.rows import Replica, Trust
+from swarmcache.storage.index.rows import Entry, Replica, Trust
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
 from tests.support.scripted_daemon import HELLO

@@ -15,8 +15,8 @@ from swarmcache.chunks import FileVersion
 from swarmcache.daemon.handlers.locate import THREADS_PER_USER_MAX, LocateHandler
 from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.sources.examiner import SourceFile
-from swarmcache.disk import User
 from swarmcache.errors import SourceUnreadable
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
     LOCATIONS_FILES_MAX,
     AboutPlaces,

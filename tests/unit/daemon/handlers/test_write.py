@@ -43,7 +43,8 @@ from swarmcache.daemon.local.dispatch import Dispatcher
 from swarmcache.daemon.local.ipc import LocalServer
 from swarmcache.daemon.sources.examiner import SourceExaminer
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol import local as protocol
 from swarmcache.protocol.local import (
     Answer,

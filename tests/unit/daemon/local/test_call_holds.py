@@ -4,7 +4,8 @@ import pytest
 
 from swarmcache.daemon.local import call_holds
 from swarmcache.daemon.local.call_holds import CallHolds
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
+from swarmcache.fs.user_tree import User
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
 CALL = 7

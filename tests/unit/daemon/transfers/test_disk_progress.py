@@ -14,10 +14,10 @@ from swarmcache.daemon.handlers.status import progress_of
 from swarmcache.daemon.transfers import disk_progress, files
 from swarmcache.daemon.transfers.disk_progress import DiskProgress
 from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits
-from swarmcache.disk import Partial
 from swarmcache.protocol.local import encode_answer
 from swarmcache.run.fetcher.progress import NodeProgress
 from swarmcache.runtime.executor import ThreadPool
+from swarmcache.storage.downloads.partial import Partial
 from swarmcache.terminal.tally import GetTally
 from tests.support.disk_helpers import CHUNK_BYTES, a_file
 from tests.unit.core.node.test_disk_progress import FILE, waiting_for

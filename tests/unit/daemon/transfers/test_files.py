@@ -23,10 +23,11 @@ from swarmcache.core.node.state import NodeState
 from swarmcache.daemon.transfers import files as transfers_module
 from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
 from swarmcache.daemon.upkeep.maintenance import Maintenance
-from swarmcache.disk import Cache, Partial
+from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.runtime.background import BackgroundTasks
+from swarmcache.storage.downloads.partial import Partial
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache, write
 

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from swarmcache.base import procfs
-from swarmcache.disk import User
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.lifetime import open_paths
 from testbed.box import wait_until
 from tests.support.watched_disk import watched

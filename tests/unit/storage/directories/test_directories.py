@@ -23,9 +23,10 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     encode_snapshot,
 )
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs import disk_calls
+from swarmcache.fs.user_tree import User
 from swarmcache.runtime.file_workers import operations
 from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.extraction import Extractions

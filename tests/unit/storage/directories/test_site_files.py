@@ -10,8 +10,8 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.disk import User
 from swarmcache.errors import NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.checks import CopyCheck
 from tests.support.users import ANN, BEN
 from tests.unit.storage.directories import test_directories

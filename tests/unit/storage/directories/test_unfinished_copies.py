@@ -9,8 +9,9 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import SmallFile
-from swarmcache.disk import Cache, User
+from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.records.object_files import ObjectFiles
 from swarmcache.storage.directories.building import unfinished
 from swarmcache.storage.space import Demand

@@ -14,15 +14,16 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.disk import Cache, User, UserLimits
+from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.fs.disk_calls import Stamp
+from swarmcache.fs.user_tree import User
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.eviction.victims import CHOICE_PER_USER_MIN
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES, UserLimits
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
 from tests.unit.storage.directories.test_directories import MIB, Tree
 

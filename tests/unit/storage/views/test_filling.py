@@ -11,8 +11,8 @@ import pytest
 
 from swarmcache.daemon.credentials import Credentials, acting_as
 from swarmcache.daemon.handlers.views import change_view
-from swarmcache.disk import User
 from swarmcache.errors import LocalError, NoSpace
+from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import LinkIntoView, ResetView, ViewNews
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.extraction import Extractions
