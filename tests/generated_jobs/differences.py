@@ -57,10 +57,15 @@ def modes(difference, history):
         return False
     if _is_on_the_way(difference, history):
         return True
+    is_of_other_group = _is_of_other_group(difference.name, history)
     if difference.aspect == "group":
-        return False
+        return is_of_other_group and difference.seen == os.getegid()
 
     plain, seen = int(difference.plain, 8), int(difference.seen, 8)
+    if is_of_other_group:
+        plain = plain & 0o700 | (plain >> 3 & plain & 0o7) * 0o11
+        if seen == plain:
+            return True
     if difference.action == "cp" and not is_within(difference.name, UNPACKED):
         if any(change.in_copy for change in history.changes_of(difference.name)):
             private = plain & 0o700 | 0o200
@@ -362,6 +367,14 @@ def _is_from_server(name, history):
         return True
     has_moved = any(each.action == "move" or not each.place for each in history.changes_of(name))
     return has_moved or any(history.original(each) != "missing" for each in history.routes(name))
+
+
+def _is_of_other_group(name, history):
+    """Whether the daemon cannot set a file's group, such as that of a base Python of root's."""
+    path = f"{history.plain}/{name}"
+    if os.geteuid() == 0 or not os.path.exists(path):
+        return False
+    return os.stat(path).st_gid not in (os.getegid(), *os.getgroups())
 
 
 def _mode_of_original(name, history):
