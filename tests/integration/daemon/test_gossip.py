@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from swarmcache.base.clock import boot_id
-from swarmcache.core.gossip.datagram_auth import ENVELOPE_BYTES
+from swarmcache.core.gossip.datagram_auth import ENVELOPE_BYTES, VERSION
 from swarmcache.core.gossip.records import EPOCH_MAX
 from swarmcache.daemon.cluster import peers_file
 from swarmcache.daemon.cluster.peers_file import PEERS_MAX, PeersFile
@@ -113,7 +113,7 @@ def test_an_unauthenticated_datagram_gets_no_reply(tmp_path: Path) -> None:
         stranger.bind(("127.0.0.1", 0))
         stranger.settimeout(0.5)
         for length in (0, 1, ENVELOPE_BYTES, 1200, 2000):
-            stranger.sendto(b"\x01" * length, (host, int(port)))
+            stranger.sendto(bytes([VERSION]) * length, (host, int(port)))
 
         # Dropped by the kernel (too short, too long) or by the daemon.
         wait_until(lambda: sum(gossip(node)["refused"].values()) == 5, 10, "it to arrive")
