@@ -3,7 +3,7 @@
 A copy has its original's mode and group. Root's daemon keeps a file as its own wherever those two
 let the reader use it, so that users can share it. Any other file belongs to its one reader.
 
-Invariant: apart from its owner, who can always read it, a copy admits nobody whom its original
+Invariant: apart from its owner, who can always read it, a copy admits no user whom its original
 keeps out. No file is setuid, setgid or sticky.
 """
 
@@ -38,7 +38,7 @@ class Rights(NamedTuple):
         return self._replace(own_program=reader_uid == owner_uid and is_owners_program(self.mode))
 
     def admit(self, groups: Collection[int]) -> bool:
-        """Whether a reader in these groups can use a copy that belongs to somebody else."""
+        """Whether a reader in these groups can use a copy that belongs to another user."""
         if self.mode == UNKNOWN:
             return True
         mode = self.mode if self.group != NO_ID else without_group(self.mode)
@@ -102,7 +102,7 @@ def source_mode(st_mode: int) -> int:
 
 
 def is_owners_program(mode: int) -> bool:
-    """Whether a file's owner can execute it, but not everybody, as after ``chmod u+x``."""
+    """Whether a file's owner can execute it, but not all users, as after ``chmod u+x``."""
     return bool(mode & stat.S_IXUSR) and mode & _EXECUTE_BY_ALL != _EXECUTE_BY_ALL
 
 

@@ -33,7 +33,7 @@ async def answer_view_request(
     sent_s = now_s()
 
     def on_progress() -> None:
-        """In the thread: tell the client, or stop filling a view that nobody waits for."""
+        """In the thread: tell the client, or stop filling a view whose client has left."""
         nonlocal sent_s
         if not (connection.is_open or isinstance(request, ResetView)):
             raise LocalError("the client has gone")
