@@ -12,12 +12,12 @@ from functools import partial
 from swarmcache.core.run.lifetime import ALIVE_S
 from swarmcache.protocol.run import (
     Alive,
-    FilesLost,
     Leaving,
     Problem,
     Reply,
     Report,
     Unfit,
+    Unsaved,
     Unusable,
     encode,
 )
@@ -31,7 +31,7 @@ _PART_MAX_BYTES = 700  # base64 makes it a third longer
 
 def send(report: Report) -> None:
     """Send a report to the coordinator, if it is still there."""
-    if isinstance(report, Problem | Unusable | Unfit | FilesLost):
+    if isinstance(report, Problem | Unusable | Unfit | Unsaved):
         _shorten(report)
     with suppress(OSError):
         os.write(1, encode(report))
@@ -81,7 +81,7 @@ def listed(paths: Sequence[bytes], named_max: int = 4) -> str:
     return f"{text} and {others:,} more" if others else text
 
 
-def _shorten(report: Problem | Unusable | Unfit | FilesLost) -> None:
+def _shorten(report: Problem | Unusable | Unfit | Unsaved) -> None:
     """Cut the text so that the report fits on one line of srun."""
     report.text = _cut(report.text, _TEXT_MAX_BYTES)
     while len(encode(report)) > _LINE_MAX_BYTES:  # escapes have made it longer

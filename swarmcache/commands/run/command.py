@@ -183,9 +183,8 @@ def run(
     s3://BUCKET/KEY works with --data, --extract and --prefetch.
 
     The exit code is COMMAND's. It is 1 if an input is unusable, --data could only give a writable
-    original, --encrypt cannot be met, written files cannot be saved, or another job has removed
-    mounted files. It is 2 for a usage error, 126 if COMMAND cannot be executed, and 127 if it is
-    not found.
+    original, --encrypt cannot be met, or written files cannot be saved. It is 2 for a usage error,
+    126 if COMMAND cannot be executed, and 127 if it is not found.
     """
     execute(prepare_run, locals())
 

@@ -117,8 +117,7 @@ class Coordinator:
     All launchers must be ``Launched`` before time passes. ``advice`` ends the summary.
 
     ``terminated``: an agent has received SIGTERM. ``lost_files``: one could not save what the job
-    had written, or the job has missed files. With ``times``, the user is told how long the phases
-    took.
+    had written. With ``times``, the user is told how long the phases took.
     """
 
     def __init__(
@@ -491,7 +490,7 @@ class Coordinator:
                 self.terminated = True
             case messages.Leaving():
                 self._clean_up_ends_s, node.saving = now_s + STOP_MAX_S, message
-            case messages.FilesLost():
+            case messages.Unsaved():
                 self.lost_files = True
                 self._problems.add(node.name, message.text, "unsaved")
             case messages.Problem(fatal=True):

@@ -257,7 +257,7 @@ def _report_failure(reason: str) -> None:
 def report_unsaved(files: Sequence[AddedFile], whereabouts: str) -> None:
     """Report files that are not saved, which makes ``run`` fail."""
     for _, what in _described(files):
-        send(messages.FilesLost(f"{what}, and not all could be saved; {whereabouts}"))
+        send(messages.Unsaved(f"{what}, and not all could be saved; {whereabouts}"))
 
 
 def report_uncompared(counts: Mapping[str, int]) -> None:

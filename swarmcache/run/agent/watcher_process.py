@@ -7,13 +7,11 @@ agent itself notices a removed cache, so that it can report one even if the job 
 from __future__ import annotations
 
 import os
-import time
 from contextlib import ExitStack, suppress
 
-from swarmcache.protocol.run import CacheUsers, Disturbed, Fetch, FilesLost, Problem, Report
+from swarmcache.protocol.run import Disturbed, Fetch, Problem, Report
 from swarmcache.run.agent.child import Child
 from swarmcache.run.reports import send
-from swarmcache.run.watch.lost_entries import report_lost_entries
 from swarmcache.run.watch.originals import report_changes
 from swarmcache.run.watch.removals import HeldCaches
 
@@ -29,8 +27,6 @@ class WatcherProcess:
 
     def __init__(self, order: Fetch) -> None:
         self._order = order
-        self._began_ns = time.time_ns()
-        self._has_lost_cache = False
         self._watcher: Child | None = None
         self._caches = HeldCaches()
         self._removals_fd = -1  # leads to the watcher's stdin
@@ -75,7 +71,6 @@ class WatcherProcess:
     def _report_removals(self) -> None:
         """Tell the user and the watcher of each cache that has been removed."""
         for disk in self._caches.take_removed():
-            self._has_lost_cache = True
             cache = os.fsdecode(os.path.dirname(disk))
             text = f"the cache {cache} was removed while the job ran; the job may have missed files"
             _relay_incident(Problem(text, fatal=False, kind="removed cache"))
@@ -89,13 +84,11 @@ class WatcherProcess:
         Watcher(self._order).run()
 
     def _compare(self) -> None:
-        if self._order.cache_users is CacheUsers.ALL_JOBS and not self._has_lost_cache:
-            report_lost_entries(self._order, self._began_ns)
         report_changes(self._order)
 
 
 def _relay_problem(report: Report) -> None:
-    if isinstance(report, Problem | FilesLost):
+    if isinstance(report, Problem):
         send(report)
 
 

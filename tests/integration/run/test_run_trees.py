@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
 from tests.integration.run.test_run_inputs import (  # noqa: F401
     LARGE,
     SWARMCACHE,
@@ -137,18 +136,3 @@ def test_of_a_renamed_directory_only_the_changes_are_saved(socket, tmp_path):
     done = run(tmp_path, "--data=D=d", "sh", "-ec", task, socket=socket)
 
     assert sorted(saved_below(tmp_path)) == ["D/new/added", "D/new/edited"], done.stderr
-
-
-@pytest.mark.usefixtures("user_namespaces")
-@pytest.mark.parametrize(
-    ("other_job", "status"),
-    [("rm $copy/many/7", 1), ("rm -r $copy/many", 1), ("echo >$copy/many/result", 0)],
-)
-def test_a_job_fails_if_another_removes_files_of_its_whole_mount(node, tmp_path, other_job, status):
-    write(tmp_path / "d", {f"many/{number}": "x" for number in range(BUDGET + 1)})
-    copy = os.fsdecode(*node.get(tmp_path / "d"))
-
-    done = run(tmp_path, "--mount=d", "sh", "-ec", other_job, socket=node.socket, copy=copy)
-
-    assert done.returncode == status, done.stderr
-    assert ("another job has removed files" in done.stderr) == bool(status)

@@ -27,7 +27,7 @@ def added(cache, name):
 def kept_below(capfd):
     """The files in the directory that the only report names."""
     report = messages.decode_report(capfd.readouterr().out.encode())
-    assert isinstance(report, messages.FilesLost)
+    assert isinstance(report, messages.Unsaved)
     top = Path(report.text.rpartition("stay on this node, in ")[2])
     return {path.read_text() for path in top.rglob("*") if path.is_file()}
 
