@@ -29,7 +29,7 @@ class Directory(Struct):
     blocked: bool = False  # it cannot be mounted whole
     has_links: bool = False
     one_mount: bool = False  # it is mounted whole or not at all
-    has_own_budget: bool = False  # it has its own ``--mount``, or is a package that stays open
+    has_own_budget: bool = False  # it has its own ``--mount``, or stays open as a package does
 
     # The results of ``choose``: whether it is mounted whole, and how many mounts it needs in all.
     whole: bool = False

@@ -111,6 +111,7 @@ class DirectoryGet:
             done.originals = copy.originals
             done.files = copy.files
             done.size_bytes = copy.size_bytes
+            done.scan_age_s = time.time() - copy.scanned_s
             self._describe_earlier_state(done, copy.scanned_s)
             hit_bytes = done.size_bytes if done.hit else self._driver.machine.large_hit_bytes
             self._context.count_hits(self._connection, self._request, done.hit, hit_bytes)

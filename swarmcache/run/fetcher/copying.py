@@ -39,8 +39,8 @@ class Recipient(Protocol):
     def query_for(self, directory: bytes) -> Query:
         """The query for a directory. It excludes the entries that will not be mounted."""
 
-    def add(self, path: bytes, answer: Answer) -> None:
-        """Plan the mounts of a copy. Only one thread at a time calls this."""
+    def add(self, path: bytes, answer: Answer, query: Query) -> None:
+        """Plan the mounts of a copy that ``query`` has brought. Calls never overlap."""
 
     def mounts_left(self) -> int:
         """How many mounts a further directory may have."""
@@ -188,13 +188,14 @@ class Copying:
 
     def _fetch_files(self, file_sets: list[_Input], paths: list[bytes]) -> None:
         """Cache these paths of some sets of files, in one request."""
-        answers = self._channel.get(Query(Kind.MOUNT, paths)) if paths else []
+        query = Query(Kind.MOUNT, paths)
+        answers = self._channel.get(query) if paths else []
 
         had_room = set()
         for path, answer in zip(paths, answers, strict=True):
             if answer.reason_code not in _NO_ROOM:
                 had_room.add(path)
-                self._accept(path, answer)
+                self._accept(path, answer, query)
 
         for file_set in file_sets:
             if not had_room.issuperset(file_set.files):
@@ -203,19 +204,20 @@ class Copying:
 
     def _fetch_directory(self, root: bytes, quota: Quota | None) -> int:
         """Cache a directory or a portion. Returns its size if the quota allows neither, else 0."""
-        (answer,) = self._channel.get(replace(self._recipient.query_for(root), quota=quota))
+        query = replace(self._recipient.query_for(root), quota=quota)
+        (answer,) = self._channel.get(query)
         left_out_bytes = answer.left_out_bytes if isinstance(answer, DirectoryAnswer) else 0
         if left_out_bytes and not answer.cached:
             return left_out_bytes
 
-        self._accept(root, answer)
+        self._accept(root, answer, query)
         if left_out_bytes:
             self._note_shortage(root, answer.size_bytes, answer.size_bytes + left_out_bytes)
         if not answer.cached and answer.reason_code not in retries.TRANSIENT:
             self._refused.add(root)
         return 0
 
-    def _accept(self, path: bytes, answer: Answer) -> None:
+    def _accept(self, path: bytes, answer: Answer, query: Query) -> None:
         """Report an answer's problems, and pass its copy to the recipient."""
         with self._accepting:
             # The base method omits a directory's uncached entries, which simply stay originals.
@@ -223,7 +225,7 @@ class Copying:
                 self._channel.warn(complaint)
 
             if answer.cached:
-                self._recipient.add(path, answer)
+                self._recipient.add(path, answer, query)
             else:
                 self.is_complete = False
 

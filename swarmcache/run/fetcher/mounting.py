@@ -14,8 +14,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
+from typing import NamedTuple
 
-from swarmcache.base.globs import literal_start
+from swarmcache.base.globs import Globs, literal_start
 from swarmcache.base.job_mounts import add_points, read_points
 from swarmcache.base.linux import O_PATH
 from swarmcache.base.paths import is_below, is_within, overlap
@@ -49,6 +50,13 @@ from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
 
 
+class _Request(NamedTuple):
+    """How the copy of a directory was got."""
+
+    query: Query
+    answer: DirectoryAnswer
+
+
 class Mounting:
     """Plans and makes the mounts of one round.
 
@@ -67,6 +75,7 @@ class Mounting:
         self._table = Table(_points_so_far(order))
         self._findings = self._table.findings
         self._sources = Sources()
+        self._requests: dict[Tree, _Request] = {}
         self._shortages: Mapping[bytes, Shortage] = {}
 
         # Under ``--no-wait``, each input has a round of its own.
@@ -135,14 +144,15 @@ class Mounting:
     def mounts_left(self) -> int:
         return self._table.mounts_left()
 
-    def add(self, path: bytes, answer: Answer) -> None:
+    def add(self, path: bytes, answer: Answer, query: Query) -> None:
         """Plan the mounts of a copy that has arrived."""
         with self._timed():
-            self._add(path, answer)
+            self._add(path, answer, query)
 
     def _settle(self) -> list[bytes]:
         """Finish the plans so far, and return further directories that need their own copy."""
         with self._timed():
+            self._rescan_mixed_trees()
             return self._table.settle(opened_by(self._all_paths))
 
     @contextmanager
@@ -151,13 +161,13 @@ class Mounting:
         yield
         self._stopwatch.add(Phase.MOUNT, began_s, time.monotonic())
 
-    def _add(self, path: bytes, answer: Answer) -> None:
+    def _add(self, path: bytes, answer: Answer, query: Query) -> None:
         copy = os.path.realpath(answer.copy_path)
         if isinstance(answer, MountedAnswer):  # by a ``run`` around this one
             return
 
         if isinstance(answer, DirectoryAnswer):
-            self._add_directory(path, answer)
+            self._add_directory(path, answer, query)
         elif os.path.isdir(copy):
             self._warn(f"{answer.asked!r} is cached only file by file; using the original path")
         elif _is_database(copy) and neighbours.journal_of(path):
@@ -165,33 +175,53 @@ class Mounting:
         else:
             self._table.add_file(path, copy)
 
-    def _add_directory(self, root: bytes, answer: DirectoryAnswer) -> None:
+    def _add_directory(self, root: bytes, answer: DirectoryAnswer, query: Query) -> None:
         is_library = self._is_library(root)
         budget = 0 if is_library else BUDGET  # no job writes into a library
         tree = self._plan(root, answer, budget)
-        if answer.relies_on_site_list and would_mix_versions(tree):
-            self._add_current_state(root)
-            return
 
         # A directory can be mounted whole only if its copy has a mount point for each original.
         needs_originals = tree.top.mounts > MOUNTS_MAX and 0 < tree.left_out_count <= BUDGET
         if needs_originals and not answer.left_out_bytes:
             excluded = {root: self._projects.unneeded(root)}
-            query = Query(Kind.MOUNT, [root], excluded=excluded)
-            query = replace(query, trusts_site_list=answer.relies_on_site_list)
-            (complete,) = self._channel.get(query)
+            unexcluded = Query(Kind.MOUNT, [root], excluded=excluded, exact=query.exact)
+            unexcluded = replace(unexcluded, trusts_site_list=answer.relies_on_site_list)
+            (complete,) = self._channel.get(unexcluded)
             if isinstance(complete, DirectoryAnswer):
-                tree = self._plan(root, complete, budget)
+                answer, query = complete, unexcluded
+                tree = self._plan(root, answer, budget)
 
         self._table.add_tree(tree, is_library=is_library)
+        self._requests[tree] = _Request(query, answer)
 
-    def _add_current_state(self, root: bytes) -> None:
+    def _rescan_mixed_trees(self) -> None:
+        """Replace each earlier state that would show the job a mixture by the current state.
+
+        Fitting a tree into the job's limit may mount more of it whole, so this follows that.
+        """
+        checked: set[Tree] = set()
+        while unchecked := [tree for tree in self._table.fit() if tree not in checked]:
+            checked.update(unchecked)
+            for tree in filter(self._would_mix_versions, unchecked):
+                self._table.remove_tree(tree)
+                self._add_current_state(tree.root, self._requests.pop(tree).query)
+
+    def _would_mix_versions(self, tree: Tree) -> bool:
+        query, answer = self._requests[tree]
+        if query.exact or not self._channel.requests.is_earlier_state(answer):
+            return False
+
+        left_out = Globs([*self._not_to_copy(tree.root), *self._projects.logs.globs])
+        return would_mix_versions(tree, left_out, is_portion=answer.left_out_bytes > 0)
+
+    def _add_current_state(self, root: bytes, query: Query) -> None:
         """Request a directory again, with a scan of its own."""
-        (answer,) = self._channel.get(replace(self.query_for(root), exact=True))
+        exact = replace(query, exact=True)
+        (answer,) = self._channel.get(exact)
         for complaint in Answer.complaints(answer):
             self._warn(complaint)
         if answer.cached:
-            self._add(root, answer)
+            self._add(root, answer, exact)
 
     def _plan(self, root: bytes, answer: DirectoryAnswer, budget: int) -> Tree:
         """Decide which entries of a copy are mounted, aiming at no more than ``budget`` mounts."""

@@ -34,7 +34,7 @@ class Projects:
 
         # The logs of an array's tasks differ in their numbers. With one glob for them, all tasks
         # leave out the same paths, and can share a scan.
-        self._logs = Globs(_with_any_number(log) for log in options.logs if os.path.isabs(log))
+        self.logs = Globs(_with_any_number(log) for log in options.logs if os.path.isabs(log))
 
     @cached_property
     def _named(self) -> set[bytes]:
@@ -50,12 +50,12 @@ class Projects:
         leading_to_named = {parent for path in named for parent in with_ancestors(path)}
         paths: list[bytes] = []
         for recent_entry in self._found_by_coordinator(root):
-            if not self._logs.match_path(recent_entry):
+            if not self.logs.match_path(recent_entry):
                 paths += _unnamed_parts(recent_entry, named, leading_to_named)
 
         # An alias is a link by which a directory was named. Its target is an input of its own.
         paths += sorted(self._all_sources().aliases)
-        return [*self._logs.globs, *map(glob.escape, paths)]
+        return [*self.logs.globs, *map(glob.escape, paths)]
 
     def project_of(self, tree: Tree) -> Project:
         """Find the recent work in a directory's snapshot, and remember it for ``left_out``."""
@@ -80,7 +80,7 @@ class Projects:
             return []
 
         unnamed = self._recent_work - self._named - self._all_sources().aliases
-        paths = [path for path in unnamed if not self._logs.match_path(path)]
+        paths = [path for path in unnamed if not self.logs.match_path(path)]
         return sorted(paths, key=directories_first)
 
     def _named_in(self, root: bytes) -> set[bytes]:

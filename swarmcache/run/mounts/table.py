@@ -107,31 +107,44 @@ class Table:
         """Add a tree whose whole directories have been chosen. It needs ``settle``."""
         self._unsettled.append(tree)
         self.roots.append(tree.root)
-        self.findings.has_noexec_programs |= bool(tree.noexec_programs)
-        self.findings.databases.update(tree.databases)
-        self._note_repositories(tree.directory_paths())
-        if tree.is_emptied():
-            self.findings.emptied.add(tree.root)
         if is_library:
             self._libraries.add(tree)
+
+    def remove_tree(self, tree: Tree) -> None:
+        """Take back an unsettled tree."""
+        self._unsettled.remove(tree)
+        self.roots.remove(tree.root)
+        self._libraries.discard(tree)
+
+    def fit(self) -> list[Tree]:
+        """Mount as much more whole as the job's limit requires. Returns the unsettled trees."""
+        room = MOUNTS_MAX - len(self._mounts)
+        room -= fit([tree.top for tree in self._unsettled], room)
+        packages = (package for tree in self._unsettled for package in tree.packages())
+        fit([package for package in packages if package.has_own_budget], room)
+        return list(self._unsettled)
 
     def settle(self, opened: Collection[bytes]) -> list[bytes]:
         """Enter the mounts of the added trees. Returns further directories to cache and add.
 
         ``opened``: the real paths of the directories that the user wants open.
         """
-        room = MOUNTS_MAX - len(self._mounts)
-        room -= fit([tree.top for tree in self._unsettled], room)
-        packages = (package for tree in self._unsettled for package in tree.packages())
-        fit([package for package in packages if package.has_own_budget], room)
-
+        self.fit()
         self._open(opened)
 
         further: set[bytes] = set()
         for tree in self._unsettled:
+            self._note_findings(tree)
             further.update(self._enter(tree))
         self._unsettled.clear()
         return sorted(further.difference(self.roots))
+
+    def _note_findings(self, tree: Tree) -> None:
+        self.findings.has_noexec_programs |= bool(tree.noexec_programs)
+        self.findings.databases.update(tree.databases)
+        self._note_repositories(tree.directory_paths())
+        if tree.is_emptied():
+            self.findings.emptied.add(tree.root)
 
     def _open(self, opened: Collection[bytes]) -> None:
         """Open the trees of shards, then these directories and those above, within the limits."""

@@ -13,15 +13,17 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
+from functools import partial
+from itertools import compress, groupby
 
 from msgspec import Struct
 
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
-from swarmcache.core.run.hub_records import repository_of
+from swarmcache.core.run.hub_records import is_store, repository_of
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
 from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
 from swarmcache.protocol.run import Mount
@@ -81,6 +83,14 @@ class Tree:
         for path, entry in self._entries_around(parents):
             if os.path.dirname(path) in parents:
                 yield path, entry
+
+    def outside_files(self) -> Iterator[tuple[bytes, bytes]]:
+        """The path and copy of each large file in a whole mount that is a link out of the tree."""
+        wholes = {directory.path for directory in self.top.visible() if directory.whole}
+        for path, target in self._linked_files.items():
+            is_outside = not is_within(target, self._copy) and path not in self._originals
+            if is_outside and is_in_any(path, wholes):
+                yield path, target
 
     def _entries_around(self, directories: Iterable[bytes]) -> Iterator[tuple[bytes, Entry]]:
         """The entries of these directories, and the others in the same segments."""
@@ -157,6 +167,23 @@ class Tree:
         for directory in self._directories.values():
             self._job.on_progress()
             self._check_copy(directory, names_hashes[directory.path], expected_links)
+        self._keep_hub_stores_open()
+
+    def _keep_hub_stores_open(self) -> None:
+        """Let the job add a commit to each repository of a Hub cache that it can write to.
+
+        Otherwise a loader falls back to the old commit. The mounts that this takes do not count
+        against the input's budget, so that they close no other directory.
+        """
+        stores = [
+            directory
+            for directory in self._directories.values()
+            if is_store(directory.path) or is_store(self.real_path_of(directory))
+            if not is_in_any(directory.path, self.layout.container_roots)
+        ]
+        are_writable = side_by_side(partial(os.access, mode=os.W_OK), [it.path for it in stores])
+        for store in compress(stores, are_writable):
+            store.blocked = store.has_own_budget = True
 
     def _siblings(self) -> Iterator[tuple[Directory, list[Entry]]]:
         """Each run of entries with the same parent, unless that is in an original."""
@@ -303,9 +330,8 @@ class Tree:
                 wholes[top].originals.append(os.path.relpath(path, top))
 
         mounts = list(wholes.values())
-        for path, target in self._linked_files.items():
-            is_in_whole = not wholes.keys().isdisjoint(with_ancestors(path))
-            if is_in_whole and path not in self._originals and not is_within(target, self._copy):
+        for path, target in self.outside_files():
+            if is_in_any(path, wholes.keys()):
                 mounts.append(file_mount(target.removeprefix(self._disk), target))
         return mounts
 

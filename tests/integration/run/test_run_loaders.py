@@ -93,8 +93,11 @@ def download(tmp_path, hub, *arguments, mount):
     return run(tmp_path, f"--mount={mount}", "--", *command, **variables)
 
 
-def test_the_hubs_library_gets_a_new_commit_into_a_mounted_cache(tmp_path):
-    fill_cache(tmp_path / "nfs/hub", OLD)
+@pytest.mark.parametrize("is_large", [False, True])
+def test_the_hubs_library_gets_a_new_commit_into_a_mounted_cache(tmp_path, is_large):
+    repository = fill_cache(tmp_path / "nfs/hub", OLD).parent.parent
+    if is_large:
+        crowd(repository / "blobs")
 
     with MockHub() as hub:
         hub.push(NEW)
@@ -117,15 +120,13 @@ def test_the_hubs_library_checks_a_mounted_local_dir_again(tmp_path):
     assert (tmp_path / "nfs/model/added").exists()
 
 
-def test_a_repository_with_a_whole_directory_keeps_its_commit_and_run_warns(tmp_path):
-    repository = fill_cache(tmp_path / "nfs/hub", OLD).parent.parent
-    crowd(repository / "blobs")
+def test_run_warns_of_a_local_dir_with_a_whole_directory(tmp_path):
+    repository = tmp_path / "nfs/model"
+    put(repository, ".cache/huggingface/download/a.metadata")
+    crowd(repository / "images")
 
-    with MockHub() as hub:
-        hub.push(NEW)
-        done = download(tmp_path, hub, mount="nfs/hub")
+    done = run(tmp_path, "--mount=nfs", "true")
 
-    assert (repository / "refs/main").read_text() == commit_of(OLD)
     assert re.search(f"new commit to {repository}, .* an old one.*hf://", done.stderr)
 
 

@@ -63,6 +63,12 @@ def settled(tmp_path):
 
 
 @pytest.fixture
+def unwritable(monkeypatch):
+    """The user can write nowhere. No mode has that effect on root."""
+    monkeypatch.setattr(os, "access", lambda path, mode: False)
+
+
+@pytest.fixture
 def wholes(tmp_path):
     def of(table):
         points = (os.fsdecode(mount.point) for mount in table.mounts() if mount.is_whole)
@@ -186,6 +192,7 @@ def test_patterns_share_the_limit_and_may_be_nested(settled, wholes):
     [("models--o--m", "refs/refs/pr/1"), ("model", ".cache/huggingface/download/a.metadata")],
 )
 @pytest.mark.parametrize("blobs", [1, 4])
+@pytest.mark.usefixtures("unwritable")
 def test_hub_records_stay_originals_unless_a_part_is_whole(
     settled, tmp_path, repository, record, blobs
 ):
@@ -198,6 +205,33 @@ def test_hub_records_stay_originals_unless_a_part_is_whole(
     assert (is_mounted, table.closed_repositories()) == (bool(closed), closed)
 
 
+@pytest.mark.parametrize("blobs", [1, BUDGET + 1, MOUNTS_MAX + 1])
+@pytest.mark.parametrize("given", ["home", "home/hub/models--o--m"])
+def test_a_writable_hub_repository_takes_a_commit_at_any_size(settled, wholes, blobs, given):
+    names = {"refs/main": 1, "snapshots/a/file": 1} | files("blobs", blobs)
+    sizes = {f"home/hub/models--o--m/{name}": size for name, size in names.items()}
+    sizes |= files("home/modules", 2)
+    inside = {n.removeprefix(given + "/"): size for n, size in sizes.items() if n.startswith(given)}
+
+    table = settled({given: inside})
+
+    assert (wholes(table), table.closed_repositories()) == ([], set())
+    assert not any(b"/refs/" in mount.point for mount in table.mounts())
+
+
+def test_a_whole_snapshot_closes_no_repository(settled, wholes):
+    table = settled({"models--o--m": {"refs/main": 1} | files("snapshots/a", 4)})
+
+    assert (wholes(table), table.closed_repositories()) == (["models--o--m/snapshots/a"], set())
+
+
+def test_only_the_stores_of_a_hub_repository_stay_open(settled, wholes):
+    table = settled({"home": files("datasets--o--d/images", 4) | files("other/blobs", 4)})
+
+    assert wholes(table) == ["home/datasets--o--d/images", "home/other/blobs"]
+
+
+@pytest.mark.usefixtures("unwritable")
 def test_each_repository_with_a_whole_directory_is_closed(settled, tmp_path):
     names = ["models--o--a", "datasets--o--b"]
 
@@ -206,6 +240,7 @@ def test_each_repository_with_a_whole_directory_is_closed(settled, tmp_path):
     assert table.closed_repositories() == {bytes(tmp_path / name) for name in names}
 
 
+@pytest.mark.usefixtures("unwritable")
 def test_a_repository_inside_a_whole_directory_is_closed_and_other_refs_are_mounted(
     settled, tmp_path
 ):

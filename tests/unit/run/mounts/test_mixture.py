@@ -1,0 +1,91 @@
+"""Which changes since a scan would give a job a state that never existed."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from swarmcache.base.globs import Globs
+from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.core.run.mount_policy import Project
+from swarmcache.core.run.mounts import choose
+from swarmcache.protocol.run import Options
+from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.mounts.mixture import would_mix_versions
+from swarmcache.run.mounts.tree import Job, Tree
+
+LEFT_OUT = Globs([b"*.log"])
+SET = """mkdir few many empty; for n in 1 2 3 4 5 6; do echo $n >many/$n; done
+    echo a >few/a; ln few/a few/b; ln -s a few/link; echo >job.log
+    find . -exec touch -h -d 2020-01-01 {} +"""
+
+
+def shell(directory, script):
+    subprocess.run(["sh", "-ec", script], cwd=directory, check=True)
+
+
+def entry_of(root, path):
+    name, status = bytes(path.relative_to(root)), path.lstat()
+    if path.is_symlink():
+        target = os.readlink(bytes(path))
+        return Entry(name, Kind.SYMLINK, mtime_ns=status.st_mtime_ns, target=target)
+    if path.is_dir():
+        return Entry(name, Kind.DIRECTORY, mtime_ns=status.st_mtime_ns)
+    if name == b"few/b":
+        return Entry(name, Kind.HARD_LINK, target=b"few/a")
+    return Entry(name, Kind.FILE, status.st_size, status.st_mtime_ns)
+
+
+def scanned(tmp_path, budget=5):
+    root, copy = tmp_path / "set", tmp_path / "copy"
+    root.mkdir()
+    shell(root, SET)
+    shutil.copytree(root, copy, symlinks=True)
+    entries = [entry_of(root, path) for path in sorted(root.rglob("*"), key=bytes)]
+    job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
+    tree = Tree(bytes(root), bytes(copy), Snapshot(encode_snapshot(entries)), job)
+    tree.judge(Project())
+    choose(tree.top, budget)
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("change", "is_mixture"),
+    [
+        ("true", False),
+        ("echo >>job.log; echo >few/other.log", False),
+        ("rm job.log", False),
+        ("echo >few/brief; rm few/brief", False),
+        ("echo >many/new; rm many/1; echo >>many/2", False),
+        ("mv few/a many/", True),
+        ("echo >new", True),
+        ("echo >empty/new", True),
+        ("rmdir empty; echo >empty", True),
+        ("rm -r many; echo >many", True),
+        ("echo b >few/a", True),
+        ("echo >>few/a; touch -d 2020-01-01 few/a", True),
+        ("rm few/b; echo b >few/b", True),
+        ("ln -sf b few/link", True),
+    ],
+)
+def test_any_change_outside_the_whole_mounts_counts_unless_it_is_left_out(
+    tmp_path, change, is_mixture
+):
+    tree = scanned(tmp_path)
+
+    shell(tmp_path / "set", change)
+
+    assert would_mix_versions(tree, LEFT_OUT) == is_mixture
+
+
+def test_without_a_whole_mount_the_job_sees_the_current_state(tmp_path):
+    tree = scanned(tmp_path, budget=100)
+
+    shell(tmp_path / "set", "mv few/a many/")
+
+    assert not would_mix_versions(tree, LEFT_OUT, is_portion=True)
+
+
+def test_what_a_portion_leaves_out_may_have_changed(tmp_path):
+    assert would_mix_versions(scanned(tmp_path), LEFT_OUT, is_portion=True)
