@@ -163,7 +163,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Open a file in a binary mode.
 
         A write goes to a local *spool* file, which is published when it is closed or committed.
-        Appends outside a transaction, devices and FIFOs are written in place.
+        Devices, FIFOs and, outside a transaction, appends and updates are written in place.
         """
         path = self._strip_protocol(path)
         if sorted(mode.replace("+", "", 1)) not in (sorted(f"{kind}b") for kind in "rwxa"):
@@ -173,7 +173,8 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
         if self.auto_mkdir and "r" not in mode:
             self.makedirs(self._parent(path), exist_ok=True)
-        if ("a" in mode and autocommit) or not self._in_time(destinations.check, path, mode):
+        keeps_others_writes = autocommit and ("a" in mode or "r" in mode)
+        if keeps_others_writes or not self._in_time(destinations.check, path, mode):
             return self._open_in_place(path, mode)
 
         keeps_content = "r" in mode or ("a" in mode and self.exists(path))

@@ -56,7 +56,7 @@ def open_raw(path: str, mode: str, timeout_s: float | None) -> tuple[io.RawIOBas
 
 
 class TimedFile(io.RawIOBase):
-    """A file on a file server that is read or appended to. Each access has the timeout."""
+    """A file on a file server that is read or written in place. Each access has the timeout."""
 
     _fd = -1
 
@@ -111,7 +111,7 @@ class TimedFile(io.RawIOBase):
         return b"".join(iter(lambda: self._read(STEP_BYTES), b""))
 
     def write(self, data: Any) -> int:
-        """Append up to ``STEP_BYTES``, and return how many bytes were written.
+        """Write up to ``STEP_BYTES``, and return how many bytes were written.
 
         Refuses to go on after an abandoned write, which a retry could append twice.
         """
@@ -119,16 +119,19 @@ class TimedFile(io.RawIOBase):
             raise OSError(errno.EIO, "an earlier write timed out or was interrupted", self.name)
         self._uncertain = True
         try:
-            written, self._offset = self._in_time(self._append, bytes(data[:STEP_BYTES]))
+            written, self._offset = self._in_time(self._write, bytes(data[:STEP_BYTES]))
         except OSError:
             self._uncertain = False
             raise
         self._uncertain = False
         return written
 
-    def _append(self, fd: int, data: bytes) -> tuple[int, int]:
-        """Return the number of bytes written, and the new offset."""
-        return os.write(fd, data), os.lseek(fd, 0, os.SEEK_CUR) if self._seekable else 0
+    def _write(self, fd: int, data: bytes) -> tuple[int, int]:
+        """Return the number of bytes written, and the new offset. An append ignores the offset."""
+        if not self._seekable:
+            return os.write(fd, data), 0
+        os.lseek(fd, self._offset, os.SEEK_SET)
+        return os.write(fd, data), os.lseek(fd, 0, os.SEEK_CUR)
 
     def truncate(self, size: int | None = None) -> int:
         size = self._offset if size is None else size

@@ -9,8 +9,8 @@ Invariant: an upload changes its destination at most once, and only with all tha
 it. If it does not, the caller gets an exception or has called ``discard``, or the cause is logged.
 
 An *upload* is written to a local *spool* file, and *published* by copying that to the file server.
-An *append* is written there in place. A file is *dropped* if the program never closes it, so that a
-finalizer or the exit has to.
+An *append*, which includes the mode ``r+``, is written there in place. A file is *dropped* if the
+program never closes it, so that a finalizer or the exit has to.
 """
 
 from __future__ import annotations

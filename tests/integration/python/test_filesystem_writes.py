@@ -67,7 +67,6 @@ def unzip(data):
 WAYS = {
     "binary": (lambda fs, path: fs.open(path, "wb"), bytes),
     "text": (lambda fs, path: fs.open(path, "w"), bytes),
-    "update": (lambda fs, path: fs.open(path, "r+b"), bytes),
     "gzip": (lambda fs, path: fs.open(path, "wb", compression="gzip"), gzip.decompress),
     "bz2 text": (lambda fs, path: fs.open(path, "wt", compression="bz2"), bz2.decompress),
     "zip": (lambda fs, path: fs.open(path, "wb", compression="zip"), unzip),
@@ -345,13 +344,13 @@ def test_a_failed_commit_raises_and_ends_the_transaction(fs, path):
 
 
 def test_an_append_is_not_repeated_after_a_timeout(path, monkeypatch):
-    append = source_files.TimedFile._append
+    append = source_files.TimedFile._write
 
     def late(*args):
         append(*args)
         raise calls.TimedOut("late")
 
-    monkeypatch.setattr(source_files.TimedFile, "_append", late)
+    monkeypatch.setattr(source_files.TimedFile, "_write", late)
     fs = SwarmcacheFileSystem(timeout_s=600)
     write(file := fs.open(path, "ab"))
 
@@ -456,3 +455,15 @@ def test_a_finished_file_may_outlive_the_modules_at_exit(tmp_path, monkeypatch):
     file.__del__()
 
     assert (tmp_path / "file").read_bytes() == b"data"
+
+
+@pytest.mark.parametrize("timeout_s", [None, 30])
+def test_two_updates_of_one_file_both_arrive(tmp_path, path, timeout_s):
+    fs = SwarmcacheFileSystem(socket_path=str(tmp_path / "no.sock"), timeout_s=timeout_s)
+
+    with fs.open(path, "r+b") as first, fs.open(path, "r+b") as second:
+        first.write(b"A")
+        second.seek(2)
+        second.write(b"B")
+
+    assert path.read_bytes() == b"AlB"
