@@ -14,3 +14,4 @@ CLOCK_BOOTTIME = 7
 
 TCP_USER_TIMEOUT = 18
 TCP_NOTSENT_LOWAT = 25
+PATH_MAX = 4096  # linux/limits.h: the bytes of a path, with the closing NUL

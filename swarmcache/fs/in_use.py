@@ -10,21 +10,14 @@ use, as all cached files are. The fallback scans /proc (``process_scan.py``).
 
 A lease blocks other opens and fails non-blocking ones. That is not acceptable for a mere listing,
 so ``OpenFiles`` always scans /proc.
-
-The kernel signals a lease holder when an open is waiting. The default, SIGIO, would kill this
-process, so SIGURG is requested, which is ignored by default. The signal is not needed, since leases
-are held for a few milliseconds.
 """
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import logging
 import math
 import os
 import secrets
-import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -32,6 +25,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.procfs import mount_id_of, read_mountinfo
 from swarmcache.fs.disk_calls import is_full, unlink_if_there
+from swarmcache.fs.leases import NOT_OFFERED, may_have_writer, take_lease
 from swarmcache.fs.process_scan import FileId, FileSystem, Scan, scan_processes
 
 log = logging.getLogger(__name__)
@@ -40,7 +34,6 @@ SEEN_MAX_S = 1.0
 FILES_MAX = 64  # files per check; each needs an open file descriptor
 # O_NONBLOCK: do not wait for another process's lease. O_NOATIME: a check is not a use.
 _ASK = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOATIME
-_NOT_OFFERED = (errno.EINVAL, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 class UseCheck:
@@ -100,13 +93,9 @@ def may_be_written(name: str | bytes, directory_fd: int | None = None) -> bool:
     except (BlockingIOError, PermissionError):  # as in ``_leased``
         return True
     try:
-        return not _take_lease(fd, fcntl.F_RDLCK)
-    except OSError as error:
-        if error.errno in _NOT_OFFERED:
-            return False
-        raise
+        return may_have_writer(fd)
     finally:
-        os.close(fd)  # releases the lease
+        os.close(fd)
 
 
 class OpenFiles:
@@ -162,20 +151,7 @@ def _leased(stack: ExitStack, name: str, directory_fd: int) -> bool:
     except (BlockingIOError, PermissionError):  # the latter: its owner was changed
         return False
     stack.callback(os.close, fd)  # releases the lease
-    return _take_lease(fd)
-
-
-def _take_lease(fd: int, kind: int = fcntl.F_WRLCK) -> bool:
-    """Try to take a kernel lease, and return whether it was granted.
-
-    ``F_RDLCK`` is granted where others have the file open for reading only.
-    """
-    fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
-    try:
-        fcntl.fcntl(fd, fcntl.F_SETLEASE, kind)
-    except (BlockingIOError, PermissionError):
-        return False
-    return True
+    return take_lease(fd)
 
 
 def _try_lease(directory_fd: int) -> bool:
@@ -189,9 +165,9 @@ def _try_lease(directory_fd: int) -> bool:
             os.link(name, name + ".link", src_dir_fd=directory_fd, dst_dir_fd=directory_fd)
             stack.callback(unlink_if_there, name + ".link", directory_fd)
             os.stat(name + ".link", dir_fd=directory_fd)
-            return _take_lease(fd)
+            return take_lease(fd)
         except OSError as error:
-            if error.errno in _NOT_OFFERED:
+            if error.errno in NOT_OFFERED:
                 return False
             raise
 

@@ -50,6 +50,17 @@ def read_acl(path: bytes) -> Acl | None:
     return None
 
 
+def remove_inherited_acl(fd: int) -> None:
+    """Remove the POSIX ACL that a new file has got from its directory, if any. Raises OSError."""
+    try:
+        os.getxattr(fd, POSIX)  # usually cached, while a removal always goes to the server
+    except OSError as error:
+        if error.errno in _NO_ACL:
+            return
+        raise
+    os.removexattr(fd, POSIX)
+
+
 def names_principals(nfs4_acl: bytes) -> bool:
     """Whether an NFSv4 ACL names a user or group. Servers show plain mode bits as an ACL too.
 

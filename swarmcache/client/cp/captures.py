@@ -10,7 +10,7 @@ from typing import NamedTuple
 from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.client.cp.run import copy_errors
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
+from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES, is_open_for_writing
 from swarmcache.client.files.source import Source, open_source
 from swarmcache.errors import SourceUnreadable
 
@@ -20,6 +20,7 @@ class Capture(NamedTuple):
 
     content: bytes
     status: os.stat_result
+    was_open: bool = False  # for writing
 
     def open(self, real_path: bytes) -> Source:
         """Return an unnamed file that stands in for the one at ``real_path``. Raises CopyFailed."""
@@ -51,6 +52,7 @@ def can_capture(status: os.stat_result) -> bool:
 
 def capture(path: bytes, listed: os.stat_result) -> Capture | None:
     """Read a small file or link. Returns None if that fails, or if it changes meanwhile."""
+    was_open = False
     try:
         if stat.S_ISLNK(listed.st_mode):
             before = os.lstat(path)
@@ -59,6 +61,7 @@ def capture(path: bytes, listed: os.stat_result) -> Capture | None:
         else:
             with closing(open_source(path)) as source:
                 before = os.fstat(source.fd)
+                was_open = is_open_for_writing(source.fd, before)
                 content = os.pread(source.fd, MARKER_MAX_BYTES, 0)
                 after = os.fstat(source.fd)
     except (OSError, SourceUnreadable):
@@ -66,4 +69,4 @@ def capture(path: bytes, listed: os.stat_result) -> Capture | None:
 
     is_whole = stat.S_ISLNK(after.st_mode) or 0 < len(content) == after.st_size
     is_unchanged = before.st_mtime_ns == after.st_mtime_ns
-    return Capture(content, after) if is_whole and is_unchanged else None
+    return Capture(content, after, was_open) if is_whole and is_unchanged else None

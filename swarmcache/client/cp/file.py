@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -35,8 +36,8 @@ from swarmcache.base.ids import Digest
 from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
 from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
-from swarmcache.client.cp.acl import read_acl
 from swarmcache.client.cp.captures import Capture
+from swarmcache.client.cp.permissions import Permissions
 from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
@@ -45,14 +46,23 @@ from swarmcache.client.cp.source_changes import (
     MARKER_MAX_BYTES,
     has_grown,
     is_log,
+    is_open_for_writing,
     is_rewritten,
 )
-from swarmcache.client.cp.target import LATER_MTIME, Place, SameFile, Target, UpToDate
+from swarmcache.client.cp.target import (
+    LATER_MTIME,
+    WRITE_PROTECTED,
+    Place,
+    SameFile,
+    Target,
+    UpToDate,
+)
 from swarmcache.client.cp.temp_files import (
     make_beside,
     remove_own_left_over,
     sync_directory,
 )
+from swarmcache.client.cp.updates import earlier_mtime_ns
 from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import Source, open_source, real_path_of
@@ -111,6 +121,7 @@ class FileCopy:
         self._in_place = False
         self._is_offered = False
         self._is_time_moved = False
+        self._is_source_open = False  # for writing, before its first byte was read
 
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
@@ -207,7 +218,9 @@ class FileCopy:
     def _written(self, path: bytes, staged: bytes) -> Written:
         digest = Digest(self._digest.digest())
         source_status = self._capture.status if self._capture else self._found
-        return Written(self.outcome, path, staged, self._status, source_status, digest)
+        written = Written(self.outcome, path, staged, self._status, source_status, digest)
+        written.is_backdated = self._is_source_open
+        return written
 
     def _open_source(self, stack: ExitStack) -> Source:
         """Open the source. Raises SourceUnreadable, CopyFailed."""
@@ -221,6 +234,8 @@ class FileCopy:
         """Open the target's directory. Raises CopyFailed."""
         place = Target(target, source, follow=self._follow, is_update=self._run.update)
         stack.callback(place.close)
+        if place.former and place.former.st_size != source.size_bytes:  # else it may be identical
+            self._refuse_protected(source, place)
         place.check_rights()
         return place
 
@@ -241,6 +256,11 @@ class FileCopy:
             self.source_moved_on = True
             raise CopyFailed("the source was changed before it was copied")
 
+        if self._capture:
+            self._is_source_open = self._capture.was_open
+        else:
+            self._is_source_open = is_open_for_writing(source.fd, self._found)
+
         source.size_bytes = self._found.st_size
         self._progress.size_bytes = self.outcome.size_bytes = source.size_bytes
         place.recheck(self._found)
@@ -250,13 +270,19 @@ class FileCopy:
         self, stack: ExitStack, slot: Slot, source: Source, place: Target
     ) -> int | None:
         """Keep an identical destination, and return its descriptor. Raises CopyFailed."""
-        fd = self._same(stack, slot, source, place)
+        is_protected = self._is_protected(source, place)
+        # Caches would mistake the copy for a file whose size and mtime clash with it.
+        may_clash = place.predecessors.clash and not self._is_source_open
+        fd = self._same(stack, slot, source, place) if is_protected or may_clash else None
+        if fd is None and is_protected:
+            raise CopyFailed(WRITE_PROTECTED)
         if fd is None:
             return None
 
         self.outcome.notes.append("the destination was already identical")
         self._in_place = True
-        self._keep_permissions(source, place, fd)
+        if not is_protected:
+            self._set_permissions(source, place, fd)
         self._examine(fd)
         self._using_slot.close()
         return fd
@@ -380,7 +406,7 @@ class FileCopy:
         while True:
             mtime_ns = self._status.st_mtime_ns
             place.recheck(self._found)  # another writer may have waited for the same tick
-            if not place.predecessors.may_share(mtime_ns):
+            if self._is_source_open or not place.predecessors.may_share(mtime_ns):
                 return
 
             self._set_time(place, fd)
@@ -415,10 +441,17 @@ class FileCopy:
             time.sleep(max(ahead_ns + TICK_NS_MAX, 0) / 1e9)
 
     def _set_time(self, place: Place, fd: int) -> None:
-        """Set the mtime of the version that was read or, if that clashes, a later one."""
+        """Set the mtime of the version that was read or, if that clashes, a later one.
+
+        The copy of a source that is open for writing gets an earlier one, since a write through
+        ``mmap`` may keep the source's mtime, and ``--update`` would then skip it.
+        """
         status = self._found
         mtime_ns = status.st_mtime_ns
-        if place.predecessors.clash:
+        if self._is_source_open:
+            with copy_errors("examine the copy"):
+                mtime_ns = earlier_mtime_ns(status, os.fstat(fd), place.former)
+        elif place.predecessors.clash:
             self._is_time_moved = True
             self.outcome.note(LATER_MTIME)
             mtime_ns = place.predecessors.later_than_all(max(mtime_ns, self._current_at_ns))
@@ -506,7 +539,8 @@ class FileCopy:
     def _finish(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(self._found)
-        self._keep_permissions(source, place, fd, self._keep_group(place, fd))
+        self._refuse_protected(source, place)
+        self._set_permissions(source, place, fd)
         self._set_time(place, fd)
         self._wait(slot)
         with copy_errors("write the copy"):
@@ -525,60 +559,27 @@ class FileCopy:
                         "the data read back from the file server differs from the source"
                     )
 
-    def _keep_group(self, place: Place, fd: int) -> int:
-        """Keep the group of a replaced file that the user owns, so that its readers keep access.
-
-        Returns the mode bits that the copy may have.
-        """
-        former = place.former
-        if former is None:
-            return 0o777
-
-        status = os.fstat(fd)
-        if former.st_uid != status.st_uid:
-            return 0o777
-        if former.st_gid != status.st_gid:
-            try:
-                os.fchown(fd, -1, former.st_gid)
-            except OSError as error:
-                self.outcome.notes.append(f"the group could not be kept: {error.strerror}")
-                return _allowed_after(error, former)
-        return 0o777
-
-    def _keep_permissions(
-        self, source: Source, place: Place, fd: int, allowed: int = 0o777
-    ) -> None:
-        """Apply the source's mode and then the ACL of the replaced file, if the user owns that.
-
-        Another user could have created the destination to give themselves access to the copy.
-        """
-        acl = None
-        try:
-            acl = read_acl(place.path) if place.former else None
-        except OSError as error:
-            self.outcome.note(f"the ACL of the replaced file could not be read: {error.strerror}")
-
+    def _set_permissions(self, source: Source, place: Place, fd: int) -> None:
         mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
         if note:
             self.outcome.note(note)
-        self._keep_mode(mode & allowed, fd)
-        if acl is None or place.former is None:
-            return
-        if place.former.st_uid != os.fstat(fd).st_uid:
-            self.outcome.note("the ACL was not kept: the replaced file belonged to another user")
-            return
-        try:
-            acl.apply(fd, mode)
-        except OSError as error:
-            self.outcome.note(f"the ACL could not be kept: {error.strerror}")
-            self._keep_mode(mode & allowed & _allowed_after(error, place.former), fd)
+        with copy_errors("examine the copy"):
+            Permissions(place, fd, self.outcome.note).apply(mode)
 
-    def _keep_mode(self, mode: int, fd: int) -> None:
-        if mode != os.fstat(fd).st_mode & 0o777:
-            try:
-                os.fchmod(fd, mode)
-            except OSError as error:
-                self.outcome.notes.append(f"the mode could not be kept: {error.strerror}")
+    def _is_protected(self, source: Source, place: Place) -> bool:
+        """Whether the destination must not be replaced, because it is write-protected.
+
+        That does not hold for the user's own file if the source is read-only too, since an earlier
+        copy of that source would look the same.
+        """
+        if place.former is None or not place.is_write_protected():
+            return False
+        mode, _ = self._run.modes.of(source.real_path, os.fstat(source.fd))
+        return bool(mode & stat.S_IWUSR) or place.former.st_uid != os.geteuid()
+
+    def _refuse_protected(self, source: Source, place: Place) -> None:
+        if self._is_protected(source, place):
+            raise CopyFailed(WRITE_PROTECTED)
 
     def _remove_abandoned(self, place: Target, fd: int) -> None:
         """Remove this user's abandoned temporary files from the directory, once per run."""
@@ -587,13 +588,7 @@ class FileCopy:
             self.outcome.notes += remove_own_left_over(place.directory_fd, os.fstat(fd), in_use)
 
     def _same(self, stack: ExitStack, slot: Slot, source: Source, place: Target) -> int | None:
-        """Return a descriptor of the destination if it already has the source's content.
-
-        Compared only if size and mtime clash, because caches would then mistake the copy for the
-        earlier file.
-        """
-        if not place.predecessors.clash:
-            return None
+        """Return a descriptor of the destination if it already has the source's content."""
         with copy_errors("open the destination"):
             try:
                 fd = place.open()
@@ -615,13 +610,3 @@ class FileCopy:
                 return fd
         self._digest.reset()
         return None
-
-
-def _allowed_after(error: OSError, former: os.stat_result) -> int:
-    """The mode bits that a copy may have if the group or ACL of ``former`` could not be kept.
-
-    EINVAL comes from a user namespace, which cannot name other users or groups. So that no user
-    gains access, the group and the others then get at most what the others had.
-    """
-    others = former.st_mode & 0o007
-    return 0o700 | others << 3 | others if error.errno == errno.EINVAL else 0o777

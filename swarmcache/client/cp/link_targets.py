@@ -7,6 +7,8 @@ A cache can store a large file as a link to another cached file, and ``cp -r`` t
 content. Unless it is named, such a file replaces its own original only if the job has edited it,
 and never if it is a second hard link. In a mounted directory, ``cp`` takes such a file for a link.
 The copy of an environment never replaces its original, which its relocated files would break.
+
+No copy of a link leads into a cache. It leads to the original, or else has the file's content.
 """
 
 from __future__ import annotations
@@ -38,6 +40,10 @@ RELOCATED = (
 )
 SECOND_NAME = "left as it is, because the cache has its source as a link to another, edited file"
 DANGLING = "left as it is, because its source is a link to a copy that run has removed"
+ONLY_IN_CACHE = (
+    "is a link into a cache, and leads to nothing that has an original; to copy a directory behind"
+    " it, name the link as a source"
+)
 # The directories of ``run`` on a node, for its cache and for the links to its inputs.
 _DIRECTORY_OF_RUN = re.compile(rb"/swarmcache-\d+-")
 _LINKS_OF_RUN = re.compile(rb"/swarmcache-\d+-[^/]*%s/" % re.escape(LINKS_SUFFIX.encode()))
@@ -193,27 +199,58 @@ def _is_link_of_job(path: bytes, modes: Modes) -> bool:
 
 
 def lasting_text(link: Capture, real_source: bytes, real_top: bytes, modes: Modes) -> bytes:
-    """The text for the copy of a link below the named source ``real_top``.
+    """The text for the copy of a link below the named source ``real_top``; empty if there is none.
 
-    That is the link's own text, unless swarmcache has made the link to lead to another place in a
-    cache. Such a text would dangle elsewhere, so the copy leads to the original instead. Raises
-    OSError.
+    That is the link's own text, unless it leads into a cache, or swarmcache has written it for a
+    place in a cache. The copy then leads to the original instead. Raises OSError.
     """
     text = link.content
-    original = modes.original_of(real_source)
-    if not original:
-        return text
-
     next_step = os.path.normpath(os.path.join(os.path.dirname(real_source), text))
-    if not modes.original_of(next_step):
+    is_relative = not os.path.isabs(text)
+    if is_relative and is_within(next_step, real_top):
         return text
-    if is_within(next_step, real_top) and not os.path.isabs(text):
-        return text
-    if modes.is_of_job(real_source, link.status) or not os.path.exists(original):
+    if not _is_temporary(next_step, modes):
         return text
 
-    has_own_text = os.path.islink(original) and os.readlink(original) == text
-    return text if has_own_text else os.path.realpath(original)
+    original = modes.original_of(real_source)
+    if original and not modes.is_of_job(real_source, link.status) and os.path.exists(original):
+        has_own_text = os.path.islink(original) and os.readlink(original) == text
+        return text if has_own_text else os.path.realpath(original)
+
+    if original and is_relative:  # it means the same beside the original as it does here
+        is_needed = os.path.isfile(real_source) and not modes.is_of_job(real_source, link.status)
+        return b"" if is_needed else text
+    return _text_to_end(real_source, real_top, modes)
+
+
+def _is_temporary(path: bytes, modes: Modes) -> bool:
+    """Whether a path is in a cache, or among the links that ``run`` makes for a job's inputs."""
+    return bool(modes.original_of(path) or _LINKS_OF_RUN.search(path))
+
+
+def _text_to_end(real_link: bytes, real_top: bytes, modes: Modes) -> bytes:
+    """A text that reaches the data behind a link without a cache; empty if only a cache has it."""
+    end = os.path.realpath(real_link)
+    if not _is_temporary(end, modes):
+        return end
+
+    original = modes.real_original_of(end)
+    if original and os.path.exists(original):
+        return original
+    if is_within(end, real_top):
+        return os.path.relpath(end, os.path.dirname(real_link))
+    return b""
+
+
+def file_only_in_cache(
+    real_link: bytes, status: os.stat_result, real_top: bytes, modes: Modes
+) -> bytes:
+    """The real path of the file behind a link that has no ``lasting_text``; otherwise empty."""
+    with suppress(OSError):
+        link = Capture(os.readlink(real_link), status)
+        if not lasting_text(link, real_link, real_top, modes) and os.path.isfile(real_link):
+            return os.path.realpath(real_link)
+    return b""
 
 
 def leads_into_ended_job(text: bytes, real_source: bytes) -> bool:

@@ -17,6 +17,7 @@ from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.views import behind_view
+from swarmcache.client.calls.names import is_too_long
 from swarmcache.protocol.layers import without_layer
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -126,6 +127,9 @@ class Modes:
 
     def _top(self, directory: bytes) -> bytes:
         """The user's directory of the cache in which this one is; empty if it is in none."""
+        if is_too_long(directory):
+            return b""
+
         unknown = []
         while directory.startswith(b"/") and directory not in self._tops:
             unknown.append(directory)

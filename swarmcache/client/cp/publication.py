@@ -55,7 +55,13 @@ class Publication:
         self._has_unsynced_data = False
 
     def publish(
-        self, staged: bytes, target: bytes, ours: os.stat_result, *, is_newest: bool = False
+        self,
+        staged: bytes,
+        target: bytes,
+        ours: os.stat_result,
+        *,
+        is_newest: bool = False,
+        keeps_mtime: bool = False,
     ) -> None:
         """Rename a staged file, link or directory, whose status is ``ours``, to ``target``.
 
@@ -73,7 +79,7 @@ class Publication:
             if self._skips(staged, target):
                 self._on_progress()
                 return
-        elif stat.S_ISREG(ours.st_mode) and _avoid_clash(staged, target, ours):
+        elif stat.S_ISREG(ours.st_mode) and not keeps_mtime and _avoid_clash(staged, target, ours):
             self._on_new_mtime(staged, os.lstat(staged))
         os.rename(staged, target)
         self._note(target, is_data=is_data or is_newest)

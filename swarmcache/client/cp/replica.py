@@ -37,7 +37,8 @@ class Written:
 
     ``path``: where it belongs. ``staged``: where it waits; empty if ``path`` was already identical.
     ``source_status``: that of the source when it was read. ``replaces``: ``path`` has another file.
-    ``digest``: None if ``--update`` has skipped the file.
+    ``digest``: None if ``--update`` has skipped the file. ``is_backdated``: its mtime must stay
+    earlier than that of its source, which was open for writing.
     """
 
     outcome: CopyOutcome
@@ -47,6 +48,7 @@ class Written:
     source_status: os.stat_result
     digest: Digest | None
     replaces: bool = False
+    is_backdated: bool = False
 
 
 def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:

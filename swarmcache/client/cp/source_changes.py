@@ -14,9 +14,11 @@ from collections.abc import Iterable
 from contextlib import closing, suppress
 
 from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.client.calls.names import nfs_options
 from swarmcache.client.files.source import open_source
 from swarmcache.core.late_entries import Change
 from swarmcache.errors import SourceUnreadable
+from swarmcache.fs.leases import may_have_writer
 
 MARKER_MAX_BYTES = 4096
 PAUSE_MAX_S = 1.0  # between two writes of a save, as when it fetches the next tensor from a GPU
@@ -65,6 +67,18 @@ def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
                     wait_s = left_s
     if wait_s:
         time.sleep(wait_s)
+
+
+def is_open_for_writing(fd: int, status: os.stat_result) -> bool:
+    """Whether an open source may still change without a new mtime, as it does through ``mmap``.
+
+    The kernel tells only the file's owner, and not on NFS.
+    """
+    if os.geteuid() not in (0, status.st_uid) or nfs_options(status.st_dev) is not None:
+        return False
+    with suppress(OSError):
+        return may_have_writer(fd)
+    return False
 
 
 def is_fresh(status: os.stat_result) -> bool:

@@ -12,13 +12,14 @@ from swarmcache.chunks import TIME_STEP_NS_MAX, time_step_ns
 from swarmcache.client.calls.threads import current_names
 from swarmcache.client.cp.run import copy_errors
 from swarmcache.client.cp.temp_files import LIST
-from swarmcache.client.cp.updates import notes_on_skip, stays_for_file
+from swarmcache.client.cp.updates import notes_on_skip, status_of, stays_for_file
 from swarmcache.client.files.source import Source, link_target_of, real_path_of
 from swarmcache.errors import (
     CopyFailed,
 )
 
 LATER_MTIME = "the source's mtime was not kept, so that caches notice the change"
+WRITE_PROTECTED = "the destination is write-protected"
 TAKEN = "another source has the same destination"
 
 
@@ -95,6 +96,14 @@ class Place:
         ``source``: the status of the version that is being copied.
         """
 
+    def behind_link(self) -> os.stat_result | None:
+        """The status of the file that the name leads to, if the copy replaces a symbolic link."""
+        return None
+
+    def is_write_protected(self) -> bool:
+        """Whether the permissions of the ``former`` file forbid this user to write it."""
+        return False
+
 
 class Target(Place):
     """A place that other writers can reach: a name in an existing directory, which is kept open.
@@ -109,6 +118,7 @@ class Target(Place):
         """Open the destination's directory. Raises CopyFailed if no file can be created there."""
         super().__init__(destination)
         self._is_update = is_update
+        self._is_link = False
         if follow:
             current_names().revalidate(destination)
         else:
@@ -145,12 +155,29 @@ class Target(Place):
         """Record a file at the destination as a predecessor of the copy."""
         if self._is_update and stays_for_file(source, self.path, there):
             raise UpToDate(source, there)
-        if stat.S_ISLNK(there.st_mode):  # the link's target is cached under another path
+        self._is_link = stat.S_ISLNK(there.st_mode)
+        if self._is_link:  # the link's target is cached under another path
             return
 
         self.former = there
         if not self._is_update:  # an update replaces no file that a cache could take it for
             self.predecessors.add(there, source)
+
+    def behind_link(self) -> os.stat_result | None:
+        status = status_of(self.path, follow=True) if self._is_link else None
+        return status if status and stat.S_ISREG(status.st_mode) else None
+
+    def is_write_protected(self) -> bool:
+        former = self.former
+        if former is None or (former.st_uid == os.geteuid() and former.st_mode & stat.S_IWUSR):
+            return False
+        if os.access(self.name, os.W_OK, dir_fd=self.directory_fd, effective_ids=True):
+            return False
+
+        try:  # a read-only mount has an error of its own
+            return not os.statvfs(self.path).f_flag & os.ST_RDONLY
+        except OSError:  # removed meanwhile
+            return False
 
     def check_rights(self) -> None:
         """Raise CopyFailed now, before the wait for a slot, if the directory is not writable."""

@@ -10,6 +10,8 @@ from swarmcache.client.calls.threads import current_names
 
 NEWER = "left as it is, because it is newer than its source, which differs from it"
 _SECOND_NS = 10**9
+_MILLISECOND_NS = 10**6
+_EARLIER_STEPS_MAX = 60  # bounds how far a copy's mtime is behind that of its source
 
 
 def is_up_to_date(source: os.stat_result, there: os.stat_result | None) -> bool:
@@ -52,6 +54,23 @@ def stays_for_link(
     if theirs and stat.S_ISDIR(theirs.st_mode):
         theirs = status_of(at_source, follow=True) or theirs
     return _is_newer(theirs, status_of(end, follow=True) or link)
+
+
+def earlier_mtime_ns(
+    source: os.stat_result, copy: os.stat_result, former: os.stat_result | None
+) -> int:
+    """An mtime with which a copy is not up to date, so that the next ``--update`` replaces it.
+
+    It is also earlier than that of a ``former`` such copy, which a cache could take this one for.
+    """
+    step_ns = _MILLISECOND_NS if _resolution_ns(copy) < _MILLISECOND_NS else _SECOND_NS
+    limit_ns = source.st_mtime_ns
+
+    if former and former.st_size == source.st_size:
+        behind_ns = limit_ns - former.st_mtime_ns
+        if 0 < behind_ns <= _EARLIER_STEPS_MAX * step_ns:
+            limit_ns = former.st_mtime_ns
+    return limit_ns // step_ns * step_ns - 1
 
 
 def notes_on_skip(source: os.stat_result, there: os.stat_result) -> list[str]:

@@ -204,19 +204,17 @@ def test_a_reader_of_the_destination_keeps_the_old_content(tmp_path: Path) -> No
 
 
 @needs_root
-def test_the_group_of_a_replaced_file_is_kept_if_the_user_owns_it(
-    tmp_path: Path,
-) -> None:
-    """For example, a file that belongs to a project's group and is rewritten every night."""
+def test_the_group_of_a_replaced_file_is_kept(tmp_path: Path) -> None:
+    """Another user may have created the file, so their group gets only what all others get."""
     source = make(tmp_path / "source")
-    for owner, group in ((0, 4242), (4001, 0)):
+    for owner, mode in ((0, 0o640), (4001, 0o600)):
         target = make(tmp_path / f"of {owner}")
         os.chown(target, owner, 4242)
 
         assert not copied(source, to=target).error
 
         status = target.stat()
-        assert (status.st_uid, status.st_gid) == (0, group)
+        assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (0, 4242, mode)
 
 
 def test_a_link_stays_and_its_target_is_replaced(tmp_path: Path) -> None:
@@ -650,12 +648,12 @@ def test_new_content_with_the_same_size_and_mtime_gets_another_mtime(
     """Otherwise a node that cached the old file would mistake it for the new one."""
     source, target = make(tmp_path / "source"), server / "target"
     assert copied(source, to=target, client=client).notes == []
-    source.chmod(0o644)
+    source.chmod(0o600)
     assert copied(source, to=target, client=client).notes == [
         "the destination was already identical"
     ]
     assert target.stat().st_mtime_ns == MTIME_NS
-    assert stat.S_IMODE(target.stat().st_mode) == 0o644
+    assert stat.S_IMODE(target.stat().st_mode) == 0o600
     nodes.second.get(target)
 
     outcome = copied(make(source), to=target, client=client)

@@ -119,9 +119,9 @@ def may_be_replaced(top, form, options):
         if "-u" in options and there.st_mtime > status.st_mtime:
             continue
 
-        is_protected = not os.access(target, os.W_OK)
+        is_repeatable = not os.access(target, os.W_OK) and not status.st_mode & 0o200
         is_of_same_age = there.st_mtime == status.st_mtime and there.st_size != status.st_size
-        if is_protected or is_followed_link or ("-u" in options and is_of_same_age):
+        if is_repeatable or is_followed_link or ("-u" in options and is_of_same_age):
             yield target.resolve()
 
 

@@ -12,7 +12,7 @@ from swarmcache import Client
 from swarmcache.base.copies import user_directory_of
 from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.link_targets import UNEDITED
+from swarmcache.client.cp.link_targets import ONLY_IN_CACHE, UNEDITED
 from swarmcache.client.daemon_client import Client as DaemonClient
 from swarmcache.client.views import link_into_view, reset_view
 from tests.integration.cp.test_cp_checkpoints import cp, errors, replace, visible
@@ -464,3 +464,50 @@ def test_an_unedited_copy_replaces_a_link_that_does_not_lead_to_its_data(
     assert errors(cp(work / "input", data)) == {}
 
     assert ((data / "input").is_symlink(), (data / "input").is_dir()) == (False, True)
+
+
+@pytest.mark.parametrize("name", ["", "a"])
+@pytest.mark.parametrize("is_relative", [False, True])
+def test_a_link_to_a_copy_arrives_as_a_link_to_its_original(get, work, data, name, is_relative):
+    copy = get(data) / name
+    (work / "input").symlink_to(os.path.relpath(copy, work) if is_relative else copy)
+
+    assert errors(cp(work, results := work.with_name("results"))) == {}
+
+    assert (results / "input").readlink() == data / name
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_link_to_what_only_a_cache_has_is_not_delivered(get, work, data, exists):
+    copy, results = get(data), work.with_name("results")
+    (work / "file").symlink_to(copy / "a")
+    (work / "directory").symlink_to(copy / "empty")
+    shutil.rmtree(data)
+    if exists:
+        results.mkdir()
+
+    assert errors(cp(f"{work}/.", results)) == {"directory": ONLY_IN_CACHE}
+
+    assert os.listdir(results) == ["file"]
+    assert not (results / "file").is_symlink()
+    assert (results / "file").read_text() == "first"
+
+
+def test_a_link_to_a_result_in_the_copied_directory_leads_to_its_copy(get, work, data):
+    copy = get(data)
+    (copy / "step-1").mkdir()
+    (copy / "latest").symlink_to(copy / "step-1")
+
+    assert errors(cp(copy, work / "results")) == {}
+
+    assert os.readlink(work / "results/latest") == "step-1"
+
+
+def test_a_link_that_leaves_a_restored_directory_arrives_as_its_file(get, work, data):
+    (data / "empty/link").symlink_to(data / "a")
+    copy = get(data)
+    shutil.rmtree(data)
+
+    assert errors(cp(copy / "empty", work / "restored")) == {}
+
+    assert (work / "restored/link").read_text() == "first"

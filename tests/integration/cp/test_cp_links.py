@@ -162,7 +162,7 @@ def test_a_link_to_the_input_of_an_ended_job_does_not_replace_the_original(tmp_p
     assert (file.read_text(), (tmp_path / "project/result").read_text()) == (INPUT, "result")
 
 
-def test_a_link_to_another_file_of_a_running_job_is_copied_like_a_file(tmp_path):
+def test_a_link_to_another_file_of_a_running_job_is_copied_as_that_file(tmp_path):
     other = tmp_path / "swarmcache-1000-0.paths/other"
     other.parent.mkdir()
     other.write_text("other")
@@ -170,7 +170,8 @@ def test_a_link_to_another_file_of_a_running_job_is_copied_like_a_file(tmp_path)
 
     assert errors(cp(f"{tmp_path}/work/.", tmp_path / "project")) == {}
 
-    assert os.readlink(file) == str(other)
+    assert not file.is_symlink()
+    assert file.read_text() == "other"
 
 
 def test_any_other_dangling_link_is_copied_like_a_file(tmp_path):

@@ -1,12 +1,15 @@
 """``cp --update`` skips the files whose destination is up to date, and does not open them."""
 
 import asyncio
+import mmap
 import os
 import stat
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 import swarmcache
 from swarmcache import aio
@@ -14,7 +17,7 @@ from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.tree import listing
 from swarmcache.client.cp.tree.unfinished import is_unfinished_copy
-from swarmcache.client.cp.updates import NEWER, is_up_to_date
+from swarmcache.client.cp.updates import NEWER, earlier_mtime_ns, is_up_to_date
 from swarmcache.commands import fast_parser
 from tests.integration.cp.test_cp_checkpoints import (
     append,
@@ -201,7 +204,7 @@ def test_a_newer_file_of_another_size_gets_a_note(out, synced, name, text, expec
 def test_a_file_that_is_overwritten_after_its_read_arrives_next(out, synced, name, monkeypatch):
     put(out / "latest", "step2", 2000)
     with monkeypatch.context() as patch:
-        patch.setattr(FileCopy, "_keep_mode", lambda *_: (out / "latest").write_text("step3"))
+        patch.setattr(FileCopy, "_set_permissions", lambda *_: (out / "latest").write_text("step3"))
         cp(f"{out}/{name}", synced, update=True)
 
     cp(f"{out}/{name}", synced, update=True)
@@ -324,3 +327,43 @@ def test_an_incomplete_update_marks_a_destination_that_appears_meanwhile(out, tm
 
     assert set(errors(cp(out, tmp_path / "new", update=True, on_progress=appear))) == {"pipe"}
     assert is_unfinished_copy(bytes(tmp_path / "new"), bytes(out))
+
+
+@pytest.mark.parametrize("update", [True, False])
+@pytest.mark.parametrize("name", [".", "array"])
+def test_each_sync_delivers_what_was_written_through_a_mapping(tmp_path, name, update):
+    (out := tmp_path / "out").mkdir()
+    (results := tmp_path / "results").mkdir()
+    (out / "array").write_bytes(bytes(8))
+    mtimes = set()
+
+    with (out / "array").open("r+b") as file, mmap.mmap(file.fileno(), 0) as array:
+        for step in range(1, 4):
+            array[0] = step
+            os.utime(out / "array", (1000, 1000))  # the kernel may leave the mtime as it is
+            assert errors(cp(f"{out}/{name}", results, update=update)) == {}
+            assert (results / "array").read_bytes()[0] == step
+            mtimes.add((results / "array").stat().st_mtime_ns)
+        array[0] = 9
+        os.utime(out / "array", (1000, 1000))
+    cp(f"{out}/{name}", results, update=True)
+
+    assert (results / "array").read_bytes()[0] == 9
+    assert (results / "array").stat().st_mtime == 1000
+    assert len(mtimes) == 3, "or a cache could take one state for another"
+
+
+@given(st.integers(10**12, 10**19), st.sampled_from([1, 100, 10**3, 10**6, 10**9]))
+def test_a_copy_of_an_open_file_is_never_up_to_date_at_any_resolution(mtime_ns, step_ns):
+    def status(inode, time_ns, ctime_ns):
+        times = {"st_mtime_ns": time_ns, "st_ctime_ns": ctime_ns}
+        return SimpleNamespace(st_mode=stat.S_IFREG, st_size=1, st_dev=1, st_ino=inode, **times)
+
+    source, former = status(1, mtime_ns, mtime_ns), None
+    for _ in range(20):
+        earlier_ns = earlier_mtime_ns(source, status(2, 7 * step_ns, 7 * step_ns), former)
+        copy = status(2, earlier_ns // step_ns * step_ns, SECOND_NS)
+
+        assert not is_up_to_date(source, copy)
+        assert copy.st_mtime_ns < (former or source).st_mtime_ns
+        former = copy

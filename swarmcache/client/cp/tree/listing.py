@@ -16,7 +16,12 @@ from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.cp.captures import Capture, can_capture, capture
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
-from swarmcache.client.cp.link_targets import SECOND_NAME, UNEDITED, stored_file
+from swarmcache.client.cp.link_targets import (
+    SECOND_NAME,
+    UNEDITED,
+    file_only_in_cache,
+    stored_file,
+)
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
@@ -65,7 +70,8 @@ class Entry(NamedTuple):
     is_gone: bool = False
     is_fresh: bool = False
     capture: Capture | None = None
-    stored_file: bytes = b""  # for a link that a cache has in place of a file: where it leads
+    stored_file: bytes = b""  # for a link that is copied as the cached file that it leads to
+    real_top: bytes = b""  # the named source above it
 
     # For a link that the user has named; see ``named.py``.
     is_named_link: bool = False
@@ -182,6 +188,10 @@ def _examine(modes: Modes, entry: Entry) -> Entry:
     is_inner_link = stat.S_ISLNK(status.st_mode) and not entry.link_text
     if is_inner_link and (file := stored_file(entry.paths.real_source, status, modes)):
         return _examine_stored(modes, entry._replace(stored_file=file))
+    if is_inner_link and (
+        file := file_only_in_cache(entry.paths.real_source, status, entry.real_top, modes)
+    ):
+        return _examine(modes, entry._replace(stored_file=file))
     return entry._replace(status=status, is_fresh=is_fresh(status))
 
 
@@ -242,7 +252,8 @@ def _walk(top: Entry) -> Iterator[Entry]:
             if is_transient(name):
                 continue
 
-            entry = Entry(directory.paths.below(name), directory.paths, is_subdirectory)
+            paths = directory.paths.below(name)
+            entry = Entry(paths, directory.paths, is_subdirectory, real_top=top.paths.real_source)
             if entry.paths.real_source in top.unedited:
                 continue
 

@@ -114,7 +114,13 @@ def publish(
                 status = file.status if file else os.lstat(unit.staged)
                 if unit.replaces_link:
                     _remove_link(unit.path)
-                publication.publish(unit.staged, unit.path, status, is_newest=unit.staged == newest)
+                publication.publish(
+                    unit.staged,
+                    unit.path,
+                    status,
+                    is_newest=unit.staged == newest,
+                    keeps_mtime=bool(file and file.is_backdated),
+                )
             unit.published = True
         except OSError as error:
             reason = f"cannot rename the copy to the destination: {reason_of(error)}"

@@ -28,6 +28,7 @@ from swarmcache.client.cp.file import FileCopy
 from swarmcache.client.cp.link_targets import (
     DANGLING,
     LINKED,
+    ONLY_IN_CACHE,
     is_other_link,
     lasting_text,
     leads_into_ended_job,
@@ -329,27 +330,32 @@ class Stager:
 
         try:
             text = leaf.entry.link_text or self._lasting_text(leaf.entry, link)
-            if unit.is_directory:
+            if not unit.is_directory:
+                yield from self._stage_link_over_target(leaf, link.content, text, position)
+            elif text:
                 os.symlink(text, leaf.path)
                 leaf.staged = leaf.path
             else:
-                yield from self._stage_link_over_target(leaf, link.content, text, position)
+                yield self._leave_out(leaf, ONLY_IN_CACHE, position)
         except OSError as error:
             position.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, leaf.target, reason_of(error), unit)
 
     def _lasting_text(self, entry: Entry, link: Capture) -> bytes:
-        top = entry
-        while top.parent:
-            top = self._entered[top.parent].entry
-        return lasting_text(link, entry.paths.real_source, top.paths.real_source, self._run.modes)
+        return lasting_text(link, entry.paths.real_source, entry.real_top, self._run.modes)
+
+    def _leave_out(self, leaf: Leaf, reason: str, position: Position) -> CopyOutcome:
+        """Report a link that cannot be copied. No data is missing, so it withholds nothing."""
+        position.wait_for(Step.ENDED)
+        self._linked.add(leaf.entry.paths.real_target)
+        return self._ledger.skip(leaf.source, leaf.target, reason)
 
     def _stage_link_over_target(
         self, leaf: Leaf, own_text: bytes, text: bytes, position: Position
     ) -> Iterator[CopyOutcome]:
         """Stage a link for an existing directory, unless its target must stay. Raises OSError.
 
-        ``own_text``: that of the source. ``text``: that of its copy.
+        ``own_text``: that of the source. ``text``: that of its copy, if it can have one.
         """
         _, target, real_source, real_target = leaf.entry.paths
 
@@ -361,17 +367,19 @@ class Stager:
 
             is_linked = any(
                 leads_to(each, real_source, real_target, there, self._run.modes)
-                for each in {own_text, text}
+                for each in {own_text, text or own_text}
             )
-            if is_linked or leads_into_ended_job(text, real_source):
+            if is_linked or leads_into_ended_job(own_text, real_source):
                 position.wait_for(Step.ENDED)
                 yield self._leave_linked(leaf, LINKED if is_linked else DANGLING)
                 return
-            if stat.S_ISDIR(there.st_mode):  # as from a copy that followed it; no data is missing
-                position.wait_for(Step.ENDED)
-                self._linked.add(real_target)
-                yield self._ledger.skip(leaf.source, target, LINK_OVER_DIRECTORY)
+            if stat.S_ISDIR(there.st_mode):  # as from a copy that followed it
+                yield self._leave_out(leaf, LINK_OVER_DIRECTORY, position)
                 return
+
+        if not text:
+            yield self._leave_out(leaf, ONLY_IN_CACHE, position)
+            return
 
         unit = leaf.unit
         unit.staged = self._staging.path_for(target)
