@@ -35,12 +35,13 @@ def print_stderr(*lines: str) -> None:
     if sys.stderr is None:
         return
     try:
-        print("\n".join(map(_escaped, lines)), file=sys.stderr, flush=True)
+        print("\n".join(map(printable, lines)), file=sys.stderr, flush=True)
     except OSError:  # broken pipe or full disk
         sys.stderr = None
 
 
-def _escaped(line: str) -> str:
+def printable(line: str) -> str:
+    """Escape what could end a line or control the terminal."""
     if line.isprintable():
         return line
     return "".join(each if each.isprintable() else repr(each)[1:-1] for each in line)

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 # suffix, as git bundles do.
 BUNDLE_MAX_BYTES = 256 << 20
 LINE_MAX_BYTES = 4096  # linux/limits.h: PATH_MAX
+LINES_MAX = 1 << 23  # as many as a directory may have entries
 # A job can run for a week and open the list again near its end.
 RESULT_AGE_MAX_S = 14 * 86400.0
 DIGEST_BYTES = 12  # enough for one user's lists; the content is compared too
@@ -98,11 +99,15 @@ def parse_bundle(
 ) -> list[bytes]:
     """Return the absolute path of each line; relative ones start at ``directory``.
 
-    Comments and blank lines stay as they are. The paths need not exist. Raises NoBundle.
+    Comments and blank lines stay as they are. The paths need not exist. Raises NoBundle, or
+    SourceUnreadable for too many lines.
     """
     data = to_utf8(data)
     if b"\0" in data:
         raise NoBundle("it is no list of paths: there is a NUL byte in it")
+    if _count_lines(data) > LINES_MAX:  # it is a list, so it must not pass for an ordinary file
+        raise SourceUnreadable(f"it has more than {LINES_MAX:,} lines: divide it")
+
     lines = data.removesuffix(b"\n").split(b"\n") if data else []
     if b"\n" in data and data.count(b"\r\n") == data.count(b"\n"):
         lines = [line.removesuffix(b"\r") for line in lines]
@@ -115,6 +120,12 @@ def parse_bundle(
     paths = side_by_side(lambda line: _parse_line(line, directory, exists), odd)
     parsed = {b"": b"", **dict(zip(odd, paths, strict=True))}
     return [parsed[line] if line in parsed else _joined(directory, line) for line in lines]
+
+
+def _count_lines(data: bytes) -> int:
+    """The number of lines, each of which may end with LF, CR or both."""
+    is_last_open = data[-1:] not in (b"", b"\n", b"\r")
+    return data.count(b"\n") + data.count(b"\r") - data.count(b"\r\n") + is_last_open
 
 
 def _may_need_cleaning(line: bytes) -> bool:

@@ -10,6 +10,8 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from swarmcache.base.console import BadOption
+from swarmcache.base.linux import PATH_MAX
+from swarmcache.client.calls.names import is_too_long
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.files.source import is_bucket_url, real_path_of
 from swarmcache.commands.fast_parser import parse_timeout
@@ -91,13 +93,11 @@ def execute(prepare: Callable[..., Callable[[], int]], parameters: dict[str, Any
 
 def real_paths(names: list[str] | None) -> list[bytes]:
     """Resolve PATH arguments to the absolute real paths that the daemon uses."""
-    from swarmcache.protocol.local import PATH_MAX_BYTES
-
     paths = side_by_side(_source_path_of, map(os.fsencode, names or []))
     if not all(names or []):
         raise typer.BadParameter("is empty", param_hint="PATH")
-    if any(len(path) > PATH_MAX_BYTES for path in paths):
-        raise typer.BadParameter(f"has more than {PATH_MAX_BYTES} bytes", param_hint="PATH")
+    if any(map(is_too_long, paths)):
+        raise typer.BadParameter(f"has more than {PATH_MAX - 1} bytes", param_hint="PATH")
     return paths
 
 

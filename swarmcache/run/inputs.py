@@ -10,7 +10,8 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 
 from swarmcache.base.console import BadOption
-from swarmcache.client.calls.names import is_hub_name
+from swarmcache.base.linux import PATH_MAX
+from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name, is_too_long
 from swarmcache.protocol.run import Input, Kind
 
 # The name of the input of --env. No variable can have it.
@@ -63,6 +64,8 @@ def absolute(text: str, option: str) -> bytes:
     """Make an option's path absolute, without resolving links. Raises BadOption."""
     if not text:
         raise BadOption(option, "is empty")
+    if is_too_long(os.fsencode(text)) and not has_bucket_scheme(os.fsencode(text)):
+        raise BadOption(option, f"has more than {PATH_MAX - 1} bytes")
     return os.fsencode(text if os.path.isabs(text) else os.path.join(os.getcwd(), text))
 
 

@@ -14,11 +14,16 @@ from base64 import b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from swarmcache.base.console import EXIT_FAILED, abandon_stdout, report
+from swarmcache.base.console import EXIT_FAILED, abandon_stdout, printable, report
 from swarmcache.errors import LocalError
 from swarmcache.protocol import json_output
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86400
+
+
+def print_line(text: str) -> None:
+    """Print one line that has names from other users or hosts, whatever characters those have."""
+    print(printable(text))
 
 
 def shown_path(path: bytes) -> str:

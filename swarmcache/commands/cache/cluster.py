@@ -46,6 +46,7 @@ from swarmcache.terminal.output import (
     JsonArray,
     duration_text,
     path_fields,
+    print_line,
     printing,
     shown_path,
 )
@@ -259,7 +260,7 @@ def _print_files(files: dict[str, File], *, as_json: bool) -> None:
                 print(_row("size", "replicas", "used", "file"))
             shown = shown_path(file.path) if file.path else version_id
             used = duration_text(file.idle_s)
-            print(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
+            print_line(_row(rounded_size(file.size_bytes), str(len(file.nodes)), used, shown))
 
 
 def _file_fields(version_id: str, file: File) -> json_output.ReplicatedFile:
@@ -319,7 +320,7 @@ def forget_replicas(client: Client, request: ForgetOn, *, as_json: bool) -> int:
                 array.add(fields)
             elif node.dropped or node.kept:
                 size = rounded_size(node.dropped_bytes)
-                print(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
+                print_line(f"{name}: {node.dropped} files dropped, {size}; {node.kept} kept")
 
     if request.force:  # otherwise the pins of the list have kept its paths
         for listed in _listed_among(request.paths, status):

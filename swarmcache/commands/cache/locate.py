@@ -37,6 +37,7 @@ from swarmcache.terminal.output import (
     ExitStatus,
     JsonArray,
     path_fields,
+    print_line,
     printing,
     shown_path,
 )
@@ -146,7 +147,7 @@ def show_locations(
                 array.add(_fields(file))
                 continue
             for replica in file.replicas:
-                print(f"{replica.node}:{shown_path(replica.path)}:{replica.size_bytes}")
+                print_line(f"{replica.node}:{shown_path(replica.path)}:{replica.size_bytes}")
     return errors.code
 
 
@@ -162,7 +163,7 @@ def show_hosts(
             if array is not None:
                 array.add(json_output.Host(node=each.node, size_bytes=each.size_bytes))
             else:
-                print(each.node, each.size_bytes)
+                print_line(f"{each.node} {each.size_bytes}")
     return errors.code
 
 

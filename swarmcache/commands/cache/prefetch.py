@@ -48,6 +48,7 @@ from swarmcache.protocol.local import (
 from swarmcache.terminal.output import (
     JsonArray,
     path_fields,
+    print_line,
     printing,
 )
 
@@ -390,7 +391,7 @@ class _Run:
             name = result.name if names.count(result.name) == 1 else node
             before = f", {result.hits} already cached" if result.hits else ""
             size = rounded_size(result.size_bytes)
-            print(f"{name}: {result.count} of {self._count} files, {size}{before}")
+            print_line(f"{name}: {result.count} of {self._count} files, {size}{before}")
 
     def exit_code(self) -> int:
         """Return the exit code, and report if too few nodes have all files."""

@@ -14,7 +14,7 @@ from swarmcache.commands.options import (
     JsonOption,
     SocketOption,
 )
-from swarmcache.terminal.output import printing
+from swarmcache.terminal.output import print_line, printing
 
 app = typer.Typer()
 
@@ -58,5 +58,6 @@ def doctor(
         if as_json:
             print(json.dumps(report.as_dict(), sort_keys=True))
         else:
-            print("\n".join(report.lines()))
+            for line in report.lines():
+                print_line(line)
     raise typer.Exit(EXIT_FAILED if report.findings else 0)

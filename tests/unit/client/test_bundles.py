@@ -243,3 +243,14 @@ def test_a_failed_write_leaves_no_file(tmp_path: Path, monkeypatch: pytest.Monke
     with pytest.raises(OSError, match="No space"):
         write_result(bytes(tmp_path), b"x.bundle", LINES)
     assert results_in(tmp_path) == []
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
+def test_a_bundle_with_too_many_lines_is_refused(
+    end: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bundles, "LINES_MAX", 3)
+
+    assert len(parse_bundle((b"/a" + end) * 3, b"/")) == 3
+    with pytest.raises(SourceUnreadable, match="more than 3 lines"):
+        parse_bundle((b"/a" + end) * 3 + b"/a", b"/")
