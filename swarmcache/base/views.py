@@ -6,6 +6,7 @@
 
 A view has the inputs of ``--data`` and ``--extract``: directories of its own, hard links to the
 shared files, and real copies of the writable ones. It also has the links to a file's neighbours.
+In a shared cache, further views have the trees from which ``--mount`` takes whole directories.
 While its job runs, the lock file lists that job's directories of links, one per line.
 """
 

@@ -13,6 +13,7 @@ from swarmcache.base.libc import last_error, libc
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC = 1, 32, 4096, 16384
+_MS_NOSUID, _MS_NODEV = 2, 4
 _MS_PRIVATE, _MS_SLAVE = 1 << 18, 1 << 19
 _MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
 _IN_WRITES = 0x3C2  # IN_MODIFY, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE
@@ -62,6 +63,12 @@ def bind(source: bytes, target: bytes, *, recursive: bool = False) -> None:
     ``recursive``: take the mounts below ``source`` along.
     """
     _mount(source, target, _MS_BIND | (_MS_REC if recursive else 0))
+
+
+def mount_new(fs_type: bytes, point: bytes, options: bytes, *, read_only: bool) -> None:
+    """Mount a file system that has no device, such as a tmpfs."""
+    flags = _MS_NOSUID | _MS_NODEV | (_MS_RDONLY if read_only else 0)
+    _check(libc.mount(b"swarmcache", point, fs_type, ctypes.c_ulong(flags), options))
 
 
 def make_private(point: bytes) -> None:

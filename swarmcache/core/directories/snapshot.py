@@ -10,7 +10,8 @@ another user. For the same reason ``Snapshot`` validates everything that it deco
 
 Format: ``MAGIC``, then for each segment a 4-byte length and a zlib-compressed msgpack array of
 ``Entry``. If it has large sparse files, a msgpack map from their names to the bytes of their data
-follows the zlib stream. That is an estimate, so it is no part of an entry.
+follows the zlib stream. That is an estimate, so it is no part of an entry. A snapshot with the
+orders of its listings (``orders.py``) begins with ``ORDERED_MAGIC``, a 4-byte length and those.
 
 Pure values: nothing here opens a file or a socket.
 """
@@ -37,6 +38,7 @@ from swarmcache.core.copy_modes import NO_ID, Rights
 from swarmcache.errors import BadMessage
 
 MAGIC = b"swcSnap1"
+ORDERED_MAGIC = b"swcSnap2"
 # A larger file is a file version of its own, shared with other users and with ``get FILE``.
 PACKED_FILE_MAX_BYTES = 1 << 20
 # A pack is a single chunk: one lease reads it, and one request transfers it.
@@ -221,6 +223,11 @@ class Snapshot:
         self.files += len(files)
         self.size_bytes += sum(map(_size_of, files))
 
+    @property
+    def orders(self) -> bytes:
+        """The encoded ``Orders``; empty if it has none."""
+        return self.data[len(ORDERED_MAGIC) + _LENGTH.size : _start_of_segments(self.data)]
+
     def may_have_group(self, group: int) -> bool:
         """Whether the copy of a file may be in a group. One with an unknown group keeps its own."""
         return group in self.groups or NO_ID in self.groups
@@ -313,9 +320,11 @@ def is_of_a_directory(version: FileVersion) -> bool:
     return version.origin_fields.owner.startswith("tree-of-")
 
 
-def encode_snapshot(entries: Iterable[Entry], sparse: Mapping[bytes, int] | None = None) -> bytes:
-    """Encode entries that are sorted by name. ``sparse``: see ``Snapshot``."""
-    parts = [MAGIC]
+def encode_snapshot(
+    entries: Iterable[Entry], sparse: Mapping[bytes, int] | None = None, orders: bytes = b""
+) -> bytes:
+    """Encode entries that are sorted by name. ``sparse``, ``orders``: see ``Snapshot``."""
+    parts = [ORDERED_MAGIC, _LENGTH.pack(len(orders)), orders] if orders else [MAGIC]
     for segment in _segments(entries):
         compressed = encode_segment(segment)
         if sparse and (names := [e.name for e in segment if e.name in sparse and e.large]):
@@ -376,15 +385,27 @@ def _decode_with_sparse(compressed: bytes) -> tuple[list[Entry], dict[bytes, int
 
 def split_segments(data: bytes) -> Iterator[bytes]:
     """The compressed segments of a snapshot. Raises BadMessage."""
+    offset = _start_of_segments(data)
+    while offset < len(data):
+        start, offset = offset + _LENGTH.size, _end_of_part(data, offset)
+        yield data[start:offset]
+
+
+def _start_of_segments(data: bytes) -> int:
+    if data.startswith(ORDERED_MAGIC):
+        return _end_of_part(data, len(ORDERED_MAGIC))
     if not data.startswith(MAGIC):
         raise BadMessage("the snapshot has an unknown format")
-    offset = len(MAGIC)
-    while offset < len(data):
-        start = offset + _LENGTH.size
-        offset = start + int.from_bytes(data[offset:start], "little")
-        if offset > len(data):
-            raise BadMessage("the snapshot is truncated")
-        yield data[start:offset]
+    return len(MAGIC)
+
+
+def _end_of_part(data: bytes, offset: int) -> int:
+    """Where the segment or the orders end whose length is at ``offset``."""
+    start = offset + _LENGTH.size
+    end = start + int.from_bytes(data[offset:start], "little")
+    if end > len(data):
+        raise BadMessage("the snapshot is truncated")
+    return end
 
 
 def is_safe_name(name: bytes) -> bool:
@@ -473,4 +494,4 @@ def with_originals(
                 mtime_ns = mtimes_ns.get(entry.name, 0) if mtimes_ns else 0
                 yield Entry(entry.name, Kind.ORIGINAL, mtime_ns=mtime_ns, target=reason.encode())
 
-    return Snapshot(encode_snapshot(entries(), snapshot.sparse))
+    return Snapshot(encode_snapshot(entries(), snapshot.sparse, snapshot.orders))

@@ -20,7 +20,7 @@ class CopiedDirectories:
         self._patterns: list[bytes] = []  # each opens one of them
 
     def add_data(self) -> None:
-        """Note a directory of data, whose order of listing may matter to the job."""
+        """Note a directory of ``--data``, whose order of listing may matter to the job."""
         self._has_data = True
 
     def add_closed(self, name: bytes, pattern: bytes = b"") -> None:

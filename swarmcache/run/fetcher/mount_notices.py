@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from functools import partial
@@ -32,6 +33,20 @@ def report_databases(databases: Iterable[bytes]) -> None:
             f"--mount: using the original of {listed(names, NAMED_MAX)}: an SQLite database with a"
             " journal (-wal, -shm or -journal) may be in use, so a copy could lack changes",
             kind="database",
+        )
+
+
+def report_unordered(causes: Mapping[bytes, str], mounted: AbstractSet[bytes]) -> None:
+    """Warn of the ``mounted`` directories that list in the order of the cache's disk."""
+    by_cause = defaultdict(list)
+    for point in sorted(causes.keys() & mounted):
+        by_cause[causes[point]].append(point)
+
+    for cause, points in by_cause.items():
+        send_problem(
+            f"--mount: sort your listings: {listed(points)} lists in another order than on the file"
+            f" server, because {cause}",
+            kind=cause,
         )
 
 

@@ -29,7 +29,7 @@ from swarmcache.core.directories.snapshot import Snapshot
 from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
 from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
 from swarmcache.core.run.stopwatch import Phase
-from swarmcache.errors import SourceUnreadable
+from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.fs.mount_table import MountTable, find_mount
 from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Mount, Mounted
 from swarmcache.run.fetcher import mount_notices, neighbours
@@ -37,17 +37,21 @@ from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.run.fetcher.mount_arguments import meant_by
+from swarmcache.run.fetcher.own_trees import OwnTrees
 from swarmcache.run.fetcher.requests import Query
 from swarmcache.run.mounts.base_python import left_out_of
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.namespace import find as find_namespace
+from swarmcache.run.mounts.ordering import Unordered, order_listings
 from swarmcache.run.mounts.projects import Projects
 from swarmcache.run.mounts.sources import Sources, opened_by, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
+
+_LINK_ATTEMPTS_MAX = 3
 
 
 class _Request(NamedTuple):
@@ -67,6 +71,9 @@ class Mounting:
         options = order.options
         # The job's options and settings have no effect on a permanent daemon.
         self._has_own_daemon = order.cache_users is not CacheUsers.ALL_JOBS
+        self._is_cache_shared = order.cache_users is not CacheUsers.THIS_JOB
+        self._own_trees = OwnTrees(order.directories, job.on_progress)
+        self._memory_bytes = order.memory_bytes
         self._working_directory = options.working_directory
         self._job = job
         self._channel = channel
@@ -104,6 +111,8 @@ class Mounting:
         while further := self._settle():
             copying.fetch([], further)
         self._shortages = copying.shortages
+        if self._is_cache_shared:
+            self._take_own_trees()
 
         kept = {*files, *directories} - self._findings.emptied
         kept.update(path for path in sources.files if exclusions.is_log(os.path.normpath(path)))
@@ -230,6 +239,32 @@ class Mounting:
         choose(tree.top, budget, tree.packages())
         return tree
 
+    def _take_own_trees(self) -> None:
+        """Have the whole mounts come from the job's own trees, which no other job can change."""
+        for tree, wholes in self._table.wholes_by_tree().items():
+            try:
+                with self._timed():
+                    own_tree = self._own_tree_for(tree, wholes)
+            except (OSError, SwarmcacheError) as error:
+                points = [mount.point for mount in wholes]
+                self._findings.without_tree.setdefault(str(error), []).extend(points)
+                self._table.drop(wholes)
+                continue
+
+            for mount in wholes:
+                mount.copy = own_tree + mount.source.removeprefix(tree.root)
+
+    def _own_tree_for(self, tree: Tree, wholes: list[Mount]) -> bytes:
+        """Link a copy, and request it again if another job has changed it since its request."""
+        query, answer = self._requests[tree]
+        for attempt in range(_LINK_ATTEMPTS_MAX):
+            if attempt:
+                self._channel.get(replace(query, exact=True))
+            own_tree = self._own_trees.add(answer.copy_path)
+            if own_tree and tree.is_shown_by(own_tree, [mount.source for mount in wholes]):
+                return own_tree
+        raise SourceChanged("its copy keeps changing")
+
     # --- mounting --------------------------------------------------------------------------------
 
     def mount(self, namespace: Namespace, directories: CopiedDirectories) -> list[Mount]:
@@ -240,6 +275,7 @@ class Mounting:
         mounter = Mounter(namespace, earlier_points, self._job.is_written, self._table.packages)
         try:
             with self._timed():
+                unordered = self._order_listings(namespace)
                 outcome = mounter.mount(planned[:room], self._table.anchors)
         except OSError as error:
             self._warn(f"cannot mount the copies: {error.strerror}; using the originals")
@@ -253,15 +289,29 @@ class Mounting:
         self._report_originals(outcome, beyond_limit=planned[room:])
         mount_notices.report_databases(self._findings.databases)
         mount_notices.report_closed_repositories(self._table.closed_repositories())
+        mount_notices.report_unordered(unordered, {mount.point for mount in outcome.mounted})
         self._report_shortages()
         self._report_recent_work()
         self._report_mounts(outcome, directories)
         self._report_bytecode(outcome)
         return outcome.mounted
 
+    def _order_listings(self, namespace: Namespace) -> dict[bytes, str]:
+        """Give the whole mounts of data an overlay. Returns the points without one, and why."""
+        unordered: dict[bytes, str] = {}
+        for tree, wholes in self._table.wholes_by_tree().items():
+            data = [mount for mount in wholes if mount.point in self._findings.crowded_data]
+            try:
+                if data:
+                    order_listings(namespace, tree, data, self._memory_bytes)
+            except Unordered as error:
+                unordered |= {mount.point: str(error) for mount in data}
+        return unordered
+
     def _report_originals(self, outcome: Outcome, beyond_limit: list[Mount]) -> None:
         """Tell the user which paths were not mounted, with one line for each cause."""
         by_cause: dict[str, list[bytes]] = defaultdict(list)
+        by_cause |= self._findings.without_tree
         by_cause["changed since it was copied"] = outcome.changed
         by_cause["its copy cannot be mounted as a whole"] = self._findings.unmountable
         by_cause[f"a job has at most {MOUNTS_MAX:,} mounts"] = [
@@ -321,8 +371,6 @@ class Mounting:
         for mount in outcome.mounted:
             if mount.point in self._findings.crowded:
                 directories.add_closed(mount.point, self._table.pattern_to_open(mount.point))
-            if mount.point in self._findings.crowded_data:
-                directories.add_data()
 
     def _report_bytecode(self, outcome: Outcome) -> None:
         """Warn if an environment lacks bytecode in a directory that is mounted whole.

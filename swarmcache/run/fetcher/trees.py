@@ -16,7 +16,6 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 
-from swarmcache.base.copies import user_directory_of
 from swarmcache.base.globs import Globs
 from swarmcache.base.surroundings import INPUT, VIEW, Surroundings
 from swarmcache.base.views import view_of
@@ -24,12 +23,12 @@ from swarmcache.client.files.link_names import replace_link
 from swarmcache.client.views import OnProgress
 from swarmcache.core.provenance import has_mtime
 from swarmcache.core.run.private_copies import fits_private_copy, smallest_that_fit
-from swarmcache.errors import DaemonRefused, LocalError
+from swarmcache.errors import DaemonRefused
 from swarmcache.protocol.local import ViewNews
-from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind, TookView
+from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
-from swarmcache.run.fetcher.view import View
+from swarmcache.run.fetcher.view import View, disk_of
 from swarmcache.run.reports import send, send_problem
 
 Patterns = tuple[bytes, ...]
@@ -47,15 +46,11 @@ class Trees:
         self._record = Surroundings(order.directories)
 
     def view_for(self, copy: bytes) -> View:
-        user_directory = user_directory_of(os.path.dirname(copy))
-        if not user_directory:
-            raise LocalError("its copy is in no known cache")
-
+        user_directory = disk_of(copy)
         if user_directory not in self.views:
             view = View(user_directory, self._order.directories, self._on_progress)
             self.views[user_directory] = view
             self._record.add(VIEW, view.top)
-            send(TookView(view.top))
         return self.views[user_directory]
 
     def add_input(self, job_input: JobInput) -> bool:

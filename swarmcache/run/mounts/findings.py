@@ -15,6 +15,8 @@ class Findings:
     crowded_data: set[bytes] = field(default_factory=set)
     # Directories that must be one mount, and cannot.
     unmountable: list[bytes] = field(default_factory=list)
+    # Directories that stay originals, since the job has got no tree of its own for them; by cause.
+    without_tree: dict[str, list[bytes]] = field(default_factory=dict)
     # The roots of which exclusions have left nothing.
     emptied: set[bytes] = field(default_factory=set)
     # Databases that stay originals, because each has a journal.

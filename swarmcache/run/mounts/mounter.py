@@ -182,7 +182,8 @@ class Mounter:
             self._outcome.changed.append(mount.point)
             return False
 
-        bind(self._read_only_views[mount.disk] + mount.copy.removeprefix(mount.disk), original)
+        copy = self._read_only_views[mount.disk] + mount.copy.removeprefix(mount.disk)
+        bind(mount.overlay or copy, original)
 
         if self._is_written(mount.source):
             unmount(mount.point)

@@ -3,6 +3,9 @@
 With a namespace for each task, MPI ranks could not read each other's memory.
 
 Its *record* is a symbolic link whose text has the holder's process id and the namespace's name.
+
+Its *hidden directory* is on a tmpfs that another mount covers, so that only the holder's working
+directory leads there. A job that walks or empties its temporary directories does not find it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from swarmcache.run import system_calls
 from swarmcache.run.mounts import nvidia, ssh
 from swarmcache.run.processes import become_idle, die_with
 
+_HIDDEN = b".swarmcache-hidden"
 _UNMOUNT_MAX_S = 10.0
 _NVIDIA_MAX_S = 10.0  # well below --start-timeout. A slower helper goes on while the node copies
 # From Linux 5.14 on, these soft limits of its creator cap all processes in a user namespace.
@@ -42,6 +46,11 @@ class Namespace(NamedTuple):
     directory: str  # the directory of links that has its record
     holder: int  # an idle process that keeps it alive
     name: str  # as in /proc/PID/ns/mnt
+
+    @property
+    def hidden_directory(self) -> bytes:
+        """A path for use inside and outside. It does not exist if no tmpfs could be mounted."""
+        return b"/proc/%d/cwd/%s" % (self.holder, _HIDDEN)
 
     def call_inside(self, work: Work, timeout_s: float | None = None) -> bytes:
         """Call ``work`` in a child that may mount here, and return its result. Raises OSError."""
@@ -90,7 +99,7 @@ def create(directory: str, stack: ExitStack) -> str:
     Returns why that is impossible, or "".
     """
     try:
-        holder = _start_holder(stack)
+        holder = _start_holder(stack, os.fsencode(directory))
     except OSError as error:
         return _cause(error)
 
@@ -142,18 +151,32 @@ def _cause(error: OSError) -> str:
     return f"cannot create a user namespace: {error.strerror}"
 
 
-def _start_holder(stack: ExitStack) -> int:
-    """Start an idle process in a new namespace, and return its id. Raises OSError."""
+def _start_holder(stack: ExitStack, directory: bytes = b"") -> int:
+    """Start an idle process in a new namespace, and return its id. Raises OSError.
+
+    ``directory``: where to mount the hidden directory, if it is to have one.
+    """
 
     def hold() -> None:
         for kind in _CAPPED_LIMITS:
             _, hard = resource.getrlimit(kind)
             resource.setrlimit(kind, (hard, hard))
         system_calls.unshare()
+        if directory:
+            with suppress(OSError):  # its users report that
+                _enter_hidden_mount(os.path.join(directory, _HIDDEN))
         become_idle()
 
     holder, _ = _fork(hold, stack, None)
     return holder
+
+
+def _enter_hidden_mount(point: bytes) -> None:
+    os.mkdir(point, 0o700)
+    system_calls.mount_new(b"tmpfs", point, b"mode=700", read_only=False)
+    os.chdir(point)
+    system_calls.mount_new(b"tmpfs", point, b"mode=700", read_only=True)
+    os.mkdir(_HIDDEN, 0o700)
 
 
 def _fork(work: Work, stack: ExitStack, timeout_s: float | None) -> tuple[int, bytes]:

@@ -9,6 +9,7 @@ singly after all, so that the job can create files there.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
 
@@ -37,7 +38,7 @@ class Table:
     """Which copy is mounted where. ``earlier_points``: those of the job's earlier rounds."""
 
     def __init__(self, earlier_points: Collection[bytes] = ()) -> None:
-        self._earlier_points = earlier_points
+        self._earlier_points = set(earlier_points)
         self.roots: list[bytes] = []  # of all added trees
         # Entries that are mounted onto themselves, so that no installer can move them.
         self.anchors: set[bytes] = set()
@@ -46,6 +47,7 @@ class Table:
         self._repositories: set[bytes] = set()  # of the Hub, whose records are in the trees
         self._crowded_data: dict[bytes, Directory] = {}  # by real path
         self._mounts: dict[bytes, Mount] = {}  # by mount point
+        self._trees: dict[bytes, Tree] = {}  # by mount point: the one that has the copy
         self._unsettled: list[Tree] = []
         self._libraries: set[Tree] = set()
 
@@ -62,6 +64,19 @@ class Table:
 
         wanted = filter(is_wanted, self._mounts.values())
         return sorted(wanted, key=lambda mount: (not mount.is_whole, -mount.size_bytes))
+
+    def wholes_by_tree(self) -> dict[Tree, list[Mount]]:
+        """The whole mounts that the job does not have yet."""
+        by_tree = defaultdict(list)
+        for point, mount in self._mounts.items():
+            if mount.is_whole and point not in self._earlier_points:
+                by_tree[self._trees[point]].append(mount)
+        return by_tree
+
+    def drop(self, mounts: Iterable[Mount]) -> None:
+        """Leave the job the originals at the points of these mounts."""
+        for mount in mounts:
+            del self._mounts[mount.point]
 
     def closed_repositories(self) -> set[bytes]:
         """The Hub repositories that cannot take a new commit, since a part is mounted whole."""
@@ -210,4 +225,5 @@ class Table:
         self.packages |= tree.layout.packages
         for mount in (*singles, *tree.whole_mounts(wholes)):
             self._mounts[mount.point] = mount
+            self._trees[mount.point] = tree
         return further

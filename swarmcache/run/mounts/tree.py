@@ -22,13 +22,14 @@ from swarmcache.base.copies import user_directory_of
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
+from swarmcache.core.directories.orders import OrderedDirectory, Orders
 from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
 from swarmcache.core.run.hub_records import is_store, repository_of
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
 from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
 from swarmcache.protocol.run import Mount
 from swarmcache.run.exclusions import Exclusions
-from swarmcache.run.mounts.copy_check import is_noexec, list_copy, needs_exec
+from swarmcache.run.mounts.copy_check import Listing, is_noexec, list_copy, needs_exec
 
 # uv installs a project again if the ctime of one of these has changed.
 _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")
@@ -64,6 +65,8 @@ class Tree:
         self._real_paths: dict[bytes, bytes] = {}  # of the directories behind links out of the tree
         self._originals: set[bytes] = set()
         self._linked_files: dict[bytes, bytes] = {}  # the cached file that each leads to
+        self._links: set[bytes] = set()  # the symbolic links of the snapshot
+        self._names_hashes: Counter[bytes] = Counter()  # by directory: the sum over its names
 
         self._segments: dict[bytes, set[int]] = defaultdict(set)  # with each directory's entries
 
@@ -150,23 +153,22 @@ class Tree:
     def judge(self, project: Project) -> None:
         """Fill ``top`` with what may be mounted."""
         self.top.one_mount = decide(Candidate(self.root), self.layout, project) is Verdict.ONE_MOUNT
-        names_hashes: Counter[bytes] = Counter()
-        expected_links: set[bytes] = set()
 
         for parent, entries in self._siblings():
             name_start = len(parent.path) - len(self.root)
             names = [entry.name[name_start:] for entry in entries]
-            names_hashes[parent.path] += sum(map(hash, names))
+            self._names_hashes[parent.path] += sum(map(hash, names))
 
             for entry in self._add_ordinary_files(parent, entries, project):
                 path = self.root + b"/" + entry.name
                 if entry.kind in (Kind.SYMLINK, Kind.ORIGINAL):
-                    expected_links.add(self.copy_of(path))
+                    self._links.add(path)
                 self._add(parent, path, entry, project)
 
+        expected_links = set(map(self.copy_of, self._links))
         for directory in self._directories.values():
             self._job.on_progress()
-            self._check_copy(directory, names_hashes[directory.path], expected_links)
+            self._check_copy(directory, expected_links)
         self._keep_hub_stores_open()
 
     def _keep_hub_stores_open(self) -> None:
@@ -279,11 +281,10 @@ class Tree:
             if verdict is Verdict.ORIGINAL or not is_within(entry.source, real_root):
                 parent.blocked = True
 
-    def _check_copy(self, directory: Directory, names_hash: int, links: set[bytes]) -> None:
+    def _check_copy(self, directory: Directory, links: set[bytes]) -> None:
         """Block a directory whose copy would not show its source.
 
-        By the snapshot, the hashes of its names add up to ``names_hash``, and ``links`` are the
-        paths in the copy that should be symbolic links.
+        ``links``: the paths in the copy that should be symbolic links.
         """
         listing = list_copy(self.copy_of(directory.path), links)
         if listing is None:
@@ -291,7 +292,8 @@ class Tree:
             directory.files = 0
             return
 
-        if listing.names_hash != names_hash or self._job.is_written(directory.path):
+        has_other_names = listing.names_hash != self._names_hashes[directory.path]
+        if has_other_names or self._job.is_written(directory.path):
             directory.blocked = True
 
         for name, target in listing.linked_files.items():
@@ -302,6 +304,42 @@ class Tree:
             # unless that is on another disk.
             if not is_within(target, self._disk):
                 directory.blocked = True
+
+    def is_shown_by(self, other_copy: bytes, wholes: Iterable[bytes]) -> bool:
+        """Whether another copy has the judged names and links at and below ``wholes``."""
+
+        def in_copy(path: bytes) -> bytes:
+            return other_copy + path.removeprefix(self.root)
+
+        links = set(map(in_copy, (*self._links, *self._linked_files)))
+        for path in self._directories_in(set(wholes)):
+            self._job.on_progress()
+            listing = list_copy(in_copy(path), links)
+            if listing is None or listing != Listing(self._names_hashes[path]):
+                return False
+        return True
+
+    def _directories_in(self, wholes: set[bytes]) -> list[bytes]:
+        return [path for path in self._directories if is_in_any(path, wholes)]
+
+    def listings(self, wholes: Iterable[bytes]) -> list[OrderedDirectory] | None:
+        """How the file server lists the directories of data at and below ``wholes``, parents first.
+
+        None if the snapshot lacks the order of one.
+        """
+        paths = [it for it in self._directories_in(set(wholes)) if not self.layout.is_software(it)]
+        start = len(self.root) + 1
+        found = {path: OrderedDirectory(path[start:], [], set()) for path in sorted(paths)}
+        for path, entry in self._entries_around(paths):
+            parent, _, name = path.rpartition(b"/")
+            if directory := found.get(parent):
+                directory.names.append(name)
+                if entry.kind is _DIRECTORY:
+                    directory.subdirectories.add(name)
+
+        orders = Orders.decode(self._snapshot.orders)
+        is_known = all(orders.arrange(each.name, each.names) for each in found.values())
+        return list(found.values()) if is_known else None
 
     def single_mounts(self) -> Iterator[Mount]:
         """The mounts of the files that are in no directory that is mounted whole."""

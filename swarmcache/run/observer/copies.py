@@ -107,18 +107,18 @@ class Copies:
 
         for index in indexes:
             if mount.is_whole:
-                self._list(index, mount.copy, mount.disk)
+                self._list(index, mount.copy, mount.disk, mount.overlay)
             else:
                 self._inventories[index].add_file(mount.copy, mount.disk)
         return indexes
 
-    def _list(self, index: int, copy: bytes, disk: bytes) -> None:
+    def _list(self, index: int, copy: bytes, disk: bytes, overlay: bytes = b"") -> None:
         if (index, copy) in self._added:
             return
 
         self._added.add((index, copy))
         if os.path.isdir(copy):
-            self._inventories[index].add_tree(copy, disk, LISTED_MAX)
+            self._inventories[index].add_tree(copy, disk, LISTED_MAX, overlay)
         else:
             self._inventories[index].add_file(copy, disk)
 

@@ -34,6 +34,7 @@ class Inventory:
         self.watches: set[int] = set()
         self._inotify = inotify
         self._numbers: dict[bytes, int] = {}  # by directory: its watch, or else a negative number
+        self._overlays: dict[bytes, bytes] = {}  # by directory: what is watched in its place
         self._keys = array("Q")  # in the order of ``events``
         self._taken = 0  # the number of events that ``take_new_events`` has returned
         self._files = 0
@@ -52,11 +53,16 @@ class Inventory:
         directory, _, name = copy.rpartition(b"/")
         self.add_files(directory, [name], disk)
 
-    def add_tree(self, root: bytes, disk: bytes, listed_max: int) -> None:
-        """Add all files below ``root``, thinning the sample to about ``listed_max`` at most."""
+    def add_tree(self, root: bytes, disk: bytes, listed_max: int, overlay: bytes = b"") -> None:
+        """Add all files below ``root``, thinning the sample to about ``listed_max`` at most.
+
+        An ``overlay`` of the tree gets the watches, since Linux 6.1 tells its layers of no open.
+        """
         pending = [root]
         while pending:
             directory = pending.pop()
+            if overlay:
+                self._overlays[directory] = overlay + directory.removeprefix(root)
             names, others = self._list(directory)
             for entry in others:
                 if entry.is_dir(follow_symlinks=False):
@@ -90,6 +96,8 @@ class Inventory:
         """List a link's target if that is a cached file outside the tree."""
         target = _target_of(link)
         is_outside = is_within(target, disk) and not is_within(target, root)
+        if is_outside and not os.path.lexists(target):  # a mounted tree has the shared copy's links
+            target = behind_view(target)
         if is_outside and not os.path.islink(target) and os.path.isfile(target):
             self.add_file(target, disk)
 
@@ -98,7 +106,7 @@ class Inventory:
         if directory in self._numbers:
             return self._numbers[directory]
 
-        number = self._inotify.watch(directory, IN_OPEN)
+        number = self._inotify.watch(self._overlays.get(directory, directory), IN_OPEN)
         if number is None:
             self.has_gaps = True
             number = -1 - len(self._numbers)

@@ -1,7 +1,7 @@
 """Finds the cached directories that jobs have mounted, as ``run --mount`` and containers do.
 
-A mount shows every change to its copy, and the job has no other path to fall back to. So a mounted
-copy is not removed on request (``eviction/postponed.py``), and gains no link to itself.
+A mount of a copy shows every change to it, and the job has no other path to fall back to. So a
+mounted copy is not removed on request (``eviction/postponed.py``), and gains no link to itself.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from swarmcache.base.paths import is_below, is_within, with_ancestors
+from swarmcache.base.views import behind_view
 from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.fs.process_scan import mounts_of, scan_mounts
 from swarmcache.records.record import CachedDirectory
@@ -35,7 +36,8 @@ class CacheMounts:
     def copies(self) -> list[CachedDirectory]:
         """The copies of which a part is mounted, and the copies within those."""
         disk = self._disk
-        mounted_or_above = {path for mounted in self._points for path in with_ancestors(mounted)}
+        mounted = map(behind_view, self._points)  # a job's tree holds the files of its copy
+        mounted_or_above = {above for path in mounted for above in with_ancestors(path)}
         paths = {cached: disk.copy_path(cached.record) for cached in disk.all()}
         tops = mounted_or_above.intersection(paths.values())
         return [cached for cached, path in paths.items() if tops.intersection(with_ancestors(path))]

@@ -141,7 +141,7 @@ def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
     done = run(tmp_path / "nfs/many", *options, "sh", "-c", script)
 
     assert done.stdout == "refused\n" * 5
-    (notice,) = (line for line in done.stderr.splitlines() if "sort your listings" in line)
+    (notice,) = (line for line in done.stderr.splitlines() if "cannot create files" in line)
     many = tmp_path / "nfs/many"
     assert notice.endswith(f"cannot create files in {many}; to allow that, add --mount '{many}/*'")
     results = [(tmp_path / "nfs" / each).read_bytes() for each in ("new", "few/new", "few/a")]
