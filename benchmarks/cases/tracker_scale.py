@@ -87,15 +87,15 @@ class Cluster:
     def __init__(
         self, command: Path, directory: Path, http: aiohttp.ClientSession, encrypt: bool
     ) -> None:
-        secret = os.urandom(32).hex().encode() if encrypt else None
+        secret = os.urandom(32).hex().encode()
         key = ClusterKey.from_secret(secret, "default")
         self.keyring = Keyring([key], "require" if encrypt else "off")
-        self.settings: dict[str, str] = {}  # the servers' environment
-        if secret is not None:
-            (directory / "secret").touch(mode=0o600)
-            (directory / "secret").write_bytes(secret)
-            self.settings["SWARMCACHE_CLUSTER__SECRET_FILE"] = str(directory / "secret")
-            self.settings["SWARMCACHE_CLUSTER__ENCRYPTION"] = "require"
+        (directory / "secret").touch(mode=0o600)
+        (directory / "secret").write_bytes(secret)
+        self.settings: dict[str, str] = {  # the servers' environment
+            "SWARMCACHE_CLUSTER__SECRET_FILE": str(directory / "secret"),
+            "SWARMCACHE_CLUSTER__ENCRYPTION": self.keyring.encryption,
+        }
         with socket.create_server(("127.0.0.1", 0)) as probe:
             self.address = HostPort(*probe.getsockname())
         self.command, self.directory, self.http = command, directory, http

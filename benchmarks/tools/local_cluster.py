@@ -173,7 +173,7 @@ class LocalCluster:
         self,
         directory: Path,
         nodes: int = 1,
-        encryption: str = "off",
+        encryption: str = "require",
         command: Path | None = None,
         file_server: Path | None = None,
     ) -> None:

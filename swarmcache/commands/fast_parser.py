@@ -80,6 +80,7 @@ START: Options = {
     "--prefetch": ("prefetch", str),
     "--share": ("share", str),
     "--encrypt": ("encrypt", True),
+    "--no-encrypt": ("encrypt", False),
     "--hosts": ("hosts", str),
     "--cache-dir": ("cache_dir", str),
     "--keep-cache": ("keep_cache", True),

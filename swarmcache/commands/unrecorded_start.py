@@ -18,7 +18,7 @@ _NOT_RECORDED = (
 )
 _FOREIGN = (
     "its Python needs libraries that another account can change, in {}; that account can run code"
-    " as each user of this installation, also as root"
+    " as each user of this installation, and root cannot use it"
 )
 
 

@@ -18,7 +18,7 @@ import struct
 import cryptography
 from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM, AESGCMSIV
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarmcache.errors import AuthenticationFailed
 
@@ -39,11 +39,10 @@ _nonce = struct.Struct("!4xQ").pack  # section 12.4
 
 
 def check_library() -> None:
-    """Raises ImportError if ``cryptography`` lacks what connections or gossip need."""
+    """Raises ImportError if ``cryptography`` lacks what connections need."""
     try:
-        AESGCMSIV(bytes(KEY_BYTES))
         X25519PrivateKey.generate()
-    except UnsupportedAlgorithm as error:  # with OpenSSL before 3.2, or in its FIPS mode
+    except UnsupportedAlgorithm as error:  # in OpenSSL's FIPS mode
         raise ImportError(str(error)) from error
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from swarmcache.base.locations import find_config_file
 from swarmcache.client.connection.local_socket import Connection, connect, standing_sockets
 from swarmcache.errors import ConfigError, DaemonUnavailable, LocalProtocolMismatch, SwarmcacheError
+from swarmcache.protocol.status import Encryption
 
 UNCOVERED = (
     "--encrypt does not cover the permanent daemon there, which commands use unless they have the"
@@ -49,20 +50,21 @@ def protocol_mismatch() -> LocalProtocolMismatch | None:
     return None
 
 
-def settings_require_encryption() -> bool:
-    """Whether ``cluster.encryption`` is "require".
+def configured_encryption() -> Encryption | None:
+    """The value of ``cluster.encryption``; None if nothing sets it.
 
     The settings are loaded only if there are any, since the job waits for the import.
     """
     has_file = find_config_file(os.environ, os.geteuid(), os.path.exists) is not None
     if not (has_file or any("ENCRYPTION" in name.upper() for name in os.environ)):
-        return False
-    from swarmcache.config.loading import load_for_client
+        return None
+    from swarmcache.config.loading import load_setting
 
     try:
-        return load_for_client(os.environ).cluster.encryption == "require"
+        mode: Encryption | None = load_setting(("cluster", "encryption"), os.environ)
     except ConfigError:  # the agents report it
-        return False
+        return None
+    return mode
 
 
 def inability_to_encrypt() -> str:

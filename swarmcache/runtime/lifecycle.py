@@ -11,10 +11,12 @@ import signal
 import socket
 from collections.abc import Callable
 
+from swarmcache.base.locations import private_secret_dir
+from swarmcache.base.private_secret import read_secret
 from swarmcache.base.units import HostPort
 from swarmcache.base.version import software_version
 from swarmcache.config import Config, load_secrets
-from swarmcache.errors import ConfigError
+from swarmcache.errors import ConfigError, DirectoryUnusable
 from swarmcache.protocol.auth import ClusterKey, Keyring
 from swarmcache.runtime.logs import announce
 
@@ -23,14 +25,27 @@ log = logging.getLogger(__name__)
 END_S = 30  # under systemd, the units' TimeoutStopSec comes first
 # Net allocations between two garbage collections; Python's default is 700 to 2,000.
 YOUNG_OBJECTS_MAX = 50_000
+_NAME_SECRET = "set cluster.secret_file"  # noqa: S105 (a remedy)
 
 
 def cluster_keys(config: Config, uid: int | None = None) -> list[ClusterKey]:
     """The keys of the secrets, in order. ``uid``: as in ``load_secrets``. Raises ConfigError."""
     file, label = config.cluster.secret_file, config.cluster.label
     if file is None:
-        return [ClusterKey.from_secret(None, label)]
+        return [ClusterKey.from_secret(_private_secret(), label)]
     return [ClusterKey.from_secret(secret, label) for secret in load_secrets(file, uid)]
+
+
+def _private_secret() -> bytes:
+    """The secret that this user's servers on this machine have in common. Raises ConfigError."""
+    directory = private_secret_dir(os.geteuid())
+    try:
+        return read_secret(directory)
+    except DirectoryUnusable as error:
+        raise ConfigError(error.problem, remedy=f"{error.remedy}, or {_NAME_SECRET}") from error
+    except OSError as error:
+        problem = f"cannot keep a secret in {directory}: {error.strerror}"
+        raise ConfigError(problem, remedy=_NAME_SECRET) from error
 
 
 def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
@@ -40,17 +55,10 @@ def cluster_keyring(config: Config, uid: int | None = None) -> Keyring:
 
 
 def check_encryption_usable(config: Config) -> None:
-    """Raise ConfigError if encryption is on but lacks a secret or its library.
-
-    Loading the settings does not check this, because ``run`` brings its own secret.
-    """
+    """Raise ConfigError if encryption is on, but its library cannot be used."""
     setting = f'cluster.encryption = "{config.cluster.encryption}"'
     if config.cluster.encryption == "off":
         return
-    if config.cluster.secret_file is None:
-        raise ConfigError(
-            f"{setting} protects nothing without a secret", remedy="set cluster.secret_file"
-        )
     try:
         from swarmcache.protocol.noise import check_library  # noqa: PLC0415 (unless it is "off")
 

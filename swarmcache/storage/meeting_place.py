@@ -23,43 +23,21 @@ import random
 import re
 import stat
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 from swarmcache.base.locations import SHARE_NAME_PATTERN
+from swarmcache.base.private_secret import LEFTOVER, private_directory
 from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.core.sharing import VACANT, Term
-from swarmcache.errors import DirectoryUnusable
 
 NAME = re.compile(SHARE_NAME_PATTERN)
-SECRET_BYTES = 32
 # A name is removed this long after its last election. If it is still in use, its tracker puts the
 # term back.
 UNUSED_S = 7 * 24 * 3600.0
 # How many other names are examined for each new one.
 PRUNED_MAX = 16
-_SUFFIX, _SECRET, _VACANT_TEXT = ".swarm", "secret", "vacant"
+_SUFFIX, _VACANT_TEXT = ".swarm", "vacant"
 _NUMBER = re.compile(r"[1-9][0-9]{0,17}")
-_LEFTOVER = re.compile(rf"{_SECRET}\.[0-9a-f]{{16}}")
-# Pauses between attempts to open. After EEXIST, a file system's client may still cache ENOENT.
-_HIDDEN_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)
-
-
-def read_secret(root: str) -> bytes:
-    """The user's secret. The first job creates it."""
-    with _private_directory(root) as directory:
-        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-        fd = _open_or_create(
-            lambda: os.open(_SECRET, flags, dir_fd=directory), lambda: _create_secret(directory)
-        )
-    try:
-        _check_private(fd, f"{root}/{_SECRET}")
-        secret = os.read(fd, SECRET_BYTES + 1)
-    finally:
-        os.close(fd)
-    if len(secret) != SECRET_BYTES:
-        raise DirectoryUnusable(f"{root}/{_SECRET} is corrupt", remedy="remove it")
-    return secret
 
 
 class MeetingPlace:
@@ -79,7 +57,7 @@ class MeetingPlace:
 
     def latest(self) -> Term:
         """Read the term with the highest number; term 0 if there is none."""
-        with _private_directory(self.path) as directory:
+        with private_directory(self.path) as directory:
             return _read(max(_numbers(directory), default=0), directory)
 
     def bid(self, term: Term) -> Term:
@@ -87,7 +65,7 @@ class MeetingPlace:
 
         Once the term exists, all but the highest are removed.
         """
-        with _private_directory(self.path) as directory:
+        with private_directory(self.path) as directory:
             try:
                 os.symlink(term.tracker or _VACANT_TEXT, str(term.number), dir_fd=directory)
             except OSError as error:
@@ -107,7 +85,7 @@ class MeetingPlace:
 
     def prune(self) -> None:
         """Remove some of the names that are out of use. Call this once for each new name."""
-        names = [n for n in os.listdir(self.root) if n.endswith(_SUFFIX) or _LEFTOVER.fullmatch(n)]
+        names = [n for n in os.listdir(self.root) if n.endswith(_SUFFIX) or LEFTOVER.fullmatch(n)]
         for name in random.sample(names, min(len(names), PRUNED_MAX)):
             path = f"{self.root}/{name}"
             with suppress(OSError):
@@ -118,7 +96,7 @@ class MeetingPlace:
                     for number in _numbers(path):
                         os.unlink(f"{path}/{number}")
                     os.rmdir(path)
-                elif _LEFTOVER.fullmatch(name):
+                elif LEFTOVER.fullmatch(name):
                     os.unlink(path)
 
 
@@ -140,64 +118,3 @@ def _read(number: int, directory: int) -> Term:
             raise
         text = "not a link"  # like any invalid address, it counts as a tracker that is gone
     return Term(number, VACANT if text == _VACANT_TEXT else text)
-
-
-def _create_secret(directory: int) -> None:
-    """Write a secret under a temporary name, and link it into place unless one exists."""
-    name = f"{_SECRET}.{os.urandom(8).hex()}"
-    fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
-    try:
-        with open(fd, "wb") as file:
-            file.write(os.urandom(SECRET_BYTES))
-            file.flush()
-            os.fsync(fd)
-        os.link(name, _SECRET, src_dir_fd=directory, dst_dir_fd=directory)
-    finally:
-        with suppress(OSError):
-            os.unlink(name, dir_fd=directory)
-
-
-@contextmanager
-def _private_directory(path: str) -> Iterator[int]:
-    """Open a directory, which is created if necessary."""
-
-    def create() -> None:
-        with suppress(FileExistsError):
-            os.makedirs(os.path.dirname(path), 0o700)
-        os.mkdir(path, 0o700)
-
-    fd = _open_or_create(lambda: os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC), create)
-    try:
-        _check_private(fd, path)
-        yield fd
-    finally:
-        os.close(fd)
-
-
-def _open_or_create(open_it: Callable[[], int], create: Callable[[], None]) -> int:
-    """Open a file or directory, creating it if needed. Other jobs may create it concurrently."""
-    for pause_s in _HIDDEN_PAUSES_S:
-        time.sleep(pause_s)
-        with suppress(FileNotFoundError):
-            return open_it()
-        try:
-            create()
-        except FileExistsError:
-            continue
-        except OSError:
-            with suppress(FileNotFoundError):  # sshfs has no EEXIST
-                return open_it()
-            raise
-        break
-    return open_it()
-
-
-def _check_private(fd: int, path: str) -> None:
-    status = os.fstat(fd)
-    if status.st_uid != os.geteuid():
-        raise DirectoryUnusable(f"{path} belongs to uid {status.st_uid}", remedy="remove it")
-    if status.st_mode & 0o077:
-        raise DirectoryUnusable(
-            f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so it is open to other users",
-            remedy="remove it",
-        )

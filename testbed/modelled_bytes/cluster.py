@@ -91,7 +91,7 @@ class ModelledCluster:
         self.dilation = dilation
         self._directory = directory
         self._python = python
-        self._settings = dict(settings or {})
+        self._settings = {"cluster.encryption": "off", **(settings or {})}  # the model has none
         self.nodes: list[Node] = []
 
     def __enter__(self) -> Self:

@@ -24,9 +24,12 @@ from swarmcache.client.files.messages import get_line
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
 from swarmcache.fs.attributes import ACL_NAME
 from swarmcache.fs.user_tree import User, acl_for
+from testbed.box import wait_until
+from testbed.fork_server import Forked
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
 from tests.support.hanging_disks import served_directory
 from tests.support.local_daemons import (
+    COMMAND,
     NO_SWARMS,
     PACKAGE_PARENT,
     EndedEarly,
@@ -92,16 +95,25 @@ def node(root: Path) -> Iterator[LocalNode]:
 
 
 @needs_root
-def test_a_root_daemon_without_a_secret_warns(root: Path, node: LocalNode) -> None:
-    """Peers can fetch any copy, and without a secret every local user can act as a peer."""
-    secret = root / "secret of the cluster"
-    secret.touch(mode=0o600)
-    secret.write_text("0123456789abcdef" * 2)
-    with LocalDaemons(root) as local:
-        guarded = local.start_daemon("b", f"[cluster]\nsecret_file = {json.dumps(str(secret))}")
+def test_servers_without_a_secret_file_admit_only_their_user(root: Path) -> None:
+    """A peer can fetch and remove any copy."""
+    home = root.parent / "ann"
+    home.mkdir()
+    os.chown(home, ANN, ANN)
+    with LocalDaemons(root.parent) as local:
+        tracker = local.start_tracker()
+        own = local.start_daemon("own")
+        arguments = ["--tracker", tracker.address, "--listen", "127.0.0.1:0"]
+        arguments += ["--cache-dir", home / "cache", "--socket", home / "daemon.sock"]
+        with open(home / "log", "w") as log:
+            other = Forked([*COMMAND, "daemon", *arguments], user=ANN, stderr=log, env={})
+        try:
+            wait_until(lambda: "cluster's secret" in (home / "log").read_text(), 30, "a refusal")
+        finally:
+            other.kill()
+            other.wait()
 
-    assert "without cluster.secret_file any user" in node.said()
-    assert "secret_file" not in guarded.said()
+        assert len(own.status()["cluster"]["nodes"]) == 1
 
 
 @pytest.mark.slow

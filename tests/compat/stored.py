@@ -99,6 +99,7 @@ def unpack_cache(archive, root):
 
 def open_rejection_file(directory):
     options = {"cluster.tracker": "head:7480", "cluster.secret_file": "/etc/swarmcache/secret"}
+    options["cluster.encryption"] = "off"  # a rejection counts only for the mode that caused it
     settings = config.load(options, {}, Path(os.devnull), uid=1000)
     return closing(adapter.open_rejection_file(directory, settings))
 

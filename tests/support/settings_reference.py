@@ -44,7 +44,7 @@ $ swarmcache config | head -7
 label = "default"                           # default
 tracker = "head:7380"                       # file
 secret_file = "/etc/swarmcache/secret"      # file
-encryption = "off"                          # default
+encryption = "require"                      # default
 ```
 
 ## All settings

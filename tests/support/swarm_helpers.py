@@ -35,14 +35,16 @@ TRANSFER_S = 90.0
 FLIPPING_DAEMON = (
     "-c",
     """
-import os, sys
+import sys
+from swarmcache.net.source_bytes import SpanSource
 
-def send_flipped(socket_fd, file_fd, offset, count):
-    data = bytearray(os.pread(file_fd, count, offset))
-    data[len(data) // 2] ^= 1
-    return os.write(socket_fd, data)
+def read_flipped(span, sent_bytes, into, read=SpanSource.read):
+    data = bytearray(read(span, sent_bytes, into))
+    if data:
+        data[len(data) // 2] ^= 1
+    return memoryview(data)
 
-os.sendfile = send_flipped
+SpanSource.read = read_flipped
 from swarmcache.cli import main
 sys.exit(main())
 """,

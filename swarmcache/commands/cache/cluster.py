@@ -27,7 +27,7 @@ from swarmcache.commands.options import (
     SocketOption,
     real_paths,
 )
-from swarmcache.errors import DaemonUnavailable, LocalError
+from swarmcache.errors import DaemonUnavailable
 from swarmcache.protocol import json_output
 from swarmcache.protocol.local import (
     NODES_MAX,
@@ -240,8 +240,6 @@ def _survey_directly(
     from swarmcache.net.direct import survey_replicas
 
     config, cluster = ask_tracker_instead(no_daemon, socket, config_file)
-    if config.cluster.secret_file is None and os.geteuid() != 0:
-        raise LocalError(f"{no_daemon}, and without a secret only root may ask the nodes directly")
     survey = Survey(Nodes({"cluster": cluster}))
     survey_replicas(config, list(survey.nodes.names), paths, survey.add)
     return survey

@@ -27,7 +27,7 @@ from swarmcache.base.library_path import SAVE_COMMAND
 from swarmcache.commands.cf import package as cf_package
 from swarmcache.commands.installing import make_directory, write_files
 from swarmcache.errors import LocalError, UsageError
-from swarmcache.runtime.own_libraries import find_libraries
+from swarmcache.runtime.own_libraries import Libraries, find_libraries
 
 MARK = "installed by swarmcache install-cf"
 
@@ -82,6 +82,10 @@ LIBRARIES = """\
     own={path}
     [ -z "$LD_PRELOAD$LD_AUDIT" ] && {all_exist} && LD_LIBRARY_PATH=
     export LD_LIBRARY_PATH="$own${{own:+${{LD_LIBRARY_PATH:+:}}}}$LD_LIBRARY_PATH\""""
+# Only ``bin/swarmcache`` checks who can change the libraries. The first test saves users a fork.
+FOR_ROOT = """\
+[ -O / ] && [ "$(id -u)" = 0 ] && exec {launcher} {words} "$@"
+    """
 CFTOOLS = """\
 # {mark}
 # cf_exec marked the commands to skip at submission. swarmcache skips them without the mark.
@@ -106,12 +110,15 @@ def install(prefix: Path) -> list[Path]:
     """Install all files and return their paths. Raises UsageError, LocalError."""
     prefix = Path(os.path.abspath(prefix))
     directory = prefix / "cache-manager"
-    libraries = _library_commands()
+    libraries = find_libraries()
     files = {
-        directory / "cf": (_render(PROGRAM, SCRIPT, libraries), 0o755),
+        directory / "cf": (_render(PROGRAM, SCRIPT, _library_commands(libraries, "cf")), 0o755),
         directory / "__init__.py": (_package(), 0o644),
         directory / "client.py": (CLIENT_MODULE.format(mark=MARK), 0o644),
-        directory / "cqsub": (_render(CQSUB, CQSUB_SCRIPT, libraries), 0o755),
+        directory / "cqsub": (
+            _render(CQSUB, CQSUB_SCRIPT, _library_commands(libraries, "submit -- qsub")),
+            0o755,
+        ),
         directory / "cftools.sh": (
             CFTOOLS.format(mark=MARK, program=shlex.quote(str(directory / "cf"))),
             0o644,
@@ -142,14 +149,18 @@ def _render(program: str, script: str, libraries: str) -> str:
     )
 
 
-def _library_commands() -> str:
-    """The shell commands that give this Python its libraries, as ``bin/swarmcache`` does."""
-    libraries = find_libraries()
+def _library_commands(libraries: Libraries | None, words: str) -> str:
+    """The shell commands that give this Python its libraries, as ``bin/swarmcache`` does.
+
+    ``words``: the arguments with which that launcher does the script's work.
+    """
     if libraries is None:
         return ""
 
     tests = [f"[ -e {shlex.quote(path)} ]" for path in libraries.required]
-    return LIBRARIES.format(
+    launcher = shlex.quote(str(Path(sys.executable).with_name("swarmcache")))
+    for_root = FOR_ROOT.format(launcher=launcher, words=words) if libraries.path else ""
+    return for_root + LIBRARIES.format(
         save=SAVE_COMMAND, path=shlex.quote(libraries.path), all_exist=" && ".join(tests)
     )
 

@@ -98,11 +98,12 @@ KeepCacheOption = Annotated[
     ),
 ]
 EncryptOption = Annotated[
-    bool,
+    bool | None,
     typer.Option(
-        "--encrypt",
+        "--encrypt/--no-encrypt",
         rich_help_panel=_NODES,
-        help="Encrypt the traffic between the nodes. Daemons that run already must require that.",
+        help="The job's own daemons encrypt their traffic unless you give --no-encrypt. With"
+        " --encrypt, daemons that run already must require encryption too.",
     ),
 ]
 HostsOption = Annotated[
@@ -158,7 +159,7 @@ def run(
     writable: WritableOption = None,
     extract_limit: ExtractLimitOption = None,
     share: ShareOption = None,
-    encrypt: EncryptOption = False,
+    encrypt: EncryptOption = None,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,
@@ -207,7 +208,7 @@ def exec_(command: CommandArgument) -> None:
 def start(
     prefetch: PrefetchOption = None,
     share: ShareOption = None,
-    encrypt: EncryptOption = False,
+    encrypt: EncryptOption = None,
     hosts: HostsOption = None,
     cache_dir: CacheDirOption = None,
     keep_cache: KeepCacheOption = False,

@@ -34,7 +34,7 @@ def prepare_run(
     extract_limit: str | None = None,
     prefetch: list[str] | None = None,
     share: str | None = None,
-    encrypt: bool = False,
+    encrypt: bool | None = None,
     hosts: str | None = None,
     cache_dir: list[str] | None = None,
     keep_cache: bool = False,
@@ -81,7 +81,7 @@ def prepare_start(
     *,
     prefetch: list[str] | None = None,
     share: str | None = None,
-    encrypt: bool = False,
+    encrypt: bool | None = None,
     hosts: str | None = None,
     cache_dir: list[str] | None = None,
     keep_cache: bool = False,
@@ -109,7 +109,7 @@ def _options(
     keep_cache: bool,
     interface: str | None,
     share: str | None,
-    encrypt: bool,
+    encrypt: bool | None,
 ) -> Options:
     if interface is not None and not (interface.isascii() and interface):
         raise BadOption("--interface", "is not an interface name")

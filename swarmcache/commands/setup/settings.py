@@ -124,7 +124,7 @@ def settings_text(config: Config, request: Request) -> str:
     """The file for the result of ``new_settings``."""
     mode = config.cluster.encryption
     return TEXT.format(
-        encryption="" if mode == "off" else f"encryption = {_toml(mode)}\n",
+        encryption="" if mode == "require" else f"encryption = {_toml(mode)}\n",
         tracker=_toml(config.cluster.tracker),
         secret_file=_toml(config.cluster.secret_file),
         tracker_listen=_toml(config.tracker.listen),

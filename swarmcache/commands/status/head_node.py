@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from swarmcache.base.locations import private_secret_dir
 from swarmcache.client.connection.local_socket import standing_sockets
 from swarmcache.config import Config, load
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode, RemoteError
@@ -35,6 +36,8 @@ def ask_tracker_instead(
     sockets = standing_sockets(None, os.fsencode(config_file) if config_file else None)
     if any(map(os.path.lexists, sockets)) or not is_this_host(config.cluster.tracker):
         raise no_daemon
+    if config.cluster.secret_file is None and not os.path.isdir(private_secret_dir(os.geteuid())):
+        raise no_daemon  # this user has never started a tracker here
     try:
         return config, tracker_status(config)
     except ConfigError as error:

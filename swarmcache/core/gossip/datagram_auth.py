@@ -9,11 +9,10 @@ modified, redirected or reflected datagram is rejected. The key id, derived from
 cluster label, is checked first, then the MAC, before anything else is parsed. A rejected datagram
 gets no reply.
 
-If encrypted, the ciphertext and tag of AES-256-GCM-SIV (RFC 8452) replace MAC and payload.
-The associated data is the receiver's id and the header. All nodes share the key, so the cipher's
-nonce is the sender's id followed by the low 48 bits of the nonce. If one repeats after the cluster
-time was set back, this cipher reveals at most that two datagrams are equal. The payload is never
-empty.
+Encryption is the SIV construction (Rogaway and Shrimpton, 2006): the MAC of the plain payload is
+also the initial counter with which AES-256-CTR encrypts that payload, under another key. If a nonce
+repeats after the cluster time was set back, this reveals at most that two datagrams are equal.
+AES-GCM-SIV would do the same, but OpenSSL lacks it before 3.2 and in FIPS mode.
 
 Datagrams cannot negotiate. With "prefer" a node accepts both versions, and adds a plain copy to
 each datagram only while it has authenticated evidence of a node that does not encrypt: the
@@ -152,9 +151,8 @@ class DatagramAuth:
     def _envelope(self, version: int, payload: bytes, node: str) -> bytes:
         key = self._keyring.primary
         head = _HEAD.pack(version, key.key_id[:KEY_TAG_BYTES], self._own_id, self._sealed)
-        if version == VERSION:
-            return head + _mac(key, node_id(node), head, payload) + payload
-        return head + _encrypt(key, node_id(node), head, payload)
+        mac = _mac(key, node_id(node), head, payload)
+        return head + mac + (payload if version == VERSION else _apply_cipher(key, mac, payload))
 
     def open(self, datagram: bytes, time_us: int) -> Opened | None:
         """The contents, or None for a forged or replayed datagram. Never raises."""
@@ -173,8 +171,9 @@ class DatagramAuth:
         head = datagram[: _HEAD.size]
         version, _, sender_id, nonce = _HEAD.unpack(head)
         plain = version == VERSION
-        payload = (_verify if plain else _decrypt)(key, self._own_id, head, datagram[_HEAD.size :])
-        if payload is None:
+        mac, body = datagram[_HEAD.size : ENVELOPE_BYTES], datagram[ENVELOPE_BYTES:]
+        payload = body if plain else _apply_cipher(key, mac, body)
+        if not _verify(key, self._own_id, head, payload, mac):
             return "forged"
         is_copy = plain and self._mode != "off" and not nonce % COPY_STEP_US
         if plain and self._mode == "require":
@@ -232,35 +231,15 @@ class DatagramAuth:
             assert all(a < b for a, b in pairwise(recent)), "a duplicate nonce"
 
 
-def _encrypt(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
+def _apply_cipher(key: ClusterKey, mac: bytes, data: bytes) -> bytes:
+    """Encrypt or decrypt the payload that has this MAC. In counter mode the two are the same."""
+    from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # noqa: PLC0415
 
-    assert payload, "the receiver would reject it"
-    return AESGCMSIV(key.datagram_cipher_key).encrypt(_nonce(head), payload, receiver_id + head)
-
-
-def _decrypt(key: ClusterKey, receiver_id: bytes, head: bytes, body: bytes) -> bytes | None:
-    from cryptography.exceptions import InvalidTag  # noqa: PLC0415
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV  # noqa: PLC0415
-
-    # The OpenSSL in cryptography 42 to 44 accepts a tag of zeros for an empty message.
-    if len(body) == MAC_BYTES:
-        return None
-    try:
-        return AESGCMSIV(key.datagram_cipher_key).decrypt(_nonce(head), body, receiver_id + head)
-    except InvalidTag:
-        return None
+    return Cipher(algorithms.AES(key.datagram_cipher_key), modes.CTR(mac)).encryptor().update(data)
 
 
-def _nonce(head: bytes) -> bytes:
-    """The cipher's nonce of 12 bytes."""
-    return head[_TAG.stop : _TAG.stop + ID_BYTES] + head[ID_BYTES - 12 :]
-
-
-def _verify(key: ClusterKey, receiver_id: bytes, head: bytes, body: bytes) -> bytes | None:
-    payload = body[MAC_BYTES:]
-    valid = hmac.compare_digest(_mac(key, receiver_id, head, payload), body[:MAC_BYTES])
-    return payload if valid else None
+def _verify(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes, mac: bytes) -> bool:
+    return hmac.compare_digest(_mac(key, receiver_id, head, payload), mac)
 
 
 def _mac(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:

@@ -139,7 +139,7 @@ class SharedTrackerClient(TrackerClient):
         if latest == term and term.number == 1:
             if self._place.has_twin():
                 log.warning(
-                    "this --share name has been used both with and without --encrypt; such jobs"
+                    "this --share name has been used both with and without encryption; such jobs"
                     " form two swarms, and each reads the data once"
                 )
             with suppress(SwarmcacheError):

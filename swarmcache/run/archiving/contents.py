@@ -38,6 +38,7 @@ _PARTS = {
         "swarmcache.client.environments.*",
         "swarmcache.commands.run.arguments",
         "swarmcache.commands.run.main",
+        "swarmcache.protocol.plan_sealing",
         "swarmcache.run.*",
         "swarmcache.run.coordinator.*",
         "swarmcache.run.fetcher.*",
@@ -46,6 +47,7 @@ _PARTS = {
     ),
     code_archive.DAEMON: (
         "swarmcache.commands.run.agent",
+        "swarmcache.protocol.noise",
         "swarmcache.run.agent.*",
         "swarmcache.run.server.*",
         "swarmcache.run.watch.*",

@@ -10,9 +10,9 @@ from swarmcache.core.run import handover
 from swarmcache.protocol.run import Input, Kind, Options, Plan
 from swarmcache.run.inputs import bypassed
 from swarmcache.run.running_daemon import (
+    configured_encryption,
     inability_to_encrypt,
     refusal_to_encrypt,
-    settings_require_encryption,
 )
 
 
@@ -35,7 +35,7 @@ def encrypts_if_asked(plan: Plan) -> bool:
     The cause is reported. If only the settings require encryption, the job still starts: while a
     cluster converts, the file is ahead of the daemons.
     """
-    if not plan.options.encrypt and (plan.daemons or not settings_require_encryption()):
+    if not plan.options.encrypt and (plan.daemons or configured_encryption() != "require"):
         return True
     if refusal := inability_to_encrypt() if plan.daemons else refusal_to_encrypt():
         asked = "--encrypt" if plan.options.encrypt else 'cluster.encryption = "require" is not met'

@@ -14,7 +14,8 @@ class Launcher:
     """A command that starts agents on ``nodes``, which are names for messages.
 
     If ``labelled``, each line of an agent's output starts with a number and a colon. The nodes have
-    consecutive numbers from ``first_label``. ``is_step``: the command is srun.
+    consecutive numbers from ``first_label``. ``is_step``: the command is srun. ``is_local``: it is
+    the agent itself, so its stdin crosses no network.
 
     ``fallback`` is tried if no agent starts. If ``exclusive``, the job's own steps start only with
     ``--overlap`` while it runs. If ``vital``, the scheduler ends the job if it is killed.
@@ -34,7 +35,8 @@ class Launcher:
     hint: str = ""
     first_label: int = 0
     is_step: bool = False
+    is_local: bool = False
 
 
 def local_launcher(environ: Mapping[str, str]) -> Launcher:
-    return Launcher(agent_command(), [socket.gethostname()], environ)
+    return Launcher(agent_command(), [socket.gethostname()], environ, is_local=True)

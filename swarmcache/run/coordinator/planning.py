@@ -19,15 +19,16 @@ from swarmcache.base.locations import (
 from swarmcache.core.run.coordinator import Coordinator
 from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.protocol.run import Options, Plan
+from swarmcache.protocol.status import Encryption
 from swarmcache.run.coordinator import background, slurm
 from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.coordinator.resolving import recent_work, resolved
 from swarmcache.run.coordinator.share import advice_to_array, shared
 from swarmcache.run.running_daemon import (
+    configured_encryption,
     has_permanent_daemon,
     protocol_mismatch,
-    settings_require_encryption,
 )
 
 
@@ -39,7 +40,8 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
     if not daemons and (mismatch := protocol_mismatch()):
         report(f"this job starts daemons of its own, because {mismatch}")
         daemons = True
-    if daemons and settings_require_encryption():  # the other nodes may have other settings
+    configured = configured_encryption()
+    if daemons and configured == "require" and options.encrypt is None:
         options = msgspec.structs.replace(options, encrypt=True)
 
     stays = daemons or options.hands_over or options.no_wait
@@ -74,8 +76,19 @@ def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:
         daemons=daemons,
         working_directory=working_directory(),
         bucket_environ=list(for_buckets.items()) if has_urls else None,
+        encryption=_encryption(options, configured, is_alone=is_alone),
     )
     return plan, launchers if needed else []
+
+
+def _encryption(options: Options, configured: Encryption | None, *, is_alone: bool) -> Encryption:
+    """The mode of the job's own daemons. It is chosen here, as the nodes' settings may differ."""
+    if options.encrypt is not None:
+        return "require" if options.encrypt else "off"
+    if configured is not None:
+        return configured
+    stays_on_loopback = is_alone and options.share is None
+    return "off" if stays_on_loopback else "require"
 
 
 def coordinator_for(

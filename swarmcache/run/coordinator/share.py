@@ -115,7 +115,7 @@ def _read(root: str, name: str) -> _Found:
     """Derive the secret of the swarm ``name`` from the user's secret in ``root``."""
     import hmac  # only the child pays for these modules
 
-    from swarmcache.storage.meeting_place import read_secret
+    from swarmcache.base.private_secret import read_secret
 
     try:
         secret = hmac.new(read_secret(root), name.encode(), "sha256").hexdigest().encode()

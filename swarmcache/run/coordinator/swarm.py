@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -30,12 +31,18 @@ from swarmcache.run.processes import ignore_job_signals, refusal_of
 from swarmcache.terminal.meter import Meter
 from swarmcache.terminal.tally import Figures
 
+if TYPE_CHECKING:
+    from swarmcache.protocol.plan_sealing import PlanSealer
+
 # ``srun --label`` and ``flux exec --label-io`` begin each line with the number of its task.
 _LABEL = re.compile(rb" *(\d+): (.*)")
 
 
 class _Channel(Struct):
-    """A running launcher, which leads a process group. ``output``: its own last line."""
+    """A running launcher, which leads a process group. ``output``: its own last line.
+
+    ``sealer``: encrypts the plan, unless the launcher is local.
+    """
 
     number: int
     launcher: Launcher
@@ -43,6 +50,7 @@ class _Channel(Struct):
     unsent: bytes = b""
     received: bytes = b""
     output: str = ""
+    sealer: PlanSealer | None = None
 
     def end(self, *, force: bool) -> None:
         """Signal the launcher, unless the scheduler would then end the job (``Launcher.vital``)."""
@@ -201,6 +209,12 @@ class Swarm:
 
         Heartbeats do not pile up.
         """
+        if isinstance(message, messages.Plan) and not channel.launcher.is_local:
+            from swarmcache.protocol.plan_sealing import PlanSealer
+
+            channel.sealer = PlanSealer(message)
+            message = channel.sealer.sealed
+
         if message is None:
             self._write(channel, close=True)
         elif not (channel.unsent and isinstance(message, messages.Heartbeat)):
@@ -234,6 +248,9 @@ class Swarm:
                 heard = messages.decode_report(line) or label[2].decode(errors="replace").strip()
                 if isinstance(heard, messages.OtherVersion):
                     heard.refusal = refusal_of(heard)
+                elif isinstance(heard, messages.KeyWanted) and channel.sealer is not None:
+                    with suppress(ValueError):  # a garbled line; the node then counts as silent
+                        self._send(channel, channel.sealer.key_for(heard))
                 self._handle(events.Heard(channel.number, index, heard))
             else:
                 channel.output = line.decode(errors="replace").strip()

@@ -144,10 +144,12 @@ def _options(
     }
     if directories.shared is not None:  # its own path may be too long for a socket
         options["daemon.socket"] = f"/proc/self/fd/{directories.shared.fd}/{SWARM_SOCKET_NAME}"
-    if plan.options.encrypt:
-        options["cluster.encryption"] = "require"
 
-    given = {".".join(key) for key in load_with_origins(options, os.environ).given}
+    loaded = load_with_origins(options, os.environ)
+    given = {".".join(key) for key in loaded.given}
+    own_mode = loaded.config.cluster.encryption if "cluster.encryption" in given else None
+    insists = own_mode == "require" and plan.options.encrypt is not False
+    options["cluster.encryption"] = "require" if insists else plan.encryption
     options |= stall_setting(given)
     memory_bytes = None
     if directories.in_memory:

@@ -231,7 +231,7 @@ def give_away(site, what):
 @pytest.mark.parametrize(
     "what", ["library", "directory", "parent", "group", "anyone", "target of a link"]
 )
-def test_root_is_warned_of_a_needed_library_that_another_account_can_change(
+def test_root_refuses_a_needed_library_that_another_account_can_change(
     recorded, what, is_old_record
 ):
     if is_old_record:
@@ -241,8 +241,20 @@ def test_root_is_warned_of_a_needed_library_that_another_account_can_change(
     for words in (["get", __file__], ["--version"]):
         done = recorded.call(*words)
 
-        assert done.returncode == 0, done.stderr
-        assert done.stderr.count(f"from {recorded.module}, so another account can run code") == 1
+        assert (done.returncode, done.stdout) == (126, "")
+        assert done.stderr.count(f"from {recorded.module}, where another account could") == 1
+
+
+@pytest.mark.as_root
+@pytest.mark.parametrize("script", ["bin/cf", "cache-manager/cqsub"])
+def test_the_installed_scripts_refuse_it_too(recorded, script):
+    recorded.call("install-cf", "--prefix", recorded.root).check_returncode()
+    give_away(recorded, "library")
+
+    done = recorded.call(__file__, program=recorded.root / script)
+
+    assert (done.returncode, done.stdout) == (126, "")
+    assert "another account" in done.stderr
 
 
 @pytest.mark.as_root

@@ -197,12 +197,12 @@ def test_force_says_why_it_replaces_the_settings_and_where_the_edits_are(setup, 
 def test_force_keeps_the_encryption(setup, image):
     setup("--head")
     text = (image / SETTINGS).read_text()
-    (image / SETTINGS).write_text(text.replace("[cluster]", '[cluster]\nencryption = "require"'))
+    (image / SETTINGS).write_text(text.replace("[cluster]", '[cluster]\nencryption = "off"'))
 
     setup("--head", "--force", host="other")
 
     cluster = load({}, {}, image / SETTINGS).cluster
-    assert (cluster.tracker.host, cluster.encryption) == ("other", "require")
+    assert (cluster.tracker.host, cluster.encryption) == ("other", "off")
 
 
 def test_a_secret_that_the_servers_would_refuse_is_reported_and_left_alone(setup, image):

@@ -123,16 +123,17 @@ def test_without_a_daemon_status_names_a_typo_in_the_settings(
     assert "swarmcache run" not in said
 
 
-def test_without_a_secret_only_root_lists_replicas_directly(
+def test_without_a_secret_file_only_the_trackers_user_asks_it_directly(
     on_head: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with LocalDaemons(tmp_path) as local:
         tracker = local.start_tracker().address
-        monkeypatch.setattr(os, "geteuid", lambda: 1234)
+        for command in ("status", "replicas"):
+            assert on_head(command, secret="none", tracker=tracker)[0] == 0
 
-        assert on_head("status", secret="none", tracker=tracker)[0] == 0
-        code, _, err = on_head("replicas", secret="none", tracker=tracker)
-    assert code == 1 and "only root" in err
+        monkeypatch.setattr(os, "geteuid", lambda: 1234)
+        assert on_head("status", secret="none", tracker=tracker)[0] == 1
+    assert not os.path.lexists("/var/tmp/swarmcache-1234/private")
 
 
 def test_a_missing_daemon_is_an_error_where_one_is_expected(

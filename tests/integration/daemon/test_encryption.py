@@ -27,7 +27,6 @@ from testbed.box import wait_until
 from tests.support.local_daemons import (
     COMMAND,
     PATIENCE_S,
-    EndedEarly,
     LocalDaemons,
     LocalNode,
     Server,
@@ -356,11 +355,6 @@ def test_doctor_notes_a_library_that_encrypts_slowly(site, monkeypatch, mode, ve
     found = [*check_encryption_setting(load({}, {}, site.directory / "config.toml"))]
 
     assert [(type(it), it.where) for it in found] == [(Note, f"cryptography {version}")] * noted
-
-
-def test_encryption_without_a_secret_is_refused(site):
-    with pytest.raises(EndedEarly, match="protects nothing without a secret"):
-        site.start_daemon("a", '[cluster]\nencryption = "prefer"\n')
 
 
 def run_encrypted(socket):

@@ -13,8 +13,9 @@ from blake3 import blake3
 
 from swarmcache.base.units import HostPort
 from swarmcache.chunks import ChunkLayout, choose_chunk_size
+from swarmcache.config import load
 from swarmcache.net.link import client_session, connect
-from swarmcache.protocol.auth import ClusterKey, Keyring
+from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.control import (
     Have,
     NodeAddress,
@@ -25,11 +26,12 @@ from swarmcache.protocol.control import (
     decode_from_tracker,
     encode,
 )
+from swarmcache.runtime.lifecycle import cluster_keys
 from testbed.box import wait_until
 from tests.support.local_daemons import EndedEarly, LocalDaemons, LocalNode
 from tests.support.versions import shared_version
 
-KEY = Keyring([ClusterKey.from_secret(None, "default")])
+KEY = Keyring(cluster_keys(load({}, {}, Path(os.devnull))), "require")
 NOWHERE = NodeAddress("no address", 1, "nowhere")
 IDENTITY = msgspec.msgpack.encode(NOWHERE)
 DEADLINE_S = 30.0

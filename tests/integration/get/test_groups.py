@@ -26,9 +26,10 @@ sys.path.insert(0, {parent!r})
 from swarmcache import disk
 from swarmcache.core.node import leases
 from swarmcache.daemon.sources import reader as source_reader
+from swarmcache.net.source_bytes import SpanSource
 
 leases.HUNG_S = 3600.0  # a pause must not end a group
-pread, begin, sendfile = source_reader._pread, disk.Cache.begin, os.sendfile
+pread, begin, read = source_reader._pread, disk.Cache.begin, SpanSource.read
 
 def faulty_pread(fd, *arguments):
     while os.path.exists({top!r} + "/pause"):
@@ -43,12 +44,12 @@ def logged_begin(cache, version, *arguments, **options):
             log.write(version.path + b"\\n")
     return begin(cache, version, *arguments, **options)
 
-def faulty_sendfile(socket, fd, offset, count):
+def faulty_read(span, sent_bytes, into):
     if os.path.exists({top!r} + "/corrupt"):
-        return os.write(socket, bytes(count))
-    return sendfile(socket, fd, offset, count)
+        return memoryview(bytes(len(into)))
+    return read(span, sent_bytes, into)
 
-source_reader._pread, disk.Cache.begin, os.sendfile = faulty_pread, logged_begin, faulty_sendfile
+source_reader._pread, disk.Cache.begin, SpanSource.read = faulty_pread, logged_begin, faulty_read
 from swarmcache.cli import main
 sys.exit(main())
 """

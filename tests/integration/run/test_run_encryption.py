@@ -11,9 +11,11 @@ from swarmcache.commands.run.main import prepare_run
 from swarmcache.protocol.run import Options
 from swarmcache.run.coordinator.planning import prepare
 from swarmcache.run.running_daemon import refusal
-from tests.support.local_daemons import LocalDaemons
+from testbed.box import wait_until
+from tests.support.local_daemons import COMMAND, LocalDaemons
 
 REQUIRE = '[cluster]\nencryption = "require"\n'
+OFF = '[cluster]\nencryption = "off"\n'
 FIRST_HOST_ENCRYPTS = (
     "from swarmcache.run.coordinator import checks; checks.refusal_to_encrypt = str"
 )
@@ -29,12 +31,53 @@ def test_all_nodes_are_told_to_require_it(tmp_path, monkeypatch):
     assert plan.options.encrypt
 
 
+@pytest.mark.parametrize(
+    ("hosts", "share", "setting", "option", "mode"),
+    [
+        ("n1,n2", None, None, None, "require"),
+        ("n1", "sweep", None, None, "require"),
+        ("n1", None, None, None, "off"),  # its traffic stays on loopback
+        ("n1", None, None, True, "require"),
+        ("n1,n2", None, None, False, "off"),
+        ("n1,n2", None, "off", None, "off"),
+        ("n1,n2", None, "off", True, "require"),
+        ("n1,n2", None, "require", False, "off"),
+    ],
+)
+def test_a_job_encrypts_unless_its_user_says_otherwise(
+    tmp_path, monkeypatch, hosts, share, setting, option, mode
+):
+    monkeypatch.setenv("SWARMCACHE_CONFIG", os.devnull)
+    monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
+    if setting:
+        monkeypatch.setenv("SWARMCACHE_CLUSTER__ENCRYPTION", setting)
+
+    plan, _ = prepare(hosts, Options([], None, False, None, share, option))
+
+    assert plan.encryption == mode
+
+
+@pytest.mark.slow
+def test_servers_without_settings_encrypt_even_without_aes_gcm_siv(tmp_path):
+    lacking = "from cryptography.hazmat.primitives.ciphers import aead; del aead.AESGCMSIV\n"
+    command = [*COMMAND[:2], lacking + COMMAND[2]]
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker(command=command)
+        first, _ = (local.start_daemon(name, command=command) for name in "ab")
+        wait_until(lambda: len(first.status()["members"]) == 2, 30, "gossip")
+
+        status = first.status()
+
+    assert status["node"]["encryption"] == status["cluster"]["encryption"] == "require"
+    assert status["node"]["connections"]["plain"] == 0
+
+
 @pytest.mark.slow
 def test_a_running_daemon_that_does_not_encrypt_is_reported(tmp_path):
     command = [Path(sys.executable).with_name("swarmcache"), "run", "true"]
     environ = {"PATH": os.defpath, "SWARMCACHE_CLUSTER__ENCRYPTION": "require"}
     with LocalDaemons(tmp_path) as local:
-        environ["SWARMCACHE_SOCKET"] = str(local.start_daemon().socket)
+        environ["SWARMCACHE_SOCKET"] = str(local.start_daemon(settings=OFF).socket)
 
         done = subprocess.run(command, env=environ, capture_output=True, text=True, check=True)
 
@@ -49,7 +92,7 @@ def test_a_tracker_that_is_down_stops_no_job():
 def test_a_plain_daemon_on_another_node_stops_the_job(tmp_path, monkeypatch):
     (tmp_path / "file").write_text("secret")
     with LocalDaemons(tmp_path) as local:
-        node = local.start_daemon()
+        node = local.start_daemon(settings=OFF)
         monkeypatch.setenv("SWARMCACHE_SOCKET", str(node.socket))
         script = "from swarmcache.cli import main; import sys; sys.exit(main())"
         command = [sys.executable, "-c", f"{FIRST_HOST_ENCRYPTS}\n{script}", "run", "--encrypt"]

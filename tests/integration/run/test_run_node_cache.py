@@ -125,7 +125,7 @@ def test_a_later_wave_accepts_the_scan_of_an_earlier_one(start, tmp_path):
     assert start(*options).ask("cat $S/a") == "set/a"
 
 
-@pytest.mark.parametrize("option", ["--writable=a", "--share=other", "--encrypt"])
+@pytest.mark.parametrize("option", ["--writable=a", "--share=other", "--no-encrypt"])
 def test_some_jobs_have_a_cache_of_their_own(start, option):
     first, second = start("--data=S=set"), start("--data=S=set", option)
 

@@ -13,7 +13,6 @@ from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
 from swarmcache.commands.app import run
 from swarmcache.protocol.run import Options, Plan
 from swarmcache.run.coordinator import share
-from swarmcache.storage import meeting_place
 from tests.support.closing_report import without_report
 
 PLACE = f"sweep@{NETWORK_PROTOCOL}.swarm"
@@ -79,11 +78,11 @@ def test_jobs_that_encrypt_share_only_with_each_other(environ, tmp_path):
     with ExitStack() as stack:
         jobs = [
             start_job(stack, environ, "--share=sweep", f"--prefetch={file}", *option)
-            for option in ([], ["--encrypt"], ["--encrypt"])
+            for option in (["--no-encrypt"], [], ["--encrypt"])
         ]
         (second,), (warning, first), (_,) = map(end, reversed(jobs))
 
-    assert "used both with and without --encrypt" in warning
+    assert "used both with and without encryption" in warning
     assert "got 1.0 MiB from the file server, 0 B from peers" in first
     assert "got 0 B from the file server, 1.0 MiB from peers" in second
 
@@ -158,7 +157,9 @@ def test_without_the_secret_a_job_keeps_its_own_swarm(fault, reason, environ, mo
     elif fault == "file":
         root.touch()
     else:
-        monkeypatch.setattr(meeting_place, "read_secret", lambda _: time.sleep(1000))
+        monkeypatch.setattr(
+            "swarmcache.base.private_secret.read_secret", lambda _: time.sleep(1000)
+        )
 
     assert share.shared(PLAN, "sweep", environ, 0.01 if fault == "hung" else 60) is PLAN
 

@@ -56,16 +56,6 @@ def test_both_sides_learn_the_others_identity() -> None:
     assert initiator.peer_identity == b"n" * 255
 
 
-def test_well_known_key_works_without_a_secret() -> None:
-    initiator = Initiator(Keyring([ClusterKey.from_secret(None)]), "peer", NONCE_1)
-    acceptor = Acceptor(Keyring([ClusterKey.from_secret(None)]), "peer", NONCE_2)
-
-    shake_hands(initiator, acceptor)
-
-    assert acceptor.done
-    assert Keyring([ClusterKey.from_secret(None)]) != KEY
-
-
 def test_an_initiator_refuses_an_acceptor_with_another_secret() -> None:
     initiator = Initiator(KEY, "data", NONCE_1)
     challenge = Acceptor(OTHER_KEY, "data", NONCE_2).handle(initiator.first())

@@ -96,7 +96,7 @@ def test_a_redirected_or_reflected_datagram_is_rejected() -> None:
     [
         ClusterKey.from_secret(b"the secret of that cluster", "default"),
         ClusterKey.from_secret(b"the secret of this cluster", "another label"),
-        ClusterKey.from_secret(None),
+        ClusterKey.from_secret(b""),
     ],
 )
 def test_datagrams_of_another_cluster_are_rejected_by_key_id(other: ClusterKey) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from itertools import product
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCMSIV
+from blake3 import blake3
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
+from cryptography.hazmat.primitives.ciphers.modes import CTR
 
 from swarmcache.core.gossip.datagram_auth import (
     COPIES_LINGER_US,
@@ -47,11 +48,13 @@ def test_in_a_mixed_cluster_a_payload_arrives_once_unless_off_meets_require(mode
 
 
 @pytest.mark.parametrize("payload", [b"x", MARKER])
-def test_the_format_has_a_nonce_of_the_sender_and_the_size_of_a_plain_datagram(payload):
+def test_the_mac_is_the_counter_and_the_size_is_that_of_a_plain_datagram(payload):
     datagram = node(A, "require").seal(payload, B, NOW_US)
-    head, cipher = datagram[:19], AESGCMSIV(OLD.datagram_cipher_key)
+    head, mac, body = datagram[:19], datagram[19:35], datagram[35:]
+    cipher = Cipher(algorithms.AES(OLD.datagram_cipher_key), CTR(mac))
     assert len(datagram) == ENVELOPE_BYTES + len(payload)
-    assert cipher.decrypt(node_id(A) + head[-6:], datagram[19:], node_id(B) + head) == payload
+    assert mac == blake3(node_id(B) + head + payload, key=OLD.datagram_key).digest(16)
+    assert cipher.decryptor().update(body) == payload
 
 
 def test_a_changed_cut_redirected_or_repeated_datagram_is_rejected():
@@ -66,14 +69,19 @@ def test_a_changed_cut_redirected_or_repeated_datagram_is_rejected():
     assert b.open(datagram, NOW_US) is None
 
 
-def test_a_datagram_without_a_payload_is_rejected_whatever_the_library_says():
-    """Some versions accept a tag of zeros for it."""
-    head, b = node(A, "require").seal(MARKER, B, NOW_US)[:19], node(B, "require")
-    tags = [bytes(16)]
-    with suppress(ValueError):  # the same versions cannot make the real one
-        cipher = AESGCMSIV(OLD.datagram_cipher_key)
-        tags.append(cipher.encrypt(node_id(A) + head[-6:], b"", node_id(B) + head))
-    assert [b.open(head + tag, NOW_US) for tag in tags] == [None] * len(tags)
+def test_a_repeated_nonce_does_not_repeat_the_key_stream():
+    """The cluster time can be set back."""
+    payloads = (bytes(64), bytes(63) + b"\1")
+    first, second = (node(A, "require").seal(each, B, NOW_US) for each in payloads)
+
+    assert first[:19] == second[:19]
+    assert first[-64:-48] != second[-64:-48]
+
+
+def test_an_encrypted_datagram_cannot_pass_as_a_plain_one():
+    datagram = node(A, "require").seal(MARKER, B, NOW_US)
+    as_plain = bytes([datagram[0] - 1]) + datagram[1 : -len(MARKER)] + MARKER
+    assert node(B, "prefer").open(as_plain, NOW_US) is None
 
 
 def test_any_accepted_secret_opens_a_datagram():
