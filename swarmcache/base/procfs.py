@@ -15,6 +15,8 @@ _MAPPED = re.compile(rb":[0-9a-f]+ ([1-9][0-9]*) +(.*)")
 # In the status of a thread that is not running: its two counts of context switches.
 _AT_REST = re.compile(rb"(?s)\nState:\t[^R].*\n(voluntary_ctxt_switches:\t[1-9]\d*\n[^\n]*)")
 
+_declared_limits: list[int] = []
+
 
 class MountInfo(NamedTuple):
     """One line of a ``mountinfo`` file. Paths and the source keep their octal escapes."""
@@ -160,9 +162,14 @@ def inotify_watch_counts(uid: int) -> list[int]:
     return counts
 
 
+def declare_memory_limit(limit_bytes: int) -> None:
+    """Add a limit that no cgroup shows, as Slurm's may be, for this process and its forks."""
+    _declared_limits.append(limit_bytes)
+
+
 def memory_limit_bytes(proc: str = "/proc") -> int:
-    """The least of the machine's memory and the limits of this process's cgroups, v1 or v2."""
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    """The least of the machine's memory, a declared limit, and those of the cgroups, v1 or v2."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *_declared_limits]
     for directory in _cgroup_directories(b"memory", proc):
         text = _read(directory + b"/memory.max") or _read(directory + b"/memory.limit_in_bytes")
         if text.strip().isdigit():

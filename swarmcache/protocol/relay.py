@@ -57,14 +57,18 @@ class Claim(Struct, frozen=True):
     has_room: bool = False
 
 
-def bucket_path(endpoint: str, bucket: bytes, key: bytes, selection: str = "") -> bytes:
+def bucket_path(
+    endpoint: str, bucket: bytes, key: bytes, selection: str = "", identity: str = ""
+) -> bytes:
     """The source path of an object or prefix, which exists in no file system but names its copy.
 
     ``endpoint`` is HOST or HOST:PORT. ``selection`` is the digest of a selection's prefix and
-    patterns. It gives a directory that no bucket can have, so its copy is within no other.
+    patterns. It gives a directory that no bucket can have, so its copy is within no other. So does
+    ``identity``, the digest of keys for which the bucket's name may mean another bucket.
     """
-    above = f"selection~{selection}".encode() if selection else b""
-    names = (BUCKETS_ROOT, without_colons(endpoint.encode()), above, without_colons(bucket), key)
+    digests = {"keys": identity, "selection": selection}
+    above = [f"{kind}~{digest}".encode() for kind, digest in digests.items() if digest]
+    names = (BUCKETS_ROOT, without_colons(endpoint.encode()), *above, without_colons(bucket), key)
     return b"/".join(filter(None, names))
 
 

@@ -13,6 +13,7 @@ import hashlib
 import re
 import socket
 import ssl
+import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -97,11 +98,13 @@ class MockBucket:
             self.put(key, content)
 
     def __enter__(self):
+        self._state = tempfile.TemporaryDirectory(prefix="swarmcache-state-")
         self.start()
         return self
 
     def __exit__(self, *_):
-        self.stop()
+        with self._state:
+            self.stop()
 
     @property
     def endpoint(self):
@@ -111,8 +114,11 @@ class MockBucket:
         return f"s3://{self.name}/{key}"
 
     def environ(self):
-        """All S3 settings of a client of this server, with made-up keys."""
-        return no_cloud.variables(self.endpoint)
+        """All S3 settings of a client of this server, with made-up keys.
+
+        The record of who owns the bucket's name ends with the server, whose port may be used again.
+        """
+        return no_cloud.variables(self.endpoint) | {"XDG_STATE_HOME": self._state.name}
 
     def put(self, key, content, modified_s=None):
         """Create or replace an object. Its time has whole seconds, and is by default now."""

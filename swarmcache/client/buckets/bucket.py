@@ -16,12 +16,11 @@ from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.failures import RequestFailed, failure_of
 from swarmcache.client.buckets.fast_reads import PART_BYTES, FastReads, Trial
 from swarmcache.client.buckets.objects import tag_of, version_from
+from swarmcache.client.buckets.outages import OUTAGE_MAX_S, Outage
+from swarmcache.client.buckets.owners import NameOwner
 from swarmcache.errors import SourceChanged, SwarmcacheError
 from swarmcache.protocol.relay import ObjectVersion
 
-# A request is repeated for this long. An endpoint that is down cannot be told from a mistyped one,
-# so this is shorter than the wait for a file server that hangs.
-OUTAGE_MAX_S = 180.0
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 4.0
 WAKE_S = 0.25  # how often a pause calls ``on_wait``
@@ -30,6 +29,7 @@ WAKE_S = 0.25  # how often a pause calls ``on_wait``
 SETTINGS_KEPT_S = 10.0
 _GONE = (404, 416)  # the object is removed, or has become shorter
 _OTHER_RANGE = "the endpoint sent another range than the requested one"
+_LISTING_FIELDS = frozenset({"Contents", "IsTruncated", "KeyCount", "Name"})
 
 Result = TypeVar("Result")
 # Called with the last failure while a request waits to be repeated. It may raise to end the wait.
@@ -64,6 +64,7 @@ class Bucket:
         self._renewing = threading.Lock()
         self._trial = Trial()
         self.endpoint = self._connection.endpoint
+        self.owner = NameOwner(self.endpoint, name, self._connection.identity)
 
     def head(self, key: str, on_wait: OnWait) -> ObjectVersion:
         """The current version of an object."""
@@ -74,13 +75,22 @@ class Bucket:
         """The reply to one ListObjectsV2 with these parameters."""
 
         def request(connection: Connection) -> Any:
-            return connection.client.list_objects_v2(Bucket=self.name, **parameters)
+            reply = connection.client.list_objects_v2(Bucket=self.name, **parameters)
+            if _LISTING_FIELDS.isdisjoint(reply):  # botocore accepts any 200, as a gateway's page
+                raise RequestFailed("the endpoint's reply is no listing", is_transient=True)
+            return reply
 
         page: dict[str, Any] = self._request(request, on_wait)
         return page
 
     def read(
-        self, key: str, version: ObjectVersion, offset: int, size_bytes: int, on_wait: OnWait
+        self,
+        key: str,
+        version: ObjectVersion,
+        offset: int,
+        size_bytes: int,
+        on_wait: OnWait,
+        outage: Outage,
     ) -> Iterator[memoryview]:
         """Yield a range of one version in parts. Raises SourceChanged too."""
         end = offset + size_bytes
@@ -90,11 +100,12 @@ class Bucket:
             has_only_obstore_failed = True  # until it gives data, or botocore fails too
             for part in _get_fast(reads, key, version, offset, end):
                 self._trial.note_success()
+                outage.note_data()
                 has_only_obstore_failed = False
                 offset += len(part)
                 yield part
 
-        retries = _Retries(self, on_wait)
+        retries = _Retries(self, on_wait, outage)
         while offset < end:
             connection = self._connection
             try:
@@ -103,7 +114,8 @@ class Bucket:
                         self._trial.note_lone_failure()
                         has_only_obstore_failed = False
                     offset += len(part)
-                    retries = _Retries(self, on_wait)
+                    outage.note_data()
+                    retries = _Retries(self, on_wait, outage)
                     yield part
             except RequestFailed as failure:
                 has_only_obstore_failed = False
@@ -126,7 +138,7 @@ class Bucket:
 
     def _request(self, attempt: Callable[[Connection], Result], on_wait: OnWait) -> Result:
         """Make attempts until one succeeds."""
-        retries = _Retries(self, on_wait)
+        retries = _Retries(self, on_wait, Outage())
         while True:
             connection = self._connection
             try:
@@ -171,11 +183,12 @@ def _get_fast(
 
 
 class _Retries:
-    """The failures of one request in a row."""
+    """The failures of one request in a row, which are part of an ``outage``."""
 
-    def __init__(self, bucket: Bucket, on_wait: OnWait) -> None:
+    def __init__(self, bucket: Bucket, on_wait: OnWait, outage: Outage) -> None:
         self._bucket = bucket
         self._on_wait = on_wait
+        self._outage = outage
         self._began_s = time.monotonic()
         self._counter = itertools.count()
         self._has_renewed = False
@@ -190,7 +203,9 @@ class _Retries:
             raise RequestFailed(f"{failure} to a request without keys", failure.status)
         if not failure.is_transient:
             raise failure
-        if time.monotonic() >= self._began_s + OUTAGE_MAX_S:
+        now_s = time.monotonic()
+        lasted_s = max(self._outage.note_failure(now_s), now_s - self._began_s)
+        if lasted_s >= OUTAGE_MAX_S:
             endpoint = self._bucket.endpoint
             raise RequestFailed(f"{endpoint} is down for {OUTAGE_MAX_S:g} s: {failure}")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import threading
 import time
@@ -10,8 +11,10 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import botocore.session
+from blake3 import blake3
 from botocore import UNSIGNED
 from botocore.config import Config
+from botocore.credentials import RefreshableCredentials
 from botocore.handlers import validate_bucket_name
 from botocore.httpsession import get_cert_path
 from botocore.utils import parse_timestamp
@@ -24,13 +27,16 @@ CONNECT_MAX_S = 10
 SILENCE_MAX_S = 30
 POOLED_MAX = 64
 _TRUE = ("1", "on", "true", "y", "yes")
+_AWS_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn", ".api.aws")
+_IDENTITY_BYTES = 8  # it only tells apart the keys of one user
 
 
 class Connection:
     """One reading of the user's settings, and the clients that use it. Thread-safe.
 
     ``client`` is botocore's. It makes a single attempt at each request. ``endpoint``: its HOST or
-    HOST:PORT.
+    HOST:PORT. ``identity``: a digest that differs if the keys may be another project's. It is empty
+    at AWS, where a bucket's name is unique.
     """
 
     def __init__(self, bucket: str) -> None:
@@ -50,6 +56,7 @@ class Connection:
             skips_signing = os.environ.get("AWS_SKIP_SIGNATURE", "").lower() in _TRUE
             self._credentials = None if skips_signing else self._session.get_credentials()
             self.client = self._new_client()
+            self.identity = self._identity()
         except ValueError:  # its text may have a password
             raise RequestFailed("the endpoint in your AWS settings is no valid URL") from None
         except Exception as error:
@@ -72,6 +79,25 @@ class Connection:
             if self._fast is None or self._fast[0] != wanted:
                 self._fast = wanted, FastReads(self._access(*wanted))
             return self._fast[1]
+
+    def _identity(self) -> str:
+        host = urlsplit(self.client.meta.endpoint_url).hostname or ""
+        if host.endswith(_AWS_DOMAINS):
+            return ""
+        return blake3(json.dumps(self._origin_of_keys()).encode()).hexdigest(_IDENTITY_BYTES)
+
+    def _origin_of_keys(self) -> list[str | None]:
+        """The key's id or, since temporary keys change often, the settings that give them."""
+        keys = self._credentials
+        if keys is None:
+            return []
+        is_temporary = isinstance(keys, RefreshableCredentials) or keys.token
+        if keys.method == "env" or not is_temporary:
+            return [keys.access_key]
+
+        files = map(self._session.get_config_variable, ("config_file", "credentials_file"))
+        role = os.environ.get("AWS_ROLE_ARN")
+        return [keys.method, self._session.profile, role, *map(os.path.expanduser, files)]
 
     def _new_client(self) -> Any:
         config = Config(

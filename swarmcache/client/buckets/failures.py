@@ -9,13 +9,32 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Iterator
+from http import HTTPStatus
 
 from botocore import exceptions
 
 from swarmcache.errors import SourceUnreadable
 
-_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
-_TRANSIENT_CODES = ("RequestTimeout", "SlowDown", "Throttling")
+# These include all that botocore's own rules repeat.
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504, 509)
+_TRANSIENT_CODES = (
+    "BandwidthLimitExceeded",
+    "EC2ThrottledException",
+    "LimitExceededException",
+    "PriorRequestNotComplete",
+    "ProvisionedThroughputExceededException",
+    "RequestLimitExceeded",
+    "RequestThrottled",
+    "RequestThrottledException",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "SlowDown",
+    "ThrottledException",
+    "Throttling",
+    "ThrottlingException",
+    "TooManyRequestsException",
+    "TransactionInProgressException",
+)
 _BROKEN_CONNECTIONS = (
     exceptions.ConnectionError,
     exceptions.ConnectionClosedError,
@@ -25,6 +44,9 @@ _BROKEN_CONNECTIONS = (
 )
 _BUCKET_OPERATIONS = ("CreateSession", "GetObject", "HeadBucket", "HeadObject", "ListObjectsV2")
 _CODE = re.compile(r"[A-Za-z.]{1,40}")
+# ``http.client`` gives the status of a proxy's reply only as text.
+_TUNNEL_REFUSED = re.compile(r"Tunnel connection failed: (403|407)\b")
+_PROXY_ADVICE = "check HTTPS_PROXY, HTTP_PROXY and NO_PROXY"
 
 
 class RequestFailed(SourceUnreadable):
@@ -43,6 +65,8 @@ class RequestFailed(SourceUnreadable):
 
 def failure_of(error: Exception, endpoint: str = "") -> RequestFailed:
     """The cause of an exception that a request has raised. ``endpoint``: HOST or HOST:PORT."""
+    if isinstance(error, RequestFailed):
+        return error
     if isinstance(error, exceptions.ClientError):
         return _failure_of_reply(error, endpoint)
 
@@ -51,6 +75,8 @@ def failure_of(error: Exception, endpoint: str = "") -> RequestFailed:
         if isinstance(cause, ssl.SSLCertVerificationError):
             problem = f"the endpoint's certificate is not trusted ({cause.verify_message})"
             return RequestFailed(f"{problem}: name its authority's file in AWS_CA_BUNDLE")
+        if isinstance(cause, OSError) and (refused := _TUNNEL_REFUSED.match(str(cause))):
+            return _refusal_of_proxy(int(refused[1]), endpoint)
 
     if isinstance(error, _BROKEN_CONNECTIONS) or _is_of_urllib3(error):
         details = [cause.strerror for cause in causes if isinstance(cause, OSError)]
@@ -66,6 +92,9 @@ def failure_of(error: Exception, endpoint: str = "") -> RequestFailed:
 
 def _failure_of_reply(error: exceptions.ClientError, endpoint: str) -> RequestFailed:
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
+        return _refusal_of_proxy(status, endpoint)
+
     code = error.response.get("Error", {}).get("Code") or ""
     shown = f"{status} {code}" if _CODE.fullmatch(code) else str(status)
     is_transient = status in _TRANSIENT_STATUSES or code in _TRANSIENT_CODES
@@ -77,6 +106,12 @@ def _failure_of_reply(error: exceptions.ClientError, endpoint: str) -> RequestFa
     else:
         party = f"the endpoint {endpoint}"
     return RequestFailed(f"{party} answered {shown}", status, is_transient=is_transient)
+
+
+def _refusal_of_proxy(status: int, endpoint: str) -> RequestFailed:
+    """The endpoint has not replied, so this has no ``status``. The proxy's URL may be secret."""
+    target = endpoint or "the service that issues your keys"
+    return RequestFailed(f"the proxy answered {status} to a request for {target}: {_PROXY_ADVICE}")
 
 
 def _is_of_urllib3(error: Exception) -> bool:

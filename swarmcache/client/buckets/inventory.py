@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from operator import itemgetter
 from typing import Any
 
 from swarmcache.base.patterns import Patterns
 from swarmcache.base.units import rounded_size
-from swarmcache.client.buckets.objects import NO_ETAG, Listed, version_from
-from swarmcache.core.directories.snapshot import ENTRIES_MAX
+from swarmcache.client.buckets.objects import NO_ETAG, Listed, version_from, version_in
+from swarmcache.core.directories.snapshot import ENTRIES_MAX, Entry, Kind
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.protocol.relay import ObjectVersion
 
@@ -59,20 +56,26 @@ class Inventory:
                 reason_code=ReasonCode.NO_SPACE,
             )
 
-    def empty_keys(self) -> list[str]:
-        """The keys that are listed as empty and have an ETag, in the order in which to ask.
+    @property
+    def has_empty(self) -> bool:
+        return bool(self._empty)
 
-        The suffixes take turns, the rarest first, because an object that only seems empty rarely
-        has the suffix of the empty files beside it.
+    def doubtful_keys(self, former: Iterable[Entry]) -> list[str]:
+        """The keys that are listed as empty and have an ETag, but may have data.
+
+        ``former``: the entries of an earlier scan, which has asked for its own empty objects.
+        Entries without a mode come from a scan that asked only for a sample.
         """
-        by_suffix: defaultdict[str, list[str]] = defaultdict(list)
-        for key, version in self._empty.items():
-            if version is not None:
-                by_suffix[os.path.splitext(key)[1]].append(key)
-
-        groups = sorted(by_suffix.values(), key=len)
-        turns = [(turn, key) for keys in groups for turn, key in enumerate(keys)]
-        return [key for _, key in sorted(turns, key=itemgetter(0))]
+        doubtful = {key: version for key, version in self._empty.items() if version is not None}
+        for entry in former:
+            key = self._prefix + entry.name.decode()
+            if key not in doubtful:
+                continue
+            is_marker = entry.kind is Kind.DIRECTORY and key in self._markers
+            is_confirmed = entry.mode != 0 and version_in(entry) == doubtful[key]
+            if is_marker or is_confirmed:
+                del doubtful[key]
+        return list(doubtful)
 
     def objects(self, corrected: Mapping[str, ObjectVersion]) -> Iterator[Listed]:
         """Yield the objects, without folder markers. Raises SourceUnreadable.

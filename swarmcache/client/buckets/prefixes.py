@@ -16,7 +16,7 @@ from swarmcache.client.calls.workers import TaskGroup
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.core.directories.scan_limits import THREADS_REMOTE
-from swarmcache.core.directories.snapshot import Entry, encode_snapshot
+from swarmcache.core.directories.snapshot import Entry, Snapshot, encode_snapshot
 from swarmcache.core.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests
 from swarmcache.errors import (
     NotCached,
@@ -27,8 +27,6 @@ from swarmcache.errors import (
 )
 from swarmcache.protocol.directories import EntryUnreadable, Scan
 from swarmcache.protocol.relay import Claim, ObjectVersion
-
-EMPTY_SAMPLE_MAX = 100  # each hit repeats these HEADs, and one costs as much as 50 listed keys
 
 
 class Prefix:
@@ -106,10 +104,8 @@ class Prefix:
         inventory = self._list(task.capacity_bytes, work)
 
         # Ceph lists an object that Swift has stored in segments as empty.
-        doubtful = inventory.empty_keys()
-        corrected = self._versions_with_data(doubtful[:EMPTY_SAMPLE_MAX], work)
-        if corrected:
-            corrected |= self._versions_with_data(doubtful[EMPTY_SAMPLE_MAX:], work)
+        former = Snapshot(task.former).entries() if task.former and inventory.has_empty else ()
+        corrected = self._versions_with_data(inventory.doubtful_keys(former), work)
 
         entries = entries_of(self._prefix, inventory.objects(corrected))
         if self._url.patterns and not entries:
@@ -154,7 +150,12 @@ class Prefix:
 
         began_s = now_s()
         parts = self._url.bucket.read(
-            key, version_in(entry), 0, entry.size_bytes, lambda _: work.require_open()
+            key,
+            version_in(entry),
+            0,
+            entry.size_bytes,
+            lambda _: work.require_open(),
+            self._url.outage,
         )
         position = offset
         try:

@@ -17,6 +17,7 @@ from swarmcache.base.locations import BUCKET_SCHEME
 from swarmcache.base.patterns import Patterns, parse_patterns
 from swarmcache.client.buckets.limits import affordable_requests
 from swarmcache.client.buckets.objects import is_file_name, prefix_of
+from swarmcache.client.buckets.outages import Outage
 from swarmcache.client.buckets.relays import open_relay
 from swarmcache.client.calls.names import split_patterns
 from swarmcache.client.calls.threads import check_cancelled
@@ -84,12 +85,20 @@ class BucketUrl(Relayed):
             raise SourceUnreadable(_NEEDS_EXTRA) from error
         return bucket_named(name.decode())
 
+    @cached_property
+    def outage(self) -> Outage:
+        """That of all reads of its object, or of the objects below its prefix."""
+        return Outage()
+
     @property
     def source_path(self) -> bytes:
         """The path under which the daemon knows it."""
         key, patterns = self.key.removesuffix("/"), self.patterns
         selection = _digest_of(key, patterns) if patterns else ""
-        return bucket_path(self.bucket.endpoint, self.bucket.name.encode(), key.encode(), selection)
+        bucket = self.bucket
+        return bucket_path(
+            bucket.endpoint, bucket.name.encode(), key.encode(), selection, bucket.owner.qualifier
+        )
 
     def look_up(self, on_wait: OnWait) -> None:
         """Ask the endpoint for the ``version``, which stays None for a prefix or a selection."""
@@ -105,11 +114,12 @@ class BucketUrl(Relayed):
         else:
             parse_patterns(os.fsdecode(query))  # raises what is wrong with them
             look_up(bucket, prefix_of(self.key), on_wait)
+        bucket.owner.claim()
 
     def below(self, name: bytes, version: ObjectVersion) -> ListedUrl:
         """The URL of an object that a listing of this prefix has found."""
         url = ListedUrl(self._location.removesuffix(b"/") + b"/" + name)
-        url.bucket, url.version = self.bucket, version
+        url.bucket, url.outage, url.version = self.bucket, self.outage, version
         url.path_in_prefix = self.source_path + b"/" + name
         return url
 
@@ -168,8 +178,10 @@ class BucketUrl(Relayed):
     def _read(
         self, version: ObjectVersion, offset: int, size_bytes: int, on_wait: OnWait
     ) -> Iterator[memoryview]:
+        if self.failure is not None:  # the daemon had given up the read that ended with it
+            raise self.failure
         try:
-            yield from self.bucket.read(self.key, version, offset, size_bytes, on_wait)
+            yield from self.bucket.read(self.key, version, offset, size_bytes, on_wait, self.outage)
         except SourceUnreadable as error:
             self.failure = SourceUnreadable(str(error))
             raise

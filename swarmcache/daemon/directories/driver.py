@@ -299,9 +299,10 @@ class RequestDriver:
             stable_inodes=self._subject.stable_inodes,
             unneeded=list(self._source.unneeded),
         )
-        if is_bucket_path(self._source.root):
+        is_prefix = is_bucket_path(self._source.root)
+        if is_prefix:
             task.capacity_bytes = await self._in_thread(self._store.capacity_bytes)
-        elif task.shared and task.stable_inodes:
+        if is_prefix or (task.shared and task.stable_inodes):
             stored = await self._in_thread(self._store.snapshot_of, self._source, self._user)
             task.former = stored[0] if stored else b""
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.grants import UNRESPONSIVE_S
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.sources.claims import as_socket
-from swarmcache.daemon.sources.reader import Source
+from swarmcache.daemon.sources.reader import Source, SourceAccess
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.protocol.relay import (
     CHANGED,
@@ -59,26 +58,26 @@ class RelayedSource(Source):
     def stop_read_ahead(self) -> None:
         pass
 
-    def read_into(self, buffer: memoryview, offset: int, on_part: Callable[[], None]) -> int:
+    def read_into(self, buffer: memoryview, offset: int, access: SourceAccess) -> int:
         wanted = buffer[: self.version.size_bytes - offset]
         with self._ask(offset, len(wanted), QUIET_S) as answer:
-            self._require_fine(answer)
+            self._require_fine(answer, access)
 
             done_bytes = 0
-            while count := self._receive(answer, wanted[done_bytes:]):
+            while count := self._receive(answer, wanted[done_bytes:], access):
                 done_bytes += count
                 if done_bytes == len(wanted):
                     break
-                on_part()
+                access.note_part()
 
         if not done_bytes:
             raise SourceFailed(_GONE)
         return done_bytes
 
-    def _require_fine(self, answer: socket.socket) -> None:
+    def _require_fine(self, answer: socket.socket, access: SourceAccess) -> None:
         """Receive the status. Raises SourceChanged, SourceFailed, OSError."""
         status = bytearray(1)
-        if not self._receive(answer, memoryview(status)):
+        if not self._receive(answer, memoryview(status), access):
             raise SourceFailed(_GONE)
         if status == FINE:
             return
@@ -87,12 +86,16 @@ class RelayedSource(Source):
         reason = "".join(filter(str.isprintable, text))
         raise SourceChanged(reason) if status == CHANGED else SourceFailed(reason)
 
-    def _receive(self, answer: socket.socket, buffer: memoryview) -> int:
-        """Receive some bytes, or 0 at the end. Waits for as long as the client runs."""
+    def _receive(self, answer: socket.socket, buffer: memoryview, access: SourceAccess) -> int:
+        """Receive some bytes, or 0 at the end. Waits while the client runs and the lease lasts.
+
+        Without the lease the range goes to another read, so the client must stop asking for it.
+        """
         while True:
             try:
                 return answer.recv_into(buffer, 0, socket.MSG_WAITALL)
             except BlockingIOError:
+                access.require_lease()
                 self._require_running()
 
     def _require_running(self) -> None:

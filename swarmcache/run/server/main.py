@@ -153,8 +153,7 @@ def _options(
     options |= stall_setting(given)
     memory_bytes = None
     if directories.in_memory:
-        memory_bytes = min(filter(None, [memory_limit_bytes(), plan.memory_bytes]))
-        memory_bytes //= plan.swarms_per_node
+        memory_bytes = memory_limit_bytes() // plan.swarms_per_node
     return options | space_settings(given, kept=directories.kept, memory_bytes=memory_bytes), given
 
 

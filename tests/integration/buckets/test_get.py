@@ -18,7 +18,7 @@ from swarmcache import Client, aio
 from swarmcache.client.buckets.siblings import ObjectSiblings
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from testbed.box import wait_until
-from tests.support.local_daemons import COMMAND
+from tests.support.local_daemons import COMMAND, LocalDaemons
 from tests.support.mock_bucket import Pause, Refuse
 
 pytestmark = pytest.mark.slow
@@ -469,3 +469,53 @@ def test_cp_to_a_url_says_what_works(bucket, tmp_path):
 
     assert (done.returncode, bucket.requests) == (4, [])
     assert "writes only to file systems" in done.stderr
+
+
+def test_a_hit_asks_for_no_empty_object(bucket, client):
+    store(bucket, "labels/", {f"{number}.txt": b"" for number in range(5)})
+    client.get(bucket.url("labels/"))
+    bucket.requests.clear()
+
+    client.get(bucket.url("labels/"))
+
+    assert {request.method for request in bucket.requests} == {"LIST"}
+
+
+def test_the_keys_of_another_project_leave_a_copy_alone(bucket, client, monkeypatch):
+    bucket.put("set/a", b"first project")
+    first = client.get(bucket.url("set"))
+    bucket.put("set/a", b"second project")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "another")
+
+    second = client.get(bucket.url("set"))
+
+    assert (content(first), content(second)) == ({"a": b"first project"}, {"a": b"second project"})
+
+
+def test_a_pattern_that_selects_nothing_is_named_on_each_node(bucket, nodes):
+    store(bucket, "set/")
+
+    for node in nodes:
+        code, (path,), said = finish(start_get(node, bucket.url("set?include=d/&include=lrage")))
+
+        assert (code, len(content(path))) == (0, 2)
+        assert said.endswith(": no object is selected by 'include=lrage'\n")
+
+
+@pytest.mark.parametrize("key", ["set/large", "set?include=large", "set/d"])
+def test_an_outage_ends_a_request_that_outlasts_its_leases(bucket, tmp_path, key):
+    store(bucket, "set/")
+    bucket.hook = lambda request: Refuse(503, "SlowDown") if request.method == "GET" else None
+    short_leases = "from swarmcache.core.node import leases; leases.HUNG_S = 0.5\n"
+    short_outage = "from swarmcache.client.buckets import bucket; bucket.OUTAGE_MAX_S = 4\n"
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker()
+        node = local.start_daemon(command=[*COMMAND[:2], short_leases + COMMAND[2]])
+        command = [*COMMAND[:2], short_outage + COMMAND[2], "get", f"--socket={node.socket}"]
+
+        done = subprocess.run(
+            [*command, bucket.url(key)], capture_output=True, timeout=60, check=False
+        )
+
+    assert done.returncode == 1
+    assert b"is down for 4 s: the endpoint answered 503" in done.stderr

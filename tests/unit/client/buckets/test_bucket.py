@@ -2,6 +2,8 @@
 
 import itertools
 import os
+import socket
+import threading
 import time
 from dataclasses import replace
 from functools import partial
@@ -9,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from botocore.exceptions import ClientError
+from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
 
 from swarmcache.base import lazy_imports
 from swarmcache.client.buckets import bucket as module
@@ -16,6 +19,7 @@ from swarmcache.client.buckets import fast_reads
 from swarmcache.client.buckets.bucket import bucket_named
 from swarmcache.client.buckets.failures import failure_of
 from swarmcache.client.buckets.objects import version_of
+from swarmcache.client.buckets.outages import OUTAGE_MAX_S, Outage
 from swarmcache.errors import SourceChanged, SourceUnreadable
 from testbed import no_cloud
 from tests.support import mock_bucket
@@ -54,7 +58,7 @@ def library(request, monkeypatch):
 def read(key="set/a", offset=0, size=SIZE, version=None):
     bucket = bucket_named("data")
     version = version or bucket.head(key, ignore)
-    return b"".join(bucket.read(key, version, offset, size, ignore))
+    return b"".join(bucket.read(key, version, offset, size, ignore, Outage()))
 
 
 def in_turn(*faults, method="GET"):
@@ -236,7 +240,10 @@ def test_the_bucket_of_a_tenant_is_read(server, library, by_botocore):
     bucket = bucket_named(server.name)
 
     assert bucket.list_page(ignore, Prefix="set/")["KeyCount"] == 2
-    assert b"".join(bucket.read("set/a", bucket.head("set/a", ignore), 0, SIZE, ignore)) == DATA
+    assert (
+        b"".join(bucket.read("set/a", bucket.head("set/a", ignore), 0, SIZE, ignore, Outage()))
+        == DATA
+    )
     assert bool(by_botocore) == (library == "botocore")
 
 
@@ -249,7 +256,7 @@ def test_a_read_gives_nothing_of_another_version(server, library, change):
         server.put("set/a", DATA[::-1] if change == "replace" else b"x")
 
     with pytest.raises(SourceChanged):
-        next(bucket_named("data").read("set/a", version, 10, 10, ignore))
+        next(bucket_named("data").read("set/a", version, 10, 10, ignore, Outage()))
 
 
 def test_a_continued_reply_is_checked_too(server, library):
@@ -435,3 +442,50 @@ def test_a_private_authority_is_trusted_only_with_its_bundle(server, monkeypatch
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "authority.pem"))
     monkeypatch.setattr(module.Bucket, "_get", None)
     assert read() == DATA
+
+
+def test_an_outage_lasts_until_data_arrives_or_nobody_has_asked_for_long():
+    outage = Outage()
+    assert [outage.note_failure(now_s) for now_s in (5, 105, 205)] == [0, 100, 200]
+
+    outage.note_data()
+    assert [outage.note_failure(now_s) for now_s in (206, 207)] == [0, 1]
+    assert outage.note_failure(208 + OUTAGE_MAX_S) == 0
+
+
+def test_all_that_botocore_repeats_is_repeated():
+    codes = ThrottledRetryableChecker._THROTTLED_ERROR_CODES
+    replies = [(400, code) for code in (*codes, *TransientRetryableChecker._TRANSIENT_ERROR_CODES)]
+
+    for status, code in [*replies, (509, "")]:
+        reply = {"ResponseMetadata": {"HTTPStatusCode": status}, "Error": {"Code": code}}
+        assert failure_of(ClientError(reply, "GetObject")).is_transient, code
+
+
+@pytest.mark.parametrize("body", [b"", b"<html><body>Down for maintenance</body></html>"])
+def test_a_reply_that_is_no_listing_is_asked_for_again(server, monkeypatch, body):
+    replies, listing = [mock_bucket._Reply(200, body)], server._list
+    monkeypatch.setattr(server, "_list", lambda *it: replies.pop() if replies else listing(*it))
+
+    assert len(bucket_named("data").list_page(ignore)["Contents"]) == 3
+
+
+@pytest.mark.parametrize(("scheme", "status"), [("https", 403), ("https", 407), ("http", 407)])
+def test_the_refusal_of_a_proxy_is_final_and_named(server, monkeypatch, scheme, status):
+    def refuse():
+        with proxy.accept()[0] as client:
+            client.recv(1 << 16)
+            client.sendall(b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status)
+
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        threading.Thread(target=refuse, daemon=True).start()
+        address = f"http://ann:password@127.0.0.1:{proxy.getsockname()[1]}"
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint.replace("http", scheme))
+        monkeypatch.setenv(f"{scheme}_proxy", address)
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.setenv(name, "")
+
+        with pytest.raises(SourceUnreadable, match=f"the proxy answered {status}") as raised:
+            bucket_named("data").head("set/a", pytest.fail)
+
+    assert "password" not in str(raised.value)

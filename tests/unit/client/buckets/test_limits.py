@@ -4,6 +4,7 @@ import resource
 
 import pytest
 
+from swarmcache.base import procfs
 from swarmcache.client.buckets import limits
 
 
@@ -30,3 +31,11 @@ def test_a_process_with_tight_limits_affords_none(monkeypatch, memory_gib, limit
     assert limits.affordable_requests() == count
     monkeypatch.setattr(limits, "is_own_process", lambda: False)
     assert limits.affordable_requests() == 0
+
+
+def test_a_limit_that_no_cgroup_shows_counts_too(monkeypatch):
+    monkeypatch.setattr(procfs, "_declared_limits", [])
+
+    procfs.declare_memory_limit(1 << 20)
+
+    assert procfs.memory_limit_bytes() == 1 << 20

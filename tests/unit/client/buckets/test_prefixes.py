@@ -3,6 +3,7 @@
 import itertools
 import random
 
+import msgspec
 import pytest
 
 from swarmcache.client.buckets import inventory, prefixes
@@ -13,7 +14,7 @@ from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.packs import Pack
 from swarmcache.client.directories.trees import Work
 from swarmcache.client.hub.name import parse
-from swarmcache.core.directories.snapshot import Kind, Snapshot
+from swarmcache.core.directories.snapshot import Kind, Snapshot, encode_snapshot
 from swarmcache.core.further_requests import SLOW_SMALL_MAX
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.protocol.directories import Scan
@@ -46,11 +47,15 @@ def store(server, files):
         server.put(f"set/{name}", data, modified_s=1000)
 
 
+def snapshot(url="s3://data/set", capacity_bytes=None, former=b""):
+    task = Scan(0, 1, False, False, [], False, False, capacity_bytes=capacity_bytes, former=former)
+    work = Work(Workers(0), lambda: 0.0, lambda: None, lambda: None)
+    return Prefix(BucketUrl(url.encode())).scan(task, work)
+
+
 def scan(url="s3://data/set", capacity_bytes=None):
     """The entries of the files, by name."""
-    task = Scan(0, 1, False, False, [], False, False, capacity_bytes=capacity_bytes)
-    work = Work(Workers(0), lambda: 0.0, lambda: None, lambda: None)
-    entries = Snapshot(Prefix(BucketUrl(url.encode())).scan(task, work)).entries()
+    entries = Snapshot(snapshot(url, capacity_bytes)).entries()
     return {entry.name.decode(): entry for entry in entries if entry.kind is Kind.FILE}
 
 
@@ -80,31 +85,36 @@ def test_the_marker_of_a_folder_that_is_left_out_is_no_file(server):
     assert sizes("s3://data/set?exclude=*/*") == {"a": 1, "step.txt": 0}
 
 
-def test_only_a_sample_of_empty_objects_is_asked_for_its_size(server, monkeypatch):
-    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 3)
-    store(server, {f"{number}.txt": b"" for number in range(6)} | {"z.tar": b"", "full": b"x"})
-
-    assert len(scan()) == 8
-    assert asked(server) == ["set/z.tar", "set/0.txt", "set/1.txt"]
-
-
-def test_a_rare_suffix_does_not_use_up_the_sample(server, listed_as, monkeypatch):
-    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 2)
-    shards = {f"{number}.tar": b"archive" for number in range(4)}
-    store(server, shards | {f"{number}.txt": b"" for number in range(3)})
-    listed_as |= {f"set/{name}": {"Size": 0} for name in shards}
-
-    assert sum(sizes().values()) == 4 * len(b"archive")
-
-
-def test_all_empty_objects_are_asked_if_one_has_data(server, listed_as, monkeypatch):
-    monkeypatch.setattr(prefixes, "EMPTY_SAMPLE_MAX", 1)
-    files = {"0.txt": b"", "1.txt": b"", "2.txt": b"text", "z.tar": b"archive"}
-    store(server, files)
+def test_a_segmented_object_is_found_among_many_empty_ones(server, listed_as):
+    store(server, {f"{number:03}.csv": b"" for number in range(120)} | {"120.csv": b"rows"})
     truth = scan()
-    listed_as |= {key: {"Size": 0, "ETag": "of-nothing"} for key in ("set/2.txt", "set/z.tar")}
+    listed_as["set/120.csv"] = {"Size": 0, "ETag": "of-nothing"}
 
     assert scan() == truth
+
+
+def test_a_later_scan_asks_only_for_what_is_not_known_to_be_empty(server, listed_as):
+    store(server, {"d": b"", "d/a": b"a", "kept": b"", "replaced": b"", "segmented": b"data"})
+    listed_as["set/segmented"] = {"Size": 0}
+    former = snapshot()
+    server.requests.clear()
+    server.put("set/replaced", b"", modified_s=2000)
+    store(server, {"new": b""})
+
+    later = snapshot(former=former)
+
+    assert sorted(asked(server)) == ["set/new", "set/replaced", "set/segmented"]
+    assert later == snapshot()
+
+
+def test_the_empty_files_of_a_scan_that_took_a_sample_are_not_trusted(server, listed_as):
+    store(server, {"big": b"data"})
+    listed_as["set/big"] = {"Size": 0}
+    missed = msgspec.structs.replace(scan()["big"], size_bytes=0, mode=0)
+
+    (entry,) = Snapshot(snapshot(former=encode_snapshot([missed]))).entries()
+
+    assert entry.size_bytes == 4
 
 
 def test_each_of_many_segmented_objects_is_asked_under_the_slot(server, listed_as):
@@ -220,3 +230,13 @@ def test_patterns_select_the_same_files_as_in_a_hub_name(seed):
 
     expected = parse(f"hf://org/name/set?{query}".encode()).select({f"set/{it}" for it in names})
     assert [each.key for each in found.objects({})] == expected
+
+
+@pytest.mark.parametrize(
+    ("query", "limit"),
+    [("include=" + "[" * 1025, 1024), ("include=a&" * 3300, 32768)],
+    ids=["one", "all"],
+)
+def test_patterns_have_limits(server, query, limit):
+    with pytest.raises(SourceUnreadable, match=f"more than {limit} characters"):
+        BucketUrl(f"s3://data/set/?{query}".encode()).look_up(pytest.fail)

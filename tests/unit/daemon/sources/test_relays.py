@@ -141,11 +141,29 @@ def test_after_a_short_answer_the_daemon_asks_for_the_rest(relay):
     assert questions == [(0, 10_000), (6000, 4000)]
 
 
+def test_a_silent_read_ends_with_its_lease_and_the_client_stops_asking(relay):
+    has_asked, has_stopped = threading.Event(), threading.Event()
+
+    def read(_offset, _size, on_wait):
+        has_asked.set()
+        try:
+            while not has_stopped.wait(0.01):
+                on_wait("throttled")
+        finally:
+            has_stopped.set()
+
+    with pytest.raises(LeaseExpired):
+        read_all(relay(read), lease_valid=lambda: not has_asked.is_set())
+    assert has_stopped.wait(30)
+
+
 def test_bytes_beyond_the_question_are_ignored(relay):
     fd = relay(lambda *_: iter([DATA * 10]))
     buffer = memoryview(bytearray(1 << 16))
 
-    assert source_for(fd, claimed_object(fd, ANN), None).read_into(buffer, 0, None) == len(DATA)
+    access = SourceAccess(None, lambda: True, lambda: True)
+
+    assert source_for(fd, claimed_object(fd, ANN), None).read_into(buffer, 0, access) == len(DATA)
     assert not any(buffer[len(DATA) :])
 
 
