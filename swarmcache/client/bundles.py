@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from swarmcache.base.locations import RESULTS_DIRECTORY
+from swarmcache.base.locations import BUCKET_SCHEME, RESULTS_DIRECTORY
 from swarmcache.base.path_expansion import expand_path
 from swarmcache.base.text_files import BYTE_ORDER_MARK, to_utf8
 from swarmcache.client.calls.names import may_be_bundle
@@ -100,7 +100,7 @@ def parse_bundle(
     """Return the absolute path of each line; relative ones start at ``directory``.
 
     Comments and blank lines stay as they are. The paths need not exist. Raises NoBundle, or
-    SourceUnreadable for too many lines.
+    SourceUnreadable for too many lines or a URL.
     """
     data = to_utf8(data)
     if b"\0" in data:
@@ -116,10 +116,24 @@ def parse_bundle(
     if any(len(line) > LINE_MAX_BYTES for line in lines):
         raise NoBundle(f"it is no list of paths: a line has more than {LINE_MAX_BYTES} bytes")
 
+    if BUCKET_SCHEME in data:
+        _refuse_urls(lines, directory, exists)
+
     odd = list(filter(_may_need_cleaning, lines))
     paths = side_by_side(lambda line: _parse_line(line, directory, exists), odd)
     parsed = {b"": b"", **dict(zip(odd, paths, strict=True))}
     return [parsed[line] if line in parsed else _joined(directory, line) for line in lines]
+
+
+def _refuse_urls(lines: list[bytes], directory: bytes, exists: Callable[[bytes], bool]) -> None:
+    """Raise SourceUnreadable for an ``s3://`` URL. A local path of that spelling wins."""
+    for number, line in enumerate(lines, 1):
+        is_like_url = any(each.startswith(BUCKET_SCHEME) for each in _readings(_stripped(line)))
+        if is_like_url and not exists(_parse_line(line, directory, exists)):
+            raise SourceUnreadable(
+                f"line {number} is an s3:// URL, which a bundle cannot list",
+                remedy="name the objects themselves, or their prefix with ?include=GLOB",
+            )
 
 
 def _count_lines(data: bytes) -> int:

@@ -295,7 +295,9 @@ def claim_with_room(endpoint, bucket, key, facts):
 
 def source_path_of_url(endpoint, bucket, rest):
     url = urls.BucketUrl(f"s3://{bucket}/{rest}".encode())
-    url.bucket = SimpleNamespace(endpoint=endpoint, name=bucket)
+    url.bucket = SimpleNamespace(
+        endpoint=endpoint, name=bucket, owner=SimpleNamespace(qualifier="")
+    )
     return url.source_path
 
 

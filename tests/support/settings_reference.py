@@ -126,6 +126,7 @@ bytes | Refused |
 | A [bundle](get.md#lists-of-files) | 256 MiB; 4096 bytes per line; no NUL bytes | Cached as an \
 ordinary file, since it may be something else, such as a git bundle. With `--bundle`, `get` falls \
 back to the original path, and other commands fail |
+| The patterns of an `s3://` URL or `hf://` name | 1024 characters each, 32,768 in all | Refused |
 | [`~/.cmclient`](../administration/cachemanager.md) | 64 KiB | Reported and ignored |
 """
 SOME_UID = 54321

@@ -254,3 +254,12 @@ def test_a_bundle_with_too_many_lines_is_refused(
     assert len(parse_bundle((b"/a" + end) * 3, b"/")) == 3
     with pytest.raises(SourceUnreadable, match="more than 3 lines"):
         parse_bundle((b"/a" + end) * 3 + b"/a", b"/")
+
+
+@pytest.mark.parametrize("line", [b"s3://data/a", b' "s3://data/a" '])
+def test_a_url_in_a_bundle_is_named_unless_it_is_a_local_path(line: bytes) -> None:
+    data = b"# s3://data/comment\n" + line
+
+    with pytest.raises(SourceUnreadable, match="line 2 is an s3:// URL"):
+        parse_bundle(data, b"/d", lambda _: False)
+    assert parse_bundle(data, b"/d", b"/d/s3://data/a".__eq__)[1] == b"/d/s3://data/a"
