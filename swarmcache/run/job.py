@@ -6,17 +6,20 @@ import os
 import resource
 import signal
 import subprocess
+import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing, suppress
 from typing import NamedTuple
 
 from swarmcache.base.console import EXIT_NOT_FOUND
 from swarmcache.core.run.programs import shell_candidates
+from swarmcache.core.run.signals import Forwarding
 from swarmcache.run.processes import JOB_SIGNALS, die_with
 from swarmcache.run.task.program import explain_missing_command, report_failure, start_first
+from swarmcache.run.witnesses import Witnesses, placement_of
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
-_SI_KERNEL = 0x80
+_WAIT_MAX_S = 3600.0
 
 
 class Ending(NamedTuple):
@@ -83,20 +86,25 @@ def run_job(
             explain_missing_command(command)
         return Ending(status)
 
-    with meanwhile():
-        return _wait_for(child)
+    with closing(Witnesses()) as witnesses, meanwhile():
+        return _wait_for(child, witnesses)
 
 
-def _wait_for(child: subprocess.Popen[bytes]) -> Ending:
-    """Forward signals to the command until it exits."""
-    received = set()
+def _wait_for(child: subprocess.Popen[bytes], witnesses: Witnesses) -> Ending:
+    """Until the command exits, forward the signals that have not reached it too."""
+    forwarding, received = Forwarding(), set()
     while (status := child.poll()) is None:
-        info = signal.sigwaitinfo(_AWAITED)
-        received.add(info.si_signo)
-        # The terminal sends Ctrl-C to the child too, and srun treats a second one as an abort.
-        typed = info.si_code == _SI_KERNEL and info.si_signo in (signal.SIGINT, signal.SIGQUIT)
-        if info.si_signo != signal.SIGCHLD and not typed:
-            child.send_signal(info.si_signo)
+        for number, placement in witnesses.take_signals():
+            forwarding.witness(number, placement, time.monotonic())
+        for number in forwarding.due(placement_of(child.pid), time.monotonic()):
+            with suppress(PermissionError):  # it is a setuid program
+                os.kill(child.pid, number)
+
+        wait_s = min(forwarding.wake_at_s() - time.monotonic(), _WAIT_MAX_S)
+        info = signal.sigtimedwait(_AWAITED, max(0.0, wait_s))
+        if info is not None and info.si_signo != signal.SIGCHLD:
+            received.add(info.si_signo)
+            forwarding.receive(info.si_signo, time.monotonic())
 
     # A scheduler signals one process after the other, and the command may have been first.
     got_sigterm = signal.SIGTERM in {*received, *signal.sigpending()}
