@@ -112,6 +112,17 @@ def without_group(mode: int) -> int:
     return mode & (stat.S_ISVTX | stat.S_IRWXU) | common << 3 | common
 
 
+def modes_of_copies(st_mode: int) -> set[int]:
+    """All modes that a copy of an original with this ``st_mode`` may be given."""
+    full = source_mode(st_mode)
+    modes = {full, without_group(full)}
+    if stat.S_ISDIR(st_mode):
+        return {each | stat.S_IRWXU for mode in modes for each in (mode, mode & ~stat.S_ISGID)}
+
+    modes |= {mode | stat.S_IXUSR for mode in modes if full & _EXECUTE_BY_ALL}
+    return {each for mode in modes for each in (mode, mode & ~_WRITE_BY_ALL, mode | stat.S_IWUSR)}
+
+
 def needs_own_version(rights: Rights, owner_uid: int, reader: Account) -> bool:
     """Whether root's daemon must keep a reader's replica apart from that of all others.
 

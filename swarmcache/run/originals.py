@@ -1,14 +1,19 @@
-"""Asks the file server about the original of a ``--data`` input: its files, and who may write."""
+"""Asks the file server about the original of an input: its files, and who may write."""
 
 from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import chain, islice
 
+from swarmcache.client.calls.names import may_be_bundle
 from swarmcache.client.calls.threads import side_by_side
+from swarmcache.protocol.run import Input, Kind
 
 _CHECKED_AT_ONCE = 256  # after which the first writable entry ends the search
+_LOOKED_AT_MAX = 64  # by each job, so it must stay cheap for the file server
 
 
 def members_of(prefix: bytes) -> list[bytes]:
@@ -27,6 +32,34 @@ def can_write(path: bytes) -> bool:
         return _can_write_within(path)
     files = [path] if os.path.lexists(path) else members_of(path)
     return any(side_by_side(_can_change_file, files))
+
+
+def may_write_to(given: Input) -> bool:
+    """False if a quick look shows that a job cannot copy results back to an input's original."""
+    if not (given.kind in (Kind.DATA, Kind.MOUNT) and given.is_linked and given.original):
+        return False
+    if not given.path.startswith(b"/"):  # a name on the Hugging Face Hub
+        return False
+    if not os.path.lexists(given.path):  # a pattern or a prefix
+        return True
+    if not os.path.isdir(given.path):
+        return may_be_bundle(given.path, None) or _can_change_file(given.path)
+
+    # Links are followed, since their targets are cached too.
+    pending, left = [given.path], _LOOKED_AT_MAX
+    while pending:
+        if any(side_by_side(lambda path: os.access(path, os.W_OK), pending)):
+            return True
+        pending = list(islice(chain.from_iterable(map(_paths_in, pending)), left + 1))
+        left -= len(pending)
+        if left < 0:
+            return True
+    return False
+
+
+def _paths_in(directory: bytes) -> Iterator[bytes]:
+    with suppress(OSError), os.scandir(directory) as entries:
+        yield from (entry.path for entry in entries)
 
 
 def _can_change_file(path: bytes) -> bool:

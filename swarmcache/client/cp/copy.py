@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from functools import partial
 
+from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.base.locations import MOUNTS_VARIABLE
 from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.calls.threads import TimedOut, stream
 from swarmcache.client.cp.deferred_signals import await_publications
@@ -116,8 +118,7 @@ def _copy_all(
     sources = list(_expand(sources, bundle, into_directory=into_directory))
     run.abandoned = partial(_not_begun, sources, destination)
 
-    several = len(sources) > 1
-    if several and not into_directory:
+    if len(sources) > 1 and not into_directory:
         raise UsageError(f"{os.fsdecode(destination)!r} must be a directory, for several sources")
     if recursive and into_directory and len(sources) == 1:
         (source,) = sources
@@ -131,6 +132,31 @@ def _copy_all(
         for _, target in pairs:
             on_target(target)
 
+    with _released(pairs, recursive=recursive, update=run.update):
+        yield from _copy_to_targets(run, pairs, named, destination, recursive=recursive)
+
+
+def _released(
+    pairs: list[tuple[bytes, bytes]], *, recursive: bool, update: bool
+) -> AbstractContextManager[None]:
+    """Under ``run --mount``, have the mounts released that these copies overwrite."""
+    if MOUNTS_VARIABLE not in os.environ:
+        return nullcontext()
+
+    with IMPORTING:
+        from swarmcache.client.cp.releases import released_for
+    return released_for(pairs, recursive=recursive, update=update)
+
+
+def _copy_to_targets(
+    run: Run,
+    pairs: list[tuple[bytes, bytes]],
+    named: set[bytes],
+    destination: bytes,
+    *,
+    recursive: bool,
+) -> Iterator[CopyOutcome]:
+    sources, several = [source for source, _ in pairs], len(pairs) > 1
     may_be_tree = recursive and (several or any(map(_is_directory_or_link, sources)))
     tops = named_entries(run, pairs, destination) if may_be_tree else []
     for top in tops:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from swarmcache.base.console import BadOption, report
+from swarmcache.base.console import EXIT_NOT_COPIED, BadOption, report
 from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
@@ -21,7 +21,6 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache.client.daemon_client import AnyPath
 
-EXIT_NOT_COPIED = 4
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
 

@@ -184,7 +184,8 @@ def run(
     s3://BUCKET/KEY works with --data, --extract and --prefetch.
 
     The exit code is COMMAND's. It is 1 if an input is unusable, --data could only give a writable
-    original, --encrypt cannot be met, or written files cannot be saved. It is 2 for a usage error,
+    original, --encrypt cannot be met, or written files cannot be saved. It is 4 if a result
+    could not be copied to a mounted path and was saved instead. It is 2 for a usage error,
     126 if COMMAND cannot be executed, and 127 if it is not found.
     """
     execute(prepare_run, locals())

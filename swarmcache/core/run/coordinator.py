@@ -23,6 +23,7 @@ from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.core.run.observers import Observers
 from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.core.run.problems import READ_ONLY, Problems, choices, isolated, summary
+from swarmcache.core.run.release_rounds import ReleaseRounds
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
 from swarmcache.protocol import run as messages
@@ -46,6 +47,7 @@ _SILENT = (
     f"no sign of life for {_SILENT_BEATS * HEARTBEAT_S:g} s: if the daemon was killed, jobs there"
     " get the original paths"
 )
+_LATE = "--mount: it does not respond, and may still show a file that the job has overwritten"
 _ISOLATED = (
     "got nothing from peers, and read from the file server what other nodes also read:"
     " check that the nodes reach each other (--interface) and mount the same file system"
@@ -128,13 +130,14 @@ class Coordinator:
         times: PhaseTimes | None = None,
     ) -> None:
         self.phase = Phase.STARTING
-        self.terminated = self.lost_files = False
+        self.terminated = self.lost_files = self.undelivered = False
         self._plan, self._silence_max_s, self._advice = plan, silence_max_s, advice
         self._launchers: dict[int, _Launcher] = {}
         self._orders: list[messages.Order] = []  # those to all nodes so far, except heartbeats
         self._problems = Problems()
         self._times = times
         self.observers = Observers()
+        self._releases = ReleaseRounds()
         self._has_tracker = self._fetching = self._at_once = self._told_choices = False
         self._trial: Trial | None = None
         self._ending: list[int] = []  # the launchers that must exit
@@ -149,7 +152,7 @@ class Coordinator:
             self._phase_ends_s = now_s
         match event:
             case events.TimePassed():
-                effects = [*self._beat(now_s), *self._end_trial(now_s)]
+                effects = [*self._beat(now_s), *self._end_trial(now_s), *self._release(now_s)]
                 return [*effects, *self._advance(now_s), *self._tell_gathered(now_s)]
             case events.Launched():
                 return self._on_launched(event, now_s)
@@ -158,6 +161,7 @@ class Coordinator:
                 node = launcher.nodes[event.index]
                 self._note_times(node, event.line, now_s)
                 self.observers.hear((event.launcher, event.index), event.line, now_s)
+                self._releases.hear((event.launcher, event.index), event.line)
                 return self._on_line(launcher, node, event.line, now_s)
             case events.LauncherEnded():
                 return self._on_ended(event, now_s)
@@ -346,6 +350,21 @@ class Coordinator:
                     self._problems.add(node.name, _SILENT)
         return self._to_all(messages.Heartbeat())
 
+    def _release(self, now_s: float) -> list[Effect]:
+        """Advance the rounds of releases. The heartbeats are frequent enough for their timeout."""
+        if self._releases.is_idle:
+            return []
+        awaited = {
+            (number, index): node.name
+            for number, launcher in self._launchers.items()
+            for index, node in enumerate(launcher.nodes)
+            if node.has_mounts and node.is_running and node.silent_beats < _SILENT_BEATS
+        }
+        orders = self._releases.advance(awaited.keys(), now_s)
+        for late in self._releases.late & awaited.keys():
+            self._problems.add(awaited[late], _LATE)
+        return [effect for order in orders for effect in self._to_all(order)]
+
     def _tell_gathered(self, now_s: float) -> list[Effect]:
         """Tell the pending problems once they have waited for ``_GATHER_S``."""
         if self._problems.pending and self.phase <= Phase.RUNNING:
@@ -493,6 +512,8 @@ class Coordinator:
             case messages.Unsaved():
                 self.lost_files = True
                 self._problems.add(node.name, message.text, "unsaved")
+            case messages.Undelivered():
+                self.undelivered = True
             case messages.Problem(fatal=True):
                 self._failed(node, message.text)
             case messages.Problem():

@@ -36,6 +36,9 @@ class Lifetime(Struct):
         False  # this node compares the mounted files with their originals at the end
     )
 
+    def is_cut_off(self, now_s: float) -> bool:
+        """Whether the coordinator is gone."""
+        return self.stdin_ended or (self.terminated and now_s > self.heard_s + SILENCE_MAX_S)
+
     def is_over(self, now_s: float, job_has_process: Callable[[], bool]) -> bool:
-        silent = self.terminated and now_s > self.heard_s + SILENCE_MAX_S
-        return self.stopped or ((self.stdin_ended or silent) and not job_has_process())
+        return self.stopped or (self.is_cut_off(now_s) and not job_has_process())

@@ -8,7 +8,7 @@ request to the file server. A cache that has been removed is given up like one o
 A disk that hangs is not noticed. Open files and unpacked archives stay on a failed disk.
 
 Invariant: only a mount that has vanished costs the file server anything, and no copy in a lost
-cache, or at or below a dropped point, is mounted again.
+cache, at a released point, or at or below a dropped point, is mounted again.
 """
 
 from __future__ import annotations
@@ -52,6 +52,12 @@ class Dropped(Struct):
     points: Collection[bytes]
 
 
+class Released(Struct):
+    """The job is about to write the originals at these points, which need not be mounted yet."""
+
+    points: Collection[bytes]
+
+
 class MountsListed(Struct):
     """The job's namespace has these mount points."""
 
@@ -79,6 +85,12 @@ class Remount(Struct):
     mounts: list[Mount]
 
 
+class Uncover(Struct):
+    """Unmount these released points."""
+
+    points: list[bytes]
+
+
 class Abandon(Struct):
     """Give the job the originals in place of its copies on a disk."""
 
@@ -96,8 +108,8 @@ class Abandon(Struct):
         return self.cause is Loss.REMOVED
 
 
-Event = Added | CacheLost | Dropped | MountsListed | Remounted | TimePassed
-Effect = Inspect | Remount | Abandon
+Event = Added | CacheLost | Dropped | Released | MountsListed | Remounted | TimePassed
+Effect = Inspect | Remount | Uncover | Abandon
 
 
 def returns_to_original(linked: Input, cause: Loss, *, is_endangered: bool) -> bool:
@@ -117,6 +129,7 @@ class Watch:
         self.links: dict[int, Link] = {}  # by the index of their input
         self.disks: set[bytes] = set()
         self.dropped: set[bytes] = set()
+        self.released: set[bytes] = set()
         self._rng = rng
         self._vanished: set[bytes] = set()
         self._pauses_s = pauses_s()
@@ -127,6 +140,10 @@ class Watch:
         match event:
             case Added():
                 self._add(event.switches)
+                return self._uncover_released()
+            case Released():
+                self.released.update(event.points)
+                return self._uncover_released()
             case Dropped():
                 self.dropped.update(event.points)
                 self._vanished -= {point for point in self._vanished if self._is_dropped(point)}
@@ -149,6 +166,7 @@ class Watch:
         return self._inspect_at_s
 
     def check(self) -> None:
+        assert self.released.isdisjoint(self.mounts)
         assert self._vanished <= self.mounts.keys()
         assert not any(map(self._is_dropped, self._vanished))
         assert all(mount.disk in self.disks for mount in self.mounts.values())
@@ -160,6 +178,14 @@ class Watch:
                 self.mounts[switch.point] = switch
             else:
                 self.links[switch.index] = switch
+
+    def _uncover_released(self) -> list[Effect]:
+        points = sorted(self.released & self.mounts.keys())
+        in_place = [point for point in points if point not in self._vanished]
+        for point in points:
+            del self.mounts[point]
+            self._vanished.discard(point)
+        return [Uncover(in_place)] if in_place else []
 
     def _abandon(self, disk: bytes, cause: Loss) -> Abandon:
         """Forget the mounts and links of a lost cache, and return the effect that undoes them."""

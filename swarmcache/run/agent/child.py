@@ -18,7 +18,7 @@ class Child:
     """A fork that calls ``work``, and whose reports on stdout go to ``on_report``.
 
     It holds none of the agent's locks and pipes, since it may never exit. ``purpose`` names the
-    work in the message about a failure. The constructor raises OSError.
+    work in the message about a failure. It keeps ``kept_fd``. The constructor raises OSError.
     """
 
     def __init__(
@@ -27,11 +27,12 @@ class Child:
         purpose: str,
         on_report: Callable[[Report], None],
         stdin: int | None = None,
+        kept_fd: int = -1,
     ) -> None:
         self.has_exited = False
         self._on_report = on_report
         self._received = b""
-        self._pid, self.fd = fork_apart(partial(_reporting_failure, work, purpose), stdin)
+        self._pid, self.fd = fork_apart(partial(_reporting_failure, work, purpose), stdin, kept_fd)
 
     def relay(self, wait_max_s: float) -> None:
         """Pass on the child's reports, until it exits or the time is over."""
@@ -47,15 +48,16 @@ class Child:
                 if report is not None:
                     self._on_report(report)
 
-    def end(self, wait_max_s: float) -> None:
-        """Relay reports for at most this long, and then kill the child."""
+    def end(self, wait_max_s: float, *, forks_max_s: float = 0.0) -> None:
+        """Relay reports for at most this long, kill the child, and then wait for its own forks."""
         self.relay(wait_max_s)
         os.kill(self._pid, signal.SIGKILL)
+        self.relay(forks_max_s)
         os.close(self.fd)
 
 
-def fork_apart(work: Callable[[], None], stdin: int | None) -> tuple[int, int]:
-    """Call ``work`` in a child that has no descriptor but ``stdin`` and a pipe for its output.
+def fork_apart(work: Callable[[], None], stdin: int | None, kept_fd: int = -1) -> tuple[int, int]:
+    """Call ``work`` in a child that has only ``stdin``, ``kept_fd`` and a pipe for its output.
 
     Returns the child's id and the end of that pipe to read from. Raises OSError.
     """
@@ -71,7 +73,8 @@ def fork_apart(work: Callable[[], None], stdin: int | None) -> tuple[int, int]:
         os.dup2(write_fd if stdin is None else stdin, 0)
         for output_fd in (1, 2):
             os.dup2(write_fd, output_fd)
-        os.closerange(3, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+        os.closerange(3, kept_fd)
+        os.closerange(max(3, kept_fd + 1), max(map(int, os.listdir("/proc/self/fd"))) + 1)
         work()
     finally:
         os._exit(0)

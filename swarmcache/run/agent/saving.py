@@ -6,6 +6,8 @@ the copy of a permanent daemon may hold the unfinished files of another job.
     PLACE/swarmcache-saved-JOB-RANDOM/NODE/NAME/...      from the copy of an input
     PLACE/swarmcache-saved-JOB-RANDOM/NODE/by-path/...   others, by the path that they stand for
 
+The results that a copy tool cannot deliver under ``--mount`` are saved in the same way.
+
 A child process does the work, because the file server may hang. All code that it needs is loaded
 with this module, since swarmcache may be upgraded or removed while the job runs.
 """
@@ -81,6 +83,16 @@ def save_added_files(
         os.kill(child, signal.SIGKILL)
         _report_failure("the file server does not respond")
     return has_exited and not os.waitpid(child, 0)[1]
+
+
+def save_undelivered(plan: Plan, environ: Mapping[str, str], files: Sequence[AddedFile]) -> None:
+    """Save the results that a copy tool cannot deliver, while the job runs."""
+    if not save_added_files(plan, files, environ, _ignore, _ignore, lambda: None):
+        report_unsaved(files, "they are only where the job has copied them from")
+
+
+def _ignore(_: list[AddedFile]) -> None:
+    return
 
 
 def run_name(plan: Plan) -> str:
@@ -179,18 +191,14 @@ class _Saver:
                 raise
 
         node = os.path.join(top, os.fsencode(socket.gethostname()))
-        directories = {
-            file.path: os.path.join(node, os.path.dirname(file.saved_as)) for file in files
-        }
-        for_each(self._make_directory, list(dict.fromkeys(directories.values())))
+        pairs = [(file.path, os.path.join(node, file.saved_as)) for file in files]
+        directories = (os.path.dirname(target) for _, target in pairs)
+        for_each(self._make_directory, list(dict.fromkeys(directories)))
 
-        links, regular = [], []
-        for path, directory in directories.items():
-            pair = path, os.path.join(directory, os.path.basename(path))
-            if os.path.islink(path):
-                links.append(pair)
-            else:
-                regular.append(pair)
+        links: list[tuple[bytes, bytes]] = []
+        regular: list[tuple[bytes, bytes]] = []
+        for pair in pairs:
+            (links if os.path.islink(pair[0]) else regular).append(pair)
 
         yield from self._copy_files(regular, node)
         for path in OrderedWrites(_copy_link, links).results():
@@ -225,6 +233,8 @@ class _Saver:
 def _copy_link(pair: tuple[bytes, bytes], _: Position) -> bytes:
     """Copy a symbolic link to its target path, and return its own. Raises OSError."""
     path, target = pair
+    with suppress(FileNotFoundError):  # a periodic copy is saved again
+        os.unlink(target)
     os.symlink(os.readlink(path), target)
     return path
 
@@ -277,5 +287,5 @@ def _described(files: Sequence[AddedFile]) -> Iterator[tuple[str, str]]:
         names = (file.name for file in files if (file.option, file.zone) == (option, zone))
         first, *others = sorted(names, key=lambda name: (name.count(b"/"), name))
         more = f" and {len(others):,} more file{'s' if others[1:] else ''}" if others else ""
-        what = f"the job wrote {os.fsdecode(first)!r}{more} {zone.value}"
+        what = zone.value.format(f"{os.fsdecode(first)!r}{more}")
         yield f"{option} {zone.name}", f"{option}: {what}" if option else what

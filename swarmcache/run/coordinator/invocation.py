@@ -19,7 +19,7 @@ from swarmcache.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.task import srun
 from swarmcache.run.task.interpreter import main_command
-from swarmcache.run.task.wrappers import BINDS_VARIABLE, wrapper_variables
+from swarmcache.run.task.wrappers import BINDS_VARIABLE, copy_tool_variables, wrapper_variables
 from swarmcache.run.workspace import links
 
 _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
@@ -35,11 +35,14 @@ def invocation(
     context: Context,
     own: Mapping[str, str],
     activate: Activate,
+    *,
+    may_copy_back: bool = False,
 ) -> tuple[list[str], Context]:
     """Return the job's command line and what it inherits. Raises LocalError.
 
     ``directory`` has the links to the inputs on all nodes; without one, the job gets the original
-    paths. ``own`` has the swarm's own variables, such as its socket.
+    paths. ``own`` has the swarm's own variables, such as its socket. ``may_copy_back``: the user
+    may be able to write to the original of an input.
     """
     paths = {
         given.name: os.fsdecode(links.path_for_job(directory, given) if directory else given.path)
@@ -59,6 +62,9 @@ def invocation(
         job_environ[DATA_VARIABLE] = os.fsdecode(directory)
     # A node with neither links nor a cache may lack the programs that the wrappers start.
     has_wrappers = bool(directory) or BINDS_VARIABLE in own
+    if directory and may_copy_back:
+        has_mounts = any(given.kind is Kind.MOUNT for given in inputs)
+        job_environ |= copy_tool_variables(job_environ, has_mounts=has_mounts)
     if has_wrappers:
         job_environ |= wrapper_variables(job_environ)
 

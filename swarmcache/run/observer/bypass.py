@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
+from swarmcache.base.job_mounts import read_released
 from swarmcache.protocol.run import Mount
 from swarmcache.run.inotify_events import HEAD, IN_MASK_ADD, IN_OPEN, name_in
 from swarmcache.run.observer.inotify import Inotify
@@ -36,10 +37,12 @@ class _Directory(NamedTuple):
 class Bypass:
     """The evidence of one node. Only the scout's thread accesses the file server."""
 
-    def __init__(self, watcher: Inotify, scout: Scout) -> None:
+    def __init__(self, watcher: Inotify, scout: Scout, link_directories: Sequence[bytes]) -> None:
         self.is_seen = False
         self._inotify = watcher
         self._scout = scout
+        self._link_directories = list(map(os.fsdecode, link_directories))
+        self._released: set[bytes] = set()
         self._mounted_names: dict[bytes, set[bytes]] = defaultdict(set)  # by directory
         self._chosen: set[_Directory] = set()
         self._by_head: dict[bytes, _Directory] = {}
@@ -82,12 +85,18 @@ class Bypass:
         if is_own(path) or path in self._scout.scripts:
             return False
         if not directory.copy:
-            return name in self._mounted_names[directory.path]
+            return name in self._mounted_names[directory.path] and not self._is_released(path)
 
         with suppress(OSError):
             is_copied = stat.S_ISREG(os.lstat(os.path.join(directory.copy, name)).st_mode)
             return is_copied and name not in directory.originals
         return False
+
+    def _is_released(self, path: bytes) -> bool:
+        """Whether a copy tool has had the mount removed, which is recorded before that."""
+        if path not in self._released:
+            self._released.update(*map(read_released, self._link_directories))
+        return path in self._released
 
 
 def _directories_of(mount: Mount) -> Iterator[_Directory]:

@@ -77,7 +77,7 @@ class Observer:
         self._scout = Scout(self._inotify, explores=explores)
         self._surveyor = Surveyor(self._scout, order.options.working_directory, explores=explores)
         self._originals = Originals(self._scout, self._surveyor, self._copies.mount_points)
-        self._bypass = Bypass(self._inotify, self._scout)
+        self._bypass = Bypass(self._inotify, self._scout, order.directories)
         self._bypass.add(mounts)
         self._received = b""
 

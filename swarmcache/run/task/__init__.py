@@ -2,6 +2,7 @@
 
     bin/srun            first in the job's PATH; has ``srun.py`` rewrite its arguments
     ssh/, flux/         the hooks of MPICH and Flux; see ``coordinator/ranks.py``
+    copy/, rsync/       the wrappers of the copy tools; see ``../copying/``
     swarmcache-task     what a launcher starts on each node; starts Python with ``__main__.py``
     given.py            recovers the variables and signals that this script was started with
     enter.py            enters the namespace

@@ -17,7 +17,15 @@ if __name__ == "__main__":
     reader: dict = {"__name__": "code_archive", "__file__": file}  # type: ignore[type-arg]
     code = SourceFileLoader("code_archive", file).get_code("code_archive")
     exec(code or "", reader)  # noqa: S102
-    reader["use"](reader["TASK"])
+    is_copy_tool = sys.argv[1] == "copy"
+    reader["use"](reader["CLIENT" if is_copy_tool else "TASK"])
+    if is_copy_tool:  # it needs the client and its libraries, and Ctrl-C ends it without a word
+        import signal
+        import site
+
+        site.main()
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
 
     from swarmcache.run.task.enter import main
 

@@ -14,6 +14,7 @@ from swarmcache.base.linux import O_PATH
 from swarmcache.base.locations import MOUNTS_VARIABLE, is_of_another_job
 from swarmcache.core.run.programs import shell_candidates, task_candidates
 from swarmcache.run import system_calls
+from swarmcache.run.task.full_paths import wrap_those_named
 from swarmcache.run.task.given import take_given
 from swarmcache.run.task.program import become, explain_missing_command
 from swarmcache.run.task.swarms import only_swarm_on_node, swarm_named_in
@@ -29,12 +30,14 @@ _INSIDE_ONLY_VARIABLE = "_SWARMCACHE_INSIDE_ONLY"
 
 
 def main(arguments: list[str]) -> int:
-    """For ``swarmcache-task``: become srun, a task of a launcher or the job's command."""
+    """For ``swarmcache-task``: become srun, a copy tool, a task or the job's command."""
     match arguments:
         case ["srun", real_srun, *srun_arguments]:
             from swarmcache.run.task.srun import run_srun
 
             return run_srun(real_srun, srun_arguments)
+        case ["copy", real, name, *tool_arguments]:
+            return _run_copy_tool(real, name, tool_arguments)
         case ["task", swarm, callers_program, *command]:
             return _run_task(swarm, callers_program, command)
         case ["command", swarm, *command]:
@@ -52,14 +55,26 @@ def _run_exec(command: list[str]) -> int:
     """Become the command of ``swarmcache exec``."""
     given = take_given()
     swarm = swarm_named_in(given.variables) or only_swarm_on_node(given.variables)
-    _enter(swarm, command[0], given.variables)
+    _enter(swarm, command, given.variables)
     return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
+
+
+def _run_copy_tool(real: str, name: str, arguments: list[str]) -> int:
+    """Become ``cp``, ``mv``, ``ln`` or ``rsync``, whatever happens to its preparation."""
+    given = take_given()
+    try:
+        from swarmcache.run.copying.main import prepare
+
+        arguments = prepare(os.path.basename(name), real, arguments, given.variables)
+    except Exception as error:
+        report(f"{name} runs unprepared, and may fail at mounted files: {error!r}")
+    return become([name, *arguments], [real], given)
 
 
 def _run_command(swarm: str, command: list[str]) -> int:
     """Become the command of ``run --mount``, which may also be in the working directory."""
     given = take_given()
-    _enter(swarm, command[0], given.variables)
+    _enter(swarm, command, given.variables)
     candidates = shell_candidates(command[0], given.variables.get("PATH", os.defpath) + ":.")
 
     status = become(command, candidates, given)
@@ -71,7 +86,7 @@ def _run_command(swarm: str, command: list[str]) -> int:
 def _run_task(swarm: str, callers_program: str, command: list[str]) -> int:
     """Become a task of srun."""
     given = take_given()
-    _enter(swarm, command[0], given.variables)
+    _enter(swarm, command, given.variables)
     candidates = task_candidates(command[0], given.variables.get("PATH"), callers_program)
     return become(command, candidates, given, named_by_path=True)
 
@@ -80,11 +95,11 @@ def _run_rank(swarm: str, command: list[str]) -> int:
     """Become a task of mpiexec or Flux. A later job may have inherited the hook that leads here."""
     given = take_given()
     if not is_of_another_job(swarm, given.variables, os.geteuid()):
-        _enter(swarm, command[0], given.variables)
+        _enter(swarm, command, given.variables)
     return become(command, shell_candidates(command[0], given.variables.get("PATH")), given)
 
 
-def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:
+def _enter(swarm: str, command: list[str], environ: dict[str, str]) -> None:
     """Enter the swarm's namespace, if it has one here, and add its variables to ``environ``."""
     if not swarm:
         return
@@ -93,17 +108,22 @@ def _enter(swarm: str, program: str, environ: dict[str, str]) -> None:
     record = find_record(swarm)
     if record is None:
         return
-    _, holder, namespace = record
+    directory, holder, namespace = record
 
     try:
         _join(holder, namespace)
     except OSError as error:
         report(
-            f"--mount: {program} reads the originals on {os.uname().nodename}: cannot enter"
+            f"--mount: {command[0]} reads the originals on {os.uname().nodename}: cannot enter"
             f" the job's namespace: {error.strerror}"
         )
         return
     environ |= _container_variables(environ)
+
+    try:
+        wrap_those_named(command, directory, environ)
+    except OSError as error:
+        report(f"--mount: a cp, mv or rsync with a full path cannot write back: {error.strerror}")
 
 
 def _join(holder: int, namespace: str) -> None:

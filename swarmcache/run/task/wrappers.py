@@ -1,4 +1,4 @@
-"""Puts the wrappers of the schedulers' commands, Apptainer and ssh first in a job's ``PATH``.
+"""Puts the wrappers of the schedulers' commands and other programs first in a job's ``PATH``.
 
 A wrapper is there only if its program is, because scripts test for that with ``command -v``.
 """
@@ -33,6 +33,16 @@ def wrapper_variables(environ: Mapping[str, str]) -> dict[str, str]:
         search_path = _with_first("bin", search_path)
         variables = interpreter_variables()
     return {**variables, "PATH": search_path}
+
+
+def copy_tool_variables(environ: Mapping[str, str], *, has_mounts: bool) -> dict[str, str]:
+    """The variables with which a job uses the wrappers of rsync and, with mounts, of coreutils."""
+    search_path = environ["PATH"]
+    if shutil.which("rsync", path=search_path):
+        search_path = _with_first("rsync", search_path)
+    if has_mounts and shutil.which("cp", path=search_path):
+        search_path = _with_first("copy", search_path)
+    return {**interpreter_variables(), "PATH": search_path}
 
 
 def hook_command(script: str) -> list[str]:

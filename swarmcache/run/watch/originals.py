@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from swarmcache.base.copies import has_mtime_of
+from swarmcache.base.job_mounts import read_released
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.run import Fetch, Mount
 from swarmcache.run.reports import listed, send_problem
@@ -48,6 +49,8 @@ def report_changes(order: Fetch) -> None:
     """Name the singly mounted files whose originals have changed while the job ran."""
     switches = Journal(order.directories).read_new()
     files = [switch for switch in switches if isinstance(switch, Mount) and not switch.is_whole]
+    released = {point for each in order.directories for point in read_released(os.fsdecode(each))}
+    files = [mount for mount in files if mount.point not in released]
     changed = sorted(mount.point for mount in compare(files)[State.CHANGED])
     if changed:
         send_problem(
@@ -61,7 +64,7 @@ def _state_of(mount: Mount) -> State:
         if mount.is_whole:
             is_same = _has_same_directories(mount)
         else:
-            status = _current_status(mount.point)
+            status = current_status(mount.point)
             is_same = (status.st_size, status.st_mtime_ns) == (mount.size_bytes, mount.mtime_ns)
     except FileNotFoundError:
         # A directory that is missing may be an export whose disk has not returned yet.
@@ -80,11 +83,12 @@ def _has_same_directories(mount: Mount) -> bool:
     for copy, names, _ in os.walk(mount.copy):
         names[:] = [name for name in names if copy + b"/" + name not in originals]
         original = mount.point + copy.removeprefix(mount.copy)
-        if not has_mtime_of(os.stat(copy), _current_status(original)):
+        if not has_mtime_of(os.stat(copy), current_status(original)):
             return False
     return True
 
 
-def _current_status(path: bytes) -> os.stat_result:
+def current_status(path: bytes) -> os.stat_result:
+    """The status that the file server has now. Raises OSError."""
     refresh_attributes(path, _AT_FDCWD)
     return os.stat(path)

@@ -4,7 +4,7 @@ Mounts can vanish in an outage of the file server, and are then made again. If a
 or a cache is removed, the job gets the originals back. So it does where a mount keeps a stale name
 alive.
 
-The agent writes the ``Mount.disk`` of each removed cache to stdin, with a NUL after it.
+The agent writes each ``WatcherOrder`` to stdin, as a line. ``deliveries.py`` serves the copy tools.
 """
 
 from __future__ import annotations
@@ -13,23 +13,28 @@ import errno
 import os
 import random
 import select
+import socket
 import time
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
+import msgspec
+
 from swarmcache.base.linux import O_TMPFILE
 from swarmcache.base.paths import with_ancestors
 from swarmcache.base.procfs import unescaped
 from swarmcache.core.run import name_watch, watch
-from swarmcache.protocol.run import Fetch, Link, Mount
+from swarmcache.protocol.run import CacheRemoved, Fetch, Link, Mount, WatcherOrder
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
 from swarmcache.run.originals import can_write
 from swarmcache.run.reports import listed, send_problem
+from swarmcache.run.watch.deliveries import Deliveries
 from swarmcache.run.watch.journal import Journal
 from swarmcache.run.watch.names import CoveredInodes, examine
 from swarmcache.run.watch.originals import State, compare
+from swarmcache.run.watch.undelivered import Save
 from swarmcache.run.workspace import links
 from swarmcache.run.writes import paths_open_for_writing
 
@@ -43,9 +48,9 @@ _LOSSES = {
 
 
 class Watcher:
-    """The watch of one node."""
+    """The watch of one node. ``listener``: the socket for the copy tools, if it has mounts."""
 
-    def __init__(self, order: Fetch) -> None:
+    def __init__(self, order: Fetch, listener: socket.socket | None, save: Save) -> None:
         self._order = order
         self._watch = watch.Watch(random.Random())
         self._name_watch = name_watch.NameWatch()
@@ -53,6 +58,13 @@ class Watcher:
         self._journal = Journal(order.directories)
         self._namespace = namespace.find(order.directories)
         self._writable_disks: set[bytes] = set()
+
+        self._unread = bytearray()
+        self._deliveries: Deliveries | None = None
+        if self._namespace is not None and listener is not None:
+            self._deliveries = Deliveries(
+                self._namespace, listener, self._watch, self._handle, save
+            )
 
         self._list_at_s = 0.0
         self._table_changes = select.poll()
@@ -66,16 +78,31 @@ class Watcher:
             self._handle_names(name_watch.TimePassed())
 
             wake_at_s = min(self._watch.wake_at_s(), self._name_watch.wake_at_s())
-            if select.select([0], [], [], max(0.0, wake_at_s - time.monotonic()))[0]:
-                self._read_removals()
+            self._serve(max(0.0, wake_at_s - time.monotonic()))
 
-    def _read_removals(self) -> None:
-        """Give up the caches that the agent has named. A path is written to a pipe atomically."""
-        *disks, _ = os.read(0, 1 << 16).split(b"\0")
+    def _serve(self, wait_max_s: float) -> None:
+        """Wait for the agent's orders and the copy tools, and handle what has arrived."""
+        readers = select.poll()
+        for fd in [0, *(self._deliveries.fds if self._deliveries else ())]:
+            readers.register(fd, select.POLLIN)
 
-        self._handle(watch.Added(self._journal.read_new()))
-        for disk in disks:
-            self._handle(watch.CacheLost(disk, watch.Loss.REMOVED))
+        for fd, _ in readers.poll(wait_max_s * 1000):
+            self._handle(watch.Added(self._journal.read_new()))
+            if fd == 0:
+                self._read_orders()
+            elif self._deliveries is not None:
+                self._deliveries.serve(fd)
+        if self._deliveries is not None:
+            self._deliveries.advance()
+
+    def _read_orders(self) -> None:
+        *lines, self._unread = (self._unread + os.read(0, 1 << 20)).split(b"\n")
+        for line in lines:
+            order = msgspec.json.decode(line, type=WatcherOrder)
+            if isinstance(order, CacheRemoved):
+                self._handle(watch.CacheLost(order.disk, watch.Loss.REMOVED))
+            elif self._deliveries is not None:
+                self._deliveries.obey(order)
 
     def _handle(self, event: watch.Event) -> None:
         for effect in self._watch.handle(event, time.monotonic()):
@@ -84,6 +111,8 @@ class Watcher:
                     self._inspect()
                 case watch.Remount():
                     self._handle(self._remount(effect.mounts))
+                case watch.Uncover():
+                    self._uncover(effect.points)
                 case watch.Abandon():
                     self._abandon(effect)
 
@@ -157,6 +186,13 @@ class Watcher:
         except OSError:
             return set()
         return {mount.point for mount in outcome.mounted}
+
+    def _uncover(self, points: list[bytes]) -> None:
+        assert self._namespace is not None, "a mount without a namespace"
+        try:
+            self._namespace.unmount(points)
+        except OSError as error:
+            send_problem(f"--mount: cannot unmount {listed(points)} for a write: {error.strerror}")
 
     def _drop(self, points: list[bytes]) -> None:
         """Unmount stale names, so that all processes of the node look them up again."""

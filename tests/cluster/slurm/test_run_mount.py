@@ -159,3 +159,15 @@ def test_a_requeued_job_resumes_in_its_mounted_project(site):
     ]
     assert sorted(os.listdir(project / "ckpt")) == ["last", "step4", "step5"]
     assert (project / "metrics").read_text() == "012345"
+
+
+def test_a_result_that_one_node_copies_back_is_read_by_the_other(site):
+    directory = site.shared / os.urandom(4).hex()
+    script = f"""
+        mkdir {directory}; cd {directory}; seq 5 | tee state >other; cd ..
+        swarmcache run --mount {directory} -- bash -c '
+            echo new >$TMPDIR/state; cp $TMPDIR/state {directory}/
+            srun sh -c "cat {directory}/state; mountpoint -q {directory}/other && echo mounted"
+        '"""
+
+    assert lines_of(site, script) == ["exit 0", "mounted", "mounted", "new", "new"]

@@ -14,7 +14,7 @@ from tests.support.reference import DOCS
 pytestmark = pytest.mark.slow
 
 GUIDE = (DOCS / "guides/staging.md").read_text()
-BY_HAND, WITH_DATA, WITH_MOUNT = re.findall(r"```bash\n([^`]*)```", GUIDE)
+BY_HAND, WITH_MOUNT, WITH_DATA = re.findall(r"```bash\n([^`]*)```", GUIDE)
 INPUTS = {"INCAR": b"settings\n", "WAVECAR": bytes(2 << 20)}  # a small file and a large one
 # Each result depends on the previous job's. The program also records where it has worked.
 PROGRAM = """#!/bin/bash
@@ -90,18 +90,20 @@ def test_the_unchanged_script_gives_those_results_with_a_permanent_daemon(tmp_pa
 
 @pytest.mark.smoke
 @pytest.mark.usefixtures("user_namespaces")
-def test_the_unchanged_script_gives_its_results_if_they_are_excluded_from_the_mounts(tmp_path):
+def test_the_unchanged_script_gives_its_results_under_mount(tmp_path):
     check_against_copying_by_hand(WITH_MOUNT, tmp_path)
 
 
 @pytest.mark.usefixtures("user_namespaces")
-def test_without_the_exclusions_the_script_loses_its_restart_file_and_exits_with_0(tmp_path):
+@pytest.mark.parametrize("script", [WITH_MOUNT, WITH_DATA], ids=["mount", "data"])
+def test_a_program_that_fails_leaves_the_good_restart_file(tmp_path, script):
     site = Site(tmp_path)
+    with (site.home / "vasp_std").open("a") as program:
+        program.write(": > WAVECAR; exit 9\n")
 
-    messages = site.submit(re.sub(r" --exclude \S+", "", WITH_MOUNT))
+    site.submit(f"{script}test $? = 9")
 
-    assert "Read-only file system" in messages
-    assert site.files()["WAVECAR"] == INPUTS["WAVECAR"]
+    assert site.files() == INPUTS
 
 
 def test_the_script_with_data_keeps_the_links_that_leave_its_directory(tmp_path):

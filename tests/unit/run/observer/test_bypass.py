@@ -48,7 +48,7 @@ def test_only_an_original_that_the_job_has_a_copy_of_counts(tmp_path, watcher, o
     scout = SimpleNamespace(
         soon=lambda task: task(), scripts={bytes(tmp_path / "nfs/tree/train.py")}
     )
-    bypass = Bypass(watcher, scout)
+    bypass = Bypass(watcher, scout, [])
     tree = mount(tmp_path, "tree", is_whole=True, originals=[b"excluded", b"logs"])
     bypass.add([mount(tmp_path, "single/file"), tree])
 
@@ -64,7 +64,7 @@ def test_a_wide_tree_leaves_watches_for_the_others(tmp_path, watcher):
     create(tmp_path / "nfs", names)
     create(tmp_path / "cache", names)
     tasks = []
-    bypass = Bypass(watcher, SimpleNamespace(soon=tasks.append, scripts=set()))
+    bypass = Bypass(watcher, SimpleNamespace(soon=tasks.append, scripts=set()), [])
     bypass.add([mount(tmp_path, name, is_whole=True) for name in ("wide", "small")])
     for task in tasks:
         task()

@@ -1,0 +1,26 @@
+"""Prepares one call of a copy tool."""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.client.cp.releases import announce
+from swarmcache.client.cp.writes import Writes
+from swarmcache.run.copying import coreutils, rsync
+from swarmcache.run.copying.arguments import BadArguments
+
+
+def prepare(tool: str, real: str, arguments: list[str], environ: dict[str, str]) -> list[str]:
+    """Return the arguments for the real tool, once it may begin."""
+    writes = Writes()
+    try:
+        if tool == "rsync":
+            arguments = rsync.plan(real, arguments, environ, writes)
+        else:
+            coreutils.plan(tool, arguments, environ, writes)
+    except BadArguments:  # the tool will say what is wrong
+        return arguments
+
+    if connection := announce(writes.call):
+        os.set_inheritable(connection.detach(), True)  # it ends when the tool exits
+    return arguments

@@ -1,0 +1,209 @@
+"""Works out what a local ``rsync`` will write. Its own dry run tells, so all filters are exact."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from functools import cache
+from typing import IO
+
+from swarmcache.base.job_mounts import own_directory
+from swarmcache.base.locations import DATA_VARIABLE
+from swarmcache.client.cp.modes import Modes
+from swarmcache.client.cp.writes import Writes, real_name
+from swarmcache.protocol.deliveries import Manner
+from swarmcache.run.copying import stand_ins
+from swarmcache.run.copying.arguments import Arguments, Syntax, parse
+from swarmcache.run.copying.stand_ins import Change
+
+_WITH_VALUE = (
+    *("-B", "-e", "-f", "-M", "-T", "-@", "--info", "--debug", "--stderr", "--backup-dir"),
+    *("--suffix", "--chmod", "--checksum-choice", "--cc", "--block-size", "--rsh", "--rsync-path"),
+    *("--max-delete", "--max-size", "--min-size", "--max-alloc", "--partial-dir", "--usermap"),
+    *("--groupmap", "--chown", "--timeout", "--contimeout", "--modify-window", "--temp-dir"),
+    *("--compare-dest", "--copy-dest", "--link-dest", "--compress-choice", "--zc"),
+    *("--compress-level", "--zl", "--compress-threads", "--zt", "--skip-compress", "--filter"),
+    *("--exclude", "--exclude-from", "--include", "--include-from", "--files-from", "--copy-as"),
+    *("--address", "--port", "--sockopts", "--outbuf", "--remote-option", "--out-format"),
+    *("--log-format", "--log-file", "--log-file-format", "--password-file", "--early-input"),
+    *("--bwlimit", "--stop-after", "--stop-at", "--write-batch", "--only-write-batch"),
+    *("--read-batch", "--protocol", "--iconv", "--checksum-seed"),
+)
+_WRITING_NOTHING = (
+    *("-n", "--dry-run", "--list-only", "--only-write-batch", "--read-batch", "--server"),
+    *("--daemon",),
+)
+# These would silence the dry run, or make it leave traces.
+_NOT_FOR_DRY_RUN = (
+    *("-q", "--quiet", "--info", "--log-file", "--write-batch", "--msgs2stderr", "--stderr"),
+)
+_LISTS = ("--files-from", "--exclude-from", "--include-from")
+_IN_PLACE = ("--inplace", "--append", "--append-verify")
+_DESCRIPTOR = re.compile(r"-|/dev/stdin|/(?:dev|proc/self)/fd/(\d+)")
+_CHANGE = re.compile(rb"^//(.{9,12}?)//(.*)$", re.MULTILINE)
+_ESCAPE = re.compile(rb"\\#([0-3][0-7]{2})")
+# ``run`` may have saved results in the directory that the job mirrors onto.
+_PROTECT_SAVED = "--filter=P swarmcache-saved-*/"
+
+
+def plan(real: str, words: list[str], environ: Mapping[str, str], writes: Writes) -> list[str]:
+    """Add the call to ``writes``, and return the arguments for rsync. Raises BadArguments."""
+    arguments = parse(words, Syntax(_WITH_VALUE))
+    is_remote = any(":" in operand.partition("/")[0] for operand in arguments.operands)
+    if is_remote or len(arguments.operands) < 2 or arguments.has(*_WRITING_NOTHING):
+        return words
+
+    leaves_groups = _cannot_set_groups(arguments)
+    if leaves_groups:
+        arguments.options.append(("--no-group", None))
+        words = arguments.words()
+
+    changes = list(_changes(arguments, _dry_run(real, arguments, environ)))
+    with closing(Modes()) as modes:
+        spared = stand_ins.spare_originals(changes, modes)
+    for change in spared.wanted:
+        _add(change, arguments, writes)
+        if leaves_groups and not change.is_removal:
+            writes.pass_group_on(change.source, change.destination)
+
+    deletes = any(name.startswith("--del") for name, _ in arguments.options)
+    added = [_PROTECT_SAVED] if deletes else []
+    if spared.hidden:
+        end = b"\0" if arguments.has("-0", "--from0") else b"\n"
+        with _temporary_file(environ) as rules:
+            rules.write(stand_ins.filter_rules(spared, end))
+        added.append(f"--filter=merge {rules.name}")
+    if spared.directories and not arguments.has("--files-from"):
+        skeleton = stand_ins.make_skeleton(spared.directories, environ.get(DATA_VARIABLE))
+        added += _sources_in(skeleton, arguments)
+    return [*added, *words]
+
+
+def _cannot_set_groups(arguments: Arguments) -> bool:
+    """Whether rsync would try to give files a group that the job's user namespace lacks.
+
+    It would fail, and leave them readable by their owner alone. So the watcher does it instead.
+    """
+    preserving = ("-a", "--archive", "-g", "--group")
+    preserves = arguments.last_of(*preserving, "--no-g", "--no-group") in preserving
+    if not preserves or arguments.has("--chown", "--groupmap"):
+        return False
+    has_other_groups = not {os.getegid()}.issuperset(os.getgroups())
+    return has_other_groups and os.geteuid() != 0 and bool(own_directory())
+
+
+def _sources_in(skeleton: bytes, arguments: Arguments) -> Iterator[str]:
+    """The skeleton's counterparts of the sources. A wider one would widen ``--delete`` too."""
+    marker = b"/./" if _is_relative(arguments) else b"/"
+    for source in map(os.fsencode, arguments.operands[:-1]):
+        _, name = _split(source, arguments)
+        if os.path.isdir(skeleton + marker + name):
+            yield os.fsdecode(skeleton + marker + name)
+
+
+def _add(change: Change, arguments: Arguments, writes: Writes) -> None:
+    if change.is_removal:
+        return
+    if change.is_directory:
+        writes.note_group(change.destination)
+        return
+
+    if arguments.has("-b", "--backup", "--backup-dir"):
+        writes.add_backup(change.destination, _backup_of(change, arguments))
+    keeps_links = arguments.has("-l", "--links", "-a", "--archive") and change.is_link
+    source = change.source if keeps_links else os.path.realpath(change.source)
+    manner = Manner.IN_PLACE if arguments.has(*_IN_PLACE) else Manner.REPLACING
+    writes.add(source, change.destination, manner)
+
+
+def _backup_of(change: Change, arguments: Arguments) -> bytes:
+    suffix = os.fsencode(arguments.value_of("--suffix"))
+    directory = os.fsencode(arguments.value_of("--backup-dir"))
+    if not directory:
+        return change.destination + (suffix or b"~")
+    top = change.destination.removesuffix(change.name)
+    return real_name(os.path.join(top, directory, change.name + suffix))
+
+
+def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> bytes:
+    """The itemized changes. Nothing if the dry run would use up a list in a named pipe."""
+    descriptors = []
+    for path in (value for name, value in arguments.options if name in _LISTS and value):
+        if match := _DESCRIPTOR.fullmatch(path):
+            descriptors.append(int(match[1] or 0))
+        elif not os.path.isfile(path):
+            return b""
+    offsets = {fd: _make_seekable(fd, environ) for fd in descriptors}
+
+    options = [option for option in arguments.options if option[0] not in _NOT_FOR_DRY_RUN]
+    options += [("--dry-run", None), ("--out-format", "//%i//%n")]
+    output = subprocess.run(
+        [real, *arguments._replace(options=options).words()],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        env=environ,
+        close_fds=False,
+        check=False,
+    ).stdout
+
+    for fd, offset in offsets.items():
+        os.lseek(fd, offset, os.SEEK_SET)
+    return output
+
+
+def _make_seekable(fd: int, environ: Mapping[str, str]) -> int:
+    """Replace a pipe by a file with its content, and return the descriptor's offset."""
+    if not stat.S_ISREG(os.fstat(fd).st_mode):
+        with open(fd, "rb", closefd=False) as pipe, _temporary_file(environ) as file:
+            shutil.copyfileobj(pipe, file)
+            file.seek(0)
+            os.dup2(file.fileno(), fd)
+    return os.lseek(fd, 0, os.SEEK_CUR)
+
+
+def _temporary_file(environ: Mapping[str, str]) -> IO[bytes]:
+    """A file in the job's directory of links, which is removed when the job ends."""
+    directory = environ.get(DATA_VARIABLE)
+    return tempfile.NamedTemporaryFile(prefix=".swarmcache-", dir=directory, delete=False)
+
+
+def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
+    *sources, target = map(os.fsencode, arguments.operands)
+    tops = list(dict.fromkeys(_split(source, arguments)[0] for source in sources))
+    is_one_file = len(sources) == 1 and not os.path.isdir(sources[0])
+    is_renamed = is_one_file and not (target.endswith(b"/") or os.path.isdir(target))
+    real_directory = cache(os.path.realpath)
+
+    def real(top: bytes, name: bytes) -> bytes:
+        directory, last = os.path.split(os.path.join(top, name))
+        return os.path.normpath(os.path.join(real_directory(directory), last))
+
+    for items, escaped in _CHANGE.findall(output):
+        name = _ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped).rstrip(b"/")
+        candidates = [real(top, name) for top in tops]
+        source = next(filter(os.path.lexists, candidates), candidates[0])
+        yield Change(items, name, source, real_name(target) if is_renamed else real(target, name))
+
+
+def _split(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:
+    """The directory from which rsync names the files of a source, and the source's own name."""
+    if arguments.has("--files-from"):
+        return source, b""
+    if _is_relative(arguments):
+        top, marker, name = source.partition(b"/./")
+        if marker:
+            return top or b"/", name
+        return b"/" if source.startswith(b"/") else b".", source.lstrip(b"/")
+
+    directory, name = os.path.split(source)
+    return (source, b"") if name in (b"", b".", b"..") else (directory or b".", name)
+
+
+def _is_relative(arguments: Arguments) -> bool:
+    return arguments.last_of("-R", "--relative", "--no-R", "--no-relative") in ("-R", "--relative")

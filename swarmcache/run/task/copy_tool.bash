@@ -1,0 +1,142 @@
+# The wrapper of cp, mv, ln and rsync. It becomes the real tool, by way of ../copying/main.py if the
+# call may meet a mount or leave a copy. Most calls do neither, so builtins decide that.
+# full_paths.py sets the variables "real" and "here" for a wrapper that is mounted over the tool.
+set +o posix +eux
+swarmcache_tool=${0##*/} swarmcache_name=$0
+
+# The job's directory of links, where base/job_mounts.py has its records.
+swarmcache_records=
+for swarmcache_each in {/var/tmp,/tmp,/dev/shm}/"${_SWARMCACHE_MOUNTS-}".paths; do
+    [[ -O $swarmcache_each && -L $swarmcache_each/.swarmcache-namespace ]] &&
+        swarmcache_records=$swarmcache_each && break
+done
+
+if [[ ! ${swarmcache_real-} ]]; then
+    swarmcache_here=${0%/*/*} swarmcache_name=$swarmcache_tool
+    swarmcache_rest=:$PATH:
+    swarmcache_rest=${swarmcache_rest##*:"${0%/*}":}
+    swarmcache_rest=${swarmcache_rest#:}
+    # A script may have stored the wrapper's path, and then changed PATH.
+    swarmcache_real=/bin/$swarmcache_tool
+    while [[ $swarmcache_rest ]]; do
+        swarmcache_each=${swarmcache_rest%%:*} swarmcache_rest=${swarmcache_rest#*:}
+        swarmcache_each=${swarmcache_each:-.}/$swarmcache_tool
+        [[ -f $swarmcache_each && -x $swarmcache_each && ! $swarmcache_each -ef $0 ]] &&
+            swarmcache_real=$swarmcache_each && break
+    done
+    swarmcache_each=$swarmcache_records/.swarmcache-tools/$swarmcache_tool
+    [[ $swarmcache_real -ef $swarmcache_each.wrapper ]] && swarmcache_real=$swarmcache_each
+fi
+
+# Succeeds if there is a mount at or below a directory.
+swarmcache_has_mounts() (
+    CDPATH= cd -P -- "$1" 2>/dev/null && [[ -d $swarmcache_records/.swarmcache-above$PWD ]]
+)
+
+# Succeeds if a directory is in a cache, which has the daemon's directory beside the user's.
+swarmcache_is_cached() (
+    CDPATH= cd -P -- "$1" 2>/dev/null || exit
+    swarmcache_each=$PWD
+    until [[ -k $swarmcache_each && -d ${swarmcache_each%/*}/.swarmcache ]]; do
+        swarmcache_each=${swarmcache_each%/*}
+        [[ $swarmcache_each ]] || exit
+    done
+)
+
+swarmcache_set_parent() {
+    swarmcache_parent=.
+    [[ $1 != */* ]] || swarmcache_parent=${1%/*}/
+}
+
+# Succeeds if a write to a path may meet a mount, which is read-only, or a group that the job
+# cannot set.
+swarmcache_may_be_covered() {
+    swarmcache_set_parent "$1"
+    if [[ -d $1 ]]; then
+        [[ ! -w $1 ]] || swarmcache_has_mounts "$1"
+    elif [[ -e $1 ]]; then
+        [[ ! -w $1 || ! -w $swarmcache_parent ]] ||
+            { [[ ! -G $1 ]] && swarmcache_has_mounts "$swarmcache_parent"; }
+    else
+        [[ ! -w $swarmcache_parent ]]
+    fi
+}
+
+# For cp, mv and ln. An option that takes a value or changes the destination is left to Python.
+swarmcache_coreutils_may_meet_mount() {
+    local word target= operands=() names_target= has_options=yes renames=
+    [[ $swarmcache_tool == cp ]] || renames=yes
+    for word; do
+        if [[ $names_target ]]; then
+            target=$word names_target=
+        elif [[ $has_options && $word == -?* ]]; then
+            case $word in
+                --) has_options= ;;
+                --t*=*) target=${word#*=} ;;
+                --t*) names_target=yes ;;
+                --sy*) return 1 ;;
+                --l*) renames=yes ;;
+                --pa* | --no-t*) return 0 ;;
+                --*=*) ;;
+                --no-p* | --s[up]*) return 0 ;;
+                --*) ;;
+                -*S* | -*t?*) return 0 ;;
+                -*s*) return 1 ;;
+                -*)
+                    [[ $word != *l* ]] || renames=yes
+                    [[ $word != *t ]] || names_target=yes
+                    [[ $word != *T* ]] || operands+=(.)
+                    ;;
+            esac
+        else
+            operands+=("$word")
+        fi
+    done
+    if [[ ! $target ]]; then
+        ((${#operands[@]} > 1)) || return
+        target=${operands[-1]}
+        unset 'operands[-1]'
+    fi
+
+    for word in ${renames:+"${operands[@]}"}; do
+        [[ -e $word ]] && swarmcache_may_be_covered "$word" && return
+    done
+    [[ -d $target ]] || {
+        swarmcache_may_be_covered "$target"
+        return
+    }
+    for word in "${operands[@]}"; do
+        while [[ $word == ?*/ ]]; do word=${word%/}; done
+        swarmcache_may_be_covered "$target/${word##*/}" && return
+    done
+    return 1
+}
+
+# For rsync, of whose words any may be an operand. The first cannot be the destination.
+swarmcache_rsync_needs_dry_run() {
+    local word examined= is_later=
+    for word; do
+        [[ $word == -* ]] && continue
+        if [[ $swarmcache_records ]]; then
+            [[ $is_later ]] && swarmcache_may_be_covered "${word%/}" && return
+            # rsync -a cannot pass on a group that the namespace lacks.
+            [[ -e $word && ! -G $word && ${GROUPS[1]-} ]] && swarmcache_may_be_covered "$word" && return
+        fi
+        is_later=yes
+
+        swarmcache_set_parent "$word"
+        [[ ! -d $word ]] || swarmcache_parent=$word
+        [[ $swarmcache_parent != "$examined" ]] && swarmcache_is_cached "$swarmcache_parent" && return
+        examined=$swarmcache_parent
+    done
+    return 1
+}
+
+if [[ $swarmcache_tool == rsync ]]; then
+    [[ ${_SWARMCACHE_DATA-}$swarmcache_records ]] && swarmcache_rsync_needs_dry_run "$@"
+else
+    [[ $swarmcache_records ]] && swarmcache_coreutils_may_meet_mount "$@"
+fi && [[ -x ${_SWARMCACHE_PYTHON-} ]] &&
+    exec "$swarmcache_here/swarmcache-task" "LD_LIBRARY_PATH=${_SWARMCACHE_LIBRARY_PATH-}" \
+        "$_SWARMCACHE_PYTHON" copy "$swarmcache_real" "$swarmcache_name" "$@"
+exec -a "$swarmcache_name" "$swarmcache_real" "$@"

@@ -1,0 +1,85 @@
+"""Mounts a wrapper over ``/bin/cp``, ``mv``, ``ln`` or ``rsync`` if the job names that full path.
+
+Doing so for every job would break sandboxes that bind only ``/usr``, and builds that copy the tool.
+"""
+
+from __future__ import annotations
+
+import os
+
+from swarmcache.base.locations import DATA_VARIABLE, MOUNTS_VARIABLE
+from swarmcache.run import system_calls
+from swarmcache.run.task.interpreter import interpreter_variables
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+_WRAPPERS = os.path.join(os.path.dirname(__file__), "copy")
+_DIRECTORY = ".swarmcache-tools"  # see copy_tool.bash
+_SCRIPT_MAX_BYTES = 1 << 20
+_WORDS_MAX = 8  # a script comes early in a command, and the later words may be data
+
+
+def wrap_those_named(command: Sequence[str], records: str, environ: Mapping[str, str]) -> None:
+    """Call it in the namespace, before ``exec`` takes the right to mount. Raises OSError."""
+    search_path = environ.get("PATH", "").split(os.pathsep)
+    if _WRAPPERS not in search_path:  # the job can write to no original
+        return
+
+    in_path = (f"{directory}/{command[0]}" for directory in search_path if "/" not in command[0])
+    scripts = [next(filter(os.path.isfile, in_path), ""), *command[:_WORDS_MAX]]
+    text = b" ".join([*map(os.fsencode, command), *map(_text_of, scripts), b""])
+    for tool in ("cp", "mv", "ln", "rsync"):
+        if any(b"/bin/%s%c" % (tool.encode(), end) in text for end in b" \t\n\"';})"):
+            _wrap(tool, f"{records}/{_DIRECTORY}", environ)
+
+
+def _text_of(path: str) -> bytes:
+    """The content of a script; empty for anything else."""
+    if not os.path.isfile(path) or os.path.getsize(path) > _SCRIPT_MAX_BYTES:
+        return b""
+    try:
+        with open(path, "rb") as file:
+            start = file.read(128)
+            return b"" if b"\0" in start else start + file.read()
+    except OSError:
+        return b""
+
+
+def _wrap(tool: str, directory: str, environ: Mapping[str, str]) -> None:
+    import fcntl
+
+    os.makedirs(directory, exist_ok=True)
+    with open(f"{directory}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # the tasks of a node start together
+        if not os.path.ismount(directory):  # the directory of links may forbid programs
+            system_calls.mount_new(b"tmpfs", os.fsencode(directory), b"mode=700", read_only=False)
+        if not os.path.exists(f"{directory}/{tool}"):
+            _mount_wrapper(tool, f"{directory}/{tool}", environ)
+
+
+def _mount_wrapper(tool: str, real: str, environ: Mapping[str, str]) -> None:
+    """Show the tool at ``real``, and its wrapper in its place."""
+    from shlex import quote
+
+    # A link leads to one program for many tools, such as BusyBox.
+    paths = {os.path.realpath(f"{top}/bin") + f"/{tool}" for top in ("", "/usr")}
+    paths = {path for path in paths if os.path.isfile(path) and not os.path.islink(path)}
+    if not paths:
+        return
+
+    here = os.path.dirname(__file__)
+    # The wrapper has the job's variables itself, so that it also works after ``env -i``.
+    names = (MOUNTS_VARIABLE, DATA_VARIABLE, *interpreter_variables())
+    own = {name: environ[name] for name in names if name in environ}
+    with open(os.open(f"{real}.wrapper", os.O_WRONLY | os.O_CREAT, 0o755), "w") as file:
+        file.write(f"#!/bin/bash -p\nswarmcache_real={quote(real)} swarmcache_here={quote(here)}\n")
+        file.writelines(f"export {name}={quote(value)}\n" for name, value in own.items())
+        file.write(f". {quote(here)}/copy_tool.bash\n")
+
+    os.close(os.open(real, os.O_WRONLY | os.O_CREAT))
+    system_calls.bind(os.fsencode(min(paths)), os.fsencode(real))
+    for path in map(os.fsencode, paths):
+        system_calls.bind(os.fsencode(f"{real}.wrapper"), path)
+        system_calls.make_read_only(path)

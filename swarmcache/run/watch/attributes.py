@@ -1,0 +1,72 @@
+"""Gives the destinations of a copy tool the attributes that the job could not see or set.
+
+In its user namespace, a job can give a file only its primary group. And the mounted copy of a
+permanent daemon may lack write permission, which ``cp -a`` to the scratch space and back passes on.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmcache.client.calls.threads import side_by_side
+from swarmcache.protocol.deliveries import Call
+from swarmcache.protocol.run import Mount
+
+
+class _Before(NamedTuple):
+    """An original before a tool has run. ``shown_mode``: the one that the job has seen."""
+
+    path: bytes
+    group: int
+    mode: int = 0
+    shown_mode: int = 0
+
+
+class HiddenAttributes:
+    """Those of the destinations of one call. It is false if there are none."""
+
+    def __init__(self, call: Call, released: Sequence[Mount], inside: bytes) -> None:
+        """Call it before the tool runs. ``inside``: the root directory that the job sees."""
+        shown = {path: path for path in call.in_other_groups}
+        shown |= {mount.point: mount.copy for mount in released}
+        kept = side_by_side(lambda path: _hidden_of(path, shown[path]), shown)
+        taken = side_by_side(lambda pair: _group_of(inside + pair[0], pair[1]), call.taking_groups)
+        self._originals = list({each.path: each for each in (*taken, *kept) if each}.values())
+
+    def __bool__(self) -> bool:
+        return bool(self._originals)
+
+    def restore(self) -> None:
+        side_by_side(_restore, self._originals)
+
+
+def _group_of(source: bytes, destination: bytes) -> _Before | None:
+    with suppress(OSError):
+        if (group := os.lstat(source).st_gid) in os.getgroups():
+            return _Before(destination, group)
+    return None
+
+
+def _hidden_of(path: bytes, shown: bytes) -> _Before | None:
+    with suppress(OSError):
+        status = os.lstat(path)
+        mode, shown_mode = stat.S_IMODE(status.st_mode), stat.S_IMODE(os.lstat(shown).st_mode)
+        if status.st_gid != os.getegid() or shown_mode != mode:
+            return _Before(path, status.st_gid, mode, shown_mode)
+    return None
+
+
+def _restore(before: _Before) -> None:
+    """The group comes first, so that the primary group never has the original's rights."""
+    with suppress(OSError):
+        status = os.lstat(before.path)
+        if status.st_gid == os.getegid() != before.group:
+            os.chown(before.path, -1, before.group, follow_symlinks=False)
+
+        has_shown_mode = stat.S_IMODE(status.st_mode) == before.shown_mode != before.mode
+        if has_shown_mode and stat.S_ISREG(status.st_mode):
+            os.chmod(before.path, before.mode)

@@ -1,0 +1,169 @@
+"""`cp`, `mv` and `rsync` under `run`. ``generated_jobs/by_hand.py`` varies the calls."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from swarmcache.protocol.run import Input, Kind
+from swarmcache.run.originals import may_write_to
+from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.integration.run.test_run_mount import crowd
+from tests.support.local_daemons import LocalDaemons
+from tests.support.tools import installed
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
+needs_rsync = pytest.mark.usefixtures("rsync")
+IS_MOUNTED = 'is_mounted() { grep -qF " $1 " /proc/self/mountinfo; }'
+
+
+@pytest.fixture
+def rsync():
+    installed("rsync")
+
+
+@pytest.fixture
+def nfs(tmp_path):
+    for name in ("a", "b", "sub/c"):
+        (tmp_path / "nfs" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "nfs" / name).write_text(f"old {name}\n")
+    (tmp_path / "home").mkdir()
+    (tmp_path / "home/new").write_text("new\n")
+    return tmp_path / "nfs"
+
+
+@pytest.fixture
+def permanent(tmp_path_factory):
+    with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
+        local.start_tracker()
+        yield local.start_daemon().socket
+
+
+def job(nfs, script, *options, socket="/no/daemon", run=True):
+    home = nfs.parent / "home"
+    environ = {"PATH": f"{SWARMCACHE.parent}:{os.defpath}", "N": str(nfs), "HOME": str(home)}
+    environ |= {"SWARMCACHE_SOCKET": str(socket), "SWARMCACHE_RUN__CACHE_DIR": f"{nfs.parent}"}
+    words = [SWARMCACHE, "run", *(options or [f"--mount={nfs}"])] if run else []
+    words += ["bash", "-c", f"{IS_MOUNTED}\n{script}"]
+    return subprocess.run(words, env=environ, cwd=home, capture_output=True, text=True, check=False)
+
+
+def saved(nfs):
+    files = nfs.parent.glob(f"home/swarmcache-saved-*/*/by-path{nfs}/**/*")
+    return {file.name: file.read_text() for file in files if file.is_file()}
+
+
+def statuses(top):
+    entries = {path: path.lstat() for path in top.rglob("*")}
+    return {path: (it.st_mode, it.st_ino, it.st_gid) for path, it in entries.items()}
+
+
+@pytest.mark.smoke
+def test_only_the_overwritten_file_loses_its_mount(nfs):
+    done = job(nfs, "cp new $N/a; cat $N/a; is_mounted $N/b && ! echo more >>$N/b")
+
+    assert (done.returncode, done.stdout) == (0, "new\n"), done.stderr
+    assert (nfs / "a").read_text() == "new\n"
+    assert "original" not in done.stderr and "changed" not in done.stderr
+
+
+def test_nothing_is_released_for_a_call_that_writes_no_data(nfs):
+    calls = "cp -n new $N/a; touch -d 2000-01-01 new; cp -u new $N/a; cp /dev/null $N/a; mv $N/a ."
+    done = job(nfs, f"{calls}; is_mounted $N/a")
+
+    assert (done.returncode, saved(nfs)) == (0, {}), done.stderr
+
+
+def test_the_result_is_saved_if_the_original_has_changed(nfs):
+    # A second hard link leads past the mount.
+    script = "cp -r $N w; echo theirs | tee -a ../alias/a >>../alias/b; echo mine >>w/a"
+    script += "; cp -r w/. $N; rm -r w"
+    (nfs.parent / "alias").mkdir()
+    for name in "ab":
+        os.link(nfs / name, nfs.parent / "alias" / name)
+
+    done = job(nfs, script)
+
+    assert (done.returncode, saved(nfs)) == (4, {"a": "old a\nmine\n"}), done.stderr
+    assert "the original has changed" in done.stderr
+    assert (nfs / "a").read_text() == "old a\ntheirs\n"
+
+
+def test_a_whole_mount_takes_no_result_and_the_commands_own_code_stays(nfs):
+    crowd(nfs / "many")
+
+    assert job(nfs, "cp -r $N/many w; cp -r w/. $N/many; true").returncode == 0
+    done = job(nfs, "mv new $N/many/; rm -f new; exit 7")
+
+    assert (done.returncode, saved(nfs)) == (7, {"new": "new\n"}), done.stderr
+
+
+@needs_rsync
+def test_the_tools_behave_as_without_wrappers(nfs):
+    script = """
+        exec 2>&1; cd "$(mktemp -d -p .)"; echo x >'-x y'; mkdir d
+        t() { "$@"; echo "code $?"; }
+        t cp; t cp --s a b; t cp -t; t mv missing $N/a; t ln; t rsync --bogus a $N
+        t cp -v -- -x* $N/a; t cp $N/b $N/b; echo piped | t cp /dev/stdin $N/b; cat $N/b
+        echo n | t cp -i -- -x* $N/sub/c; t env -i "$(command -v cp)" -v -- -x* d
+        mkfifo f; cp f $N/sub/c & exec 3>f; kill $!; wait $! 2>/dev/null; echo "code $?"
+    """
+    cached = job(nfs, script).stdout
+
+    assert cached == job(nfs, script, run=False).stdout
+
+
+def test_a_shared_file_keeps_its_write_permission(nfs, permanent):
+    (nfs / "large").write_bytes(bytes(5 << 20))
+    before = statuses(nfs)
+
+    done = job(nfs, "cp -a $N/large w; stat -c %a w; cp -a w $N/large", socket=permanent)
+
+    assert (done.returncode, done.stdout) == (0, "444\n"), done.stderr
+    assert statuses(nfs) == before
+
+
+@needs_rsync
+@pytest.mark.parametrize("call", ['cd "$D"; rsync -a --delete ./ $N', 'rsync -a --del "$D" $N/..'])
+@pytest.mark.parametrize("shared_files", [0, 20])
+def test_rsync_out_of_a_copy_changes_only_what_the_job_has(nfs, permanent, call, shared_files):
+    outside = nfs.parent / "outside"
+    outside.mkdir()
+    (outside / "Fe").write_text("licensed")
+    (nfs / "POT*CAR").symlink_to(outside / "Fe")
+    (nfs / "all").symlink_to(outside)
+    for number in range(shared_files):
+        (nfs / f"sub/{number}").write_bytes(bytes(4 << 20))
+    before = statuses(nfs)
+    edits = 'cd "$D"; rm -f b; echo result >sub/result; ln -s sub/result latest'
+
+    done = job(nfs, f"{edits}; {call}", f"--data=D={nfs}", socket=permanent)
+
+    assert done.returncode == 0, done.stderr
+    after = statuses(nfs)
+    assert after.keys() ^ before.keys() == {nfs / "b", nfs / "sub/result", nfs / "latest"}
+    assert all(after.get(path, status) == status for path, status in before.items())
+
+
+@needs_rsync
+@pytest.mark.parametrize("call", ['"${D%/*}/" $N', '"$(realpath "${D%/*}")" $N/..'])
+def test_rsync_of_a_files_directory_spares_its_neighbours_and_its_mode(nfs, call):
+    nfs.chmod(0o2775)
+    before = statuses(nfs) | {nfs: statuses(nfs.parent)[nfs]}
+
+    done = job(nfs, f'echo index >"$D.idx"; rsync -a --delete {call}', f"--data=D={nfs}/a")
+
+    assert done.returncode == 0, done.stderr
+    assert before.items() <= statuses(nfs.parent).items()
+    assert (nfs / "a.idx").exists() and (nfs.parent / "home/new").exists()
+
+
+def test_a_job_that_can_write_to_no_original_gets_no_wrappers(nfs, monkeypatch):
+    given = Input(Kind.MOUNT, bytes(nfs))
+    writable = set()
+    monkeypatch.setattr(os, "access", lambda path, _: Path(os.fsdecode(path)) in writable)
+    assert not may_write_to(given)
+
+    writable.add(nfs / "sub/c")
+    assert may_write_to(given)
