@@ -38,6 +38,7 @@ from benchmarks.cases import (
     tracker_scale,
     update,
     whole_job,
+    whole_mounts,
 )
 from benchmarks.tools import versions
 from benchmarks.tools.local_cluster import clean_environment
@@ -60,6 +61,7 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "second_job": second_job.measure_files,
     "listed_venv": second_job.measure_listed,
     "mounted_shards": mounted_shards.measure,
+    "whole_mounts": whole_mounts.measure,
     "hit": hit.measure,
     "api": api.measure,
     "serial_cost": serial_cost.measure,
@@ -83,6 +85,7 @@ FOR_ANY_INSTALLATION = (
     "second_job",
     "listed_venv",
     "mounted_shards",
+    "whole_mounts",
     "serial_cost",
     "real_size",
     "disk_cost",

@@ -79,6 +79,19 @@ def test_every_benchmark_runs_in_its_smallest_variant(name: str, count: int) -> 
 
 @pytest.mark.box
 @pytest.mark.slow
+def test_the_benchmark_of_whole_mounts_runs() -> None:
+    """Its figures for memory are differences, which other processes can make negative."""
+    done = run_benchmarks("whole_mounts", "--quick", "--json")
+
+    assert done.returncode == 0, done.stderr
+    times_s = [
+        it["value"]["median"] for it in json.loads(done.stdout)["figures"] if it["unit"] == "s"
+    ]
+    assert len(times_s) == 5 and min(times_s) > 0
+
+
+@pytest.mark.box
+@pytest.mark.slow
 def test_no_pass_over_a_list_waits_for_each_file_in_turn() -> None:
     ways = ["mount_list", "mount_bundle", "prefetch_list", "get_bundle"]
     options = ["--files", "300", "--round-trip-ms", "50", "--cases", "cold", *ways]

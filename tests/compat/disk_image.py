@@ -93,7 +93,7 @@ def _count_snapshots():
     count = 0
     for replica in CACHE.glob(".swarmcache/objects/*/" + "[0-9a-f]" * 64):
         with suppress(FileNotFoundError):
-            count += replica.read_bytes().startswith(b"swcSnap1")
+            count += replica.read_bytes().startswith((b"swcSnap1", b"swcSnap2"))
     return count
 
 

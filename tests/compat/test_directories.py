@@ -22,6 +22,10 @@ def test_an_old_snapshot_has_all_of_its_entries(release):
         assert msgspec.structs.astuple(entry)[: len(row)] == row
 
 
+def test_an_old_snapshot_claims_no_order(release):
+    assert adapter.open_snapshot((release / "snapshot").read_bytes()).orders == b""
+
+
 def test_an_old_snapshot_names_the_same_packs(release):
     new = directories.describe((release / "snapshot").read_bytes())
 

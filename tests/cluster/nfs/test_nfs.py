@@ -2,7 +2,9 @@
 
 import pytest
 
+from swarmcache.core.run.mounts import BUDGET
 from tests.support.nfs import MARKS
+from tests.support.patient_command import PATIENT
 
 pytestmark = MARKS
 
@@ -141,3 +143,19 @@ def test_users_share_a_prefetched_directory_except_what_an_acl_denies_them(nfs):
     of_bob = nfs.n2.start(links, user="bob").wait()
     assert of_bob.stdout.strip() == "3 1"
     assert "Permission denied" in of_bob.stderr
+
+
+def test_a_whole_mount_lists_as_nfs_does_and_outlasts_another_jobs_clean_up(nfs):
+    nfs.server.run(
+        f"""mkdir -p set/few; for n in $(seq {BUDGET + 1}); do echo $n >set/$n; done
+        for n in c a d b; do echo $n >set/few/$n; done; chown -R ann: set"""
+    )
+    here = f"{nfs.directory}/set"
+    task = 'rm -r "$1"; stat -f -c %T "$0"; cat "$0/7"; find "$0"'
+    script = f"""copy=$(swarmcache get --strict set)
+    {PATIENT} run --start-timeout 240 --mount {here} sh -ec '{task}' {here} "$copy" """
+
+    job = nfs.n1.start(script)
+
+    assert job.output(600) == "overlayfs\n7\n" + nfs.n2.run(f"find {here}")
+    assert "opened about 1 of 3,005 files" in job.stderr and "sort your" not in job.stderr

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from swarmcache.core.run.mounts import BUDGET
 from testbed.slurm import UID
 from tests.support.closing_report import age, without_report
 from tests.support.patient_command import PATIENT
@@ -92,6 +93,21 @@ def test_all_tasks_read_copies_and_a_submitted_job_reads_the_originals(site, fil
     ]
     child = wait_for_text(site.shared / "child.out", "child", 2)
     assert sorted(child.splitlines()) == ["child node1 original", "child node2 original"]
+
+
+def test_all_nodes_list_a_whole_mount_in_the_servers_order(site):
+    many = site.box.export / "many"
+    many.mkdir()
+    for number in range(BUDGET + 1):
+        site.box.put(f"many/{number}", b"x")
+    listing = f"echo $(hostname) $(stat -f -c %T {many}) $(ls -U {many} | cksum)"
+    (site.shared / "listing").write_text(listing)
+    original = site.shell(f"ls -U {many} | cksum").stdout.strip()
+
+    lines = lines_of(site, f"swarmcache run --mount {many} -- srun sh listing")
+
+    seen = [line for line in lines if "cannot create files" not in line]
+    assert seen == ["exit 0", *(f"node{number} overlayfs {original}" for number in (1, 2))]
 
 
 def test_open_mpi_runs_two_ranks_on_each_node_without_a_warning(site, file):

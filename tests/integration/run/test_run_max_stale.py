@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
     ("change", "state"),
     [("mv few/a many/", "new"), ("echo >>few/log; echo >few/other.tmp; echo >many/more", "old")],
 )
-def test_only_a_change_outside_the_whole_mounts_costs_a_scan(tmp_path, node, change, state):  # noqa: F811
+def test_only_a_change_outside_the_wholes_costs_a_scan(tmp_path, node, change, state):  # noqa: F811
     crowd(tmp_path / "set/many")
     put(tmp_path / "set", "few/a", "few/log")
     (tmp_path / "set/many/state").write_text("old")

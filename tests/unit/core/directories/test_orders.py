@@ -73,6 +73,17 @@ def test_the_order_changes_no_segment_and_survives_a_revision():
     assert with_originals(ordered, {b"a": "it keeps changing"}, omit=False).orders == orders
 
 
+def test_the_stored_form_of_an_order_stays_readable():
+    stored = bytes.fromhex(
+        "737763536e6170320e00000078016b3cc23089910100089801d92000000078019b34e708632223230303"
+        "c3a1230c471818fe1f020a24a1080000d30a0c32"
+    )
+    snapshot = Snapshot(stored)
+    names = [entry.name for entry in snapshot.entries()]
+
+    assert Orders.decode(snapshot.orders).arrange(b"", names) and names == [b"b", b"a"]
+
+
 def test_a_snapshot_that_ends_within_its_orders_is_refused():
     data = encode_snapshot(ENTRIES, None, encoded({b"": [b"c", b"a", b"b"]}))
 
