@@ -8,8 +8,11 @@ import sys
 import pytest
 
 from swarmcache.core.run.mounts import BUDGET
+from swarmcache.daemon.stored.interface import POSTPONED
+from testbed.box import wait_until
 from tests.integration.run.test_run_inputs import node, run  # noqa: F401
 from tests.integration.run.test_run_mount import LARGE, crowd, put
+from tests.integration.run.test_run_watch import started, unmount
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
@@ -137,3 +140,35 @@ OwnTrees.add = remove_and_add"""
 
     assert (done.stdout, done.returncode == 0) == (found_in(tmp_path), is_mounted), done.stderr
     assert ("its copy keeps changing" in done.stderr) != is_mounted
+
+
+def test_a_process_that_outlives_the_job_never_sees_its_tree_emptied(tmp_path, node):  # noqa: F811
+    crowd(tmp_path / "set")
+    loop = "until [ -e go ]; do ls -U set | wc -l; done >counts; touch done"
+
+    run(tmp_path, "--mount=set", "sh", "-c", f"({loop}) >log 2>&1 &", socket=node.socket)
+    (tmp_path / "go").touch()
+
+    wait_until((tmp_path / "done").exists, 60, "the process")
+    assert set((tmp_path / "counts").read_text().split()) == {str(BUDGET + 1)}
+
+
+def test_a_whole_mount_that_has_vanished_returns_with_its_order(tmp_path, node):  # noqa: F811
+    crowd(tmp_path / "set/many")
+    listing = "find set | cksum"
+
+    with started(tmp_path, "--mount=set", socket=node.socket) as job:
+        before = job.ask(listing)
+        unmount(job, [tmp_path / "set/many"])
+
+        wait_until(lambda: job.ask("stat -f -c %T set/many") == "overlayfs", 60, "the mount")
+        assert job.ask(listing) == before
+
+
+def test_the_removal_of_a_copy_waits_for_the_job_with_a_tree_of_it(tmp_path, node):  # noqa: F811
+    crowd(tmp_path / "set")
+
+    with started(tmp_path, "--mount=set", socket=node.socket) as job:
+        job.ask("echo")
+
+        assert POSTPONED in os.fsdecode(node.run("rm", tmp_path / "set").stderr)
