@@ -48,7 +48,7 @@ def send_encrypted(
 class EncryptedData:
     """The data of one response, as its receiver decrypts it into one buffer after another.
 
-    A buffer may end within a block, whose remainder then waits here for the next buffer.
+    A buffer may end within a record, whose remainder then waits here for the next buffer.
     """
 
     def __init__(self, records: Records, size_bytes: int) -> None:
@@ -63,30 +63,35 @@ class EncryptedData:
         ``receive`` fills the buffer that it is given. Raises AuthenticationFailed.
         """
         while into := self._copy_remainder(into):
-            block_bytes = min(self._left_bytes, BLOCK_BYTES)
-            if block_bytes <= len(into):
-                self._receive_block(into[:block_bytes], receive)
-                into = into[block_bytes:]
+            size_bytes = min(self._left_bytes, BLOCK_BYTES)
+            if size_bytes > len(into):
+                size_bytes = len(into) - len(into) % RECORD_BYTES
+
+            if size_bytes:
+                self._receive_records(into[:size_bytes], receive)
+                into = into[size_bytes:]
             else:
-                self._remainder = memoryview(bytearray(block_bytes))
-                self._receive_block(self._remainder, receive)
+                self._remainder = memoryview(bytearray(min(self._left_bytes, RECORD_BYTES)))
+                self._receive_records(self._remainder, receive)
 
         if not self._left_bytes and not self._has_ended:
-            self._receive_block(into, receive)  # an empty one
+            self._receive_records(into, receive)  # an empty one
 
     def _copy_remainder(self, into: memoryview) -> memoryview:
         """Move what is decrypted already to the start of ``into``, and return the room after it."""
         count = min(len(self._remainder), len(into))
         into[:count] = self._remainder[:count]
-        self._remainder = self._remainder[count:] or memoryview(b"")  # frees an emptied block
+        self._remainder = self._remainder[count:] or memoryview(b"")  # frees an emptied record
         return into[count:]
 
-    def _receive_block(self, into: memoryview, receive: Callable[[memoryview], None]) -> None:
-        sealed = _sealed_buffer(len(into))
+    def _receive_records(self, into: memoryview, receive: Callable[[memoryview], None]) -> None:
+        """Fill a buffer with whole records. A short or empty one is the last."""
+        is_last = not into or len(into) % RECORD_BYTES > 0
+        sealed = _buffer("sealed", sealed_bytes(len(into), last=is_last))
         receive(sealed)
         self._records.open_part(sealed, into)
         self._left_bytes -= len(into)
-        self._has_ended = len(into) < BLOCK_BYTES
+        self._has_ended = is_last
 
 
 def _sealed_buffer(block_bytes: int) -> memoryview:
