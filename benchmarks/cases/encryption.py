@@ -21,7 +21,7 @@ MIB = 1 << 20
 SIZE_MIB = 512
 QUICK_SIZE_MIB = 16
 RUNS = 9
-CPU_RATIO_MAX = 2.2
+CPU_RATIO_MAX = 1.3
 
 
 def measure(options: Options) -> list[Figure]:

@@ -52,5 +52,8 @@ def test_an_array_reads_one_copy_although_its_first_task_is_cancelled(tmp_path):
         assert all("is on a local disk" in text and "alone" not in text for text in texts), texts
         assert site.box.file_server.bytes_read(file) <= 1.1 * SIZE_BYTES, texts
         assert len(set(nodes)) > 1
-        assert len(os.listdir(state / f"swarmcache/share/sweep@{NETWORK_PROTOCOL}.swarm")) <= 2
+        assert (
+            len(os.listdir(state / f"swarmcache/share/sweep@{NETWORK_PROTOCOL}@encrypted.swarm"))
+            <= 2
+        )
         site.wait_until_clean()

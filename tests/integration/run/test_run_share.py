@@ -15,7 +15,7 @@ from swarmcache.protocol.run import Options, Plan
 from swarmcache.run.coordinator import share
 from tests.support.closing_report import without_report
 
-PLACE = f"sweep@{NETWORK_PROTOCOL}.swarm"
+PLACE = f"sweep@{NETWORK_PROTOCOL}@encrypted.swarm"
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
 PLAN = Plan("swarm", "7", b"own secret", Options([], None, False, None), True, [], None, 1)
 
