@@ -159,3 +159,21 @@ def test_a_whole_mount_lists_as_nfs_does_and_outlasts_another_jobs_clean_up(nfs)
 
     assert job.output(600) == "overlayfs\n7\n" + nfs.n2.run(f"find {here}")
     assert "opened about 1 of 3,005 files" in job.stderr and "sort your" not in job.stderr
+
+
+def test_a_teams_mounted_files_are_staged_and_overwritten_and_keep_their_group(nfs):
+    nfs.server.run("""
+        groupadd -f team; usermod -aG team ann; mkdir calc
+        for name in cp mv rsync unchanged; do echo old >calc/$name; done
+        chown -R ann:team calc; chmod 750 calc; chmod 640 calc/*
+    """)
+    script = """calc=$PWD/calc; cd "$(mktemp -d)"; rsync -a $calc/ .
+        echo new | tee -a cp mv >>rsync; cp -p cp $calc; mv mv $calc; rsync -a ./ $calc
+        ls -l >&2; grep -c $calc/ /proc/mounts"""
+
+    mounts = nfs.n1.run(f"swarmcache run --start-timeout 240 --mount calc bash -ec '{script}'")
+
+    print(nfs.server.run("ls -l calc"))
+    assert mounts == "1"
+    assert nfs.server.run("cat calc/*").split() == ["old", "new"] * 3 + ["old"]
+    assert set(nfs.server.run("stat -c %G:%a calc calc/*").split()) == {"team:750", "team:640"}
