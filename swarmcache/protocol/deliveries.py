@@ -34,11 +34,12 @@ class Call(Struct):
 
     * ``writes``: those whose destination is read-only for the job.
     * ``kept``: the paths that the job tries to keep under another name, which a mount refuses.
-    * ``in_other_groups``: the other destinations whose group the job cannot set.
+    * ``hiding``: the other destinations that the job may have seen with another mode, or whose
+      group it cannot set.
     * ``taking_groups``: each source whose group the job cannot pass on, with its destination.
     """
 
     writes: list[Write] = []
     kept: list[bytes] = []
-    in_other_groups: list[bytes] = []
+    hiding: list[bytes] = []
     taking_groups: list[tuple[bytes, bytes]] = []

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarmcache.base.job_mounts import own_directory, read_released
 from swarmcache.base.linux import O_PATH
 from swarmcache.protocol.deliveries import Call, Manner, Write
 
@@ -36,6 +37,7 @@ class Writes:
 
     def __init__(self) -> None:
         self.call = Call()
+        self._released = read_released(records) if (records := own_directory()) else set()
         self._read_only: dict[bytes, bool] = {}  # by directory
 
     def add(self, source: bytes, destination: bytes, manner: Manner) -> None:
@@ -43,17 +45,17 @@ class Writes:
         if manner is Manner.WITH_DIRECTORY or self.is_read_only(destination):
             self.call.writes.append(Write(source, destination, manner))
         else:
-            self.note_group(destination)
+            self.note_attributes(destination)
 
     def add_backup(self, destination: bytes, backup: bytes) -> None:
         """Add the renaming of a destination, which replaces the backup of an earlier job."""
         if os.path.lexists(destination) and os.path.lexists(backup):
             self.add(destination, backup, Manner.REPLACING)
 
-    def note_group(self, destination: bytes) -> None:
+    def note_attributes(self, destination: bytes) -> None:
         with suppress(OSError):
-            if os.lstat(destination).st_gid != os.getegid():
-                self.call.in_other_groups.append(destination)
+            if destination in self._released or os.lstat(destination).st_gid != os.getegid():
+                self.call.hiding.append(destination)
 
     def pass_group_on(self, source: bytes, destination: bytes) -> None:
         with suppress(OSError):
@@ -86,7 +88,7 @@ class Writes:
         if is_new and not self.is_read_only(target):
             return []
 
-        self.note_group(target)
+        self.note_attributes(target)
         with os.scandir(source) as entries:
             return [
                 (_resolved(entry, follows=rules.follows_links), os.path.join(target, entry.name))

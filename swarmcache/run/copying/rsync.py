@@ -111,7 +111,7 @@ def _add(change: Change, arguments: Arguments, writes: Writes) -> None:
     if change.is_removal:
         return
     if change.is_directory:
-        writes.note_group(change.destination)
+        writes.note_attributes(change.destination)
         return
 
     if arguments.has("-b", "--backup", "--backup-dir"):

@@ -21,6 +21,7 @@ from swarmcache.protocol.run import Mount
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 
 _DIRECTORY = b".swarmcache-duplicates"
+_READ_BY_ALL = 0o444
 
 
 class Duplicates:
@@ -48,6 +49,23 @@ class Duplicates:
         except OSError:
             return None
         return replace(mount, copy=duplicate, disk=self.disk)
+
+
+def give_groups(planned: Sequence[Mount], mounted: Sequence[Mount]) -> None:
+    """Outside the namespace, give duplicates the groups of their copies, which no one inside can.
+
+    Without its group, a duplicate has none of that group's rights.
+    """
+    copies = {mount.source: mount.copy for mount in planned}
+    for mount in mounted:
+        if os.path.basename(mount.disk) != _DIRECTORY:
+            continue
+        with suppress(OSError):
+            copy = os.stat(copies[mount.source])
+            if copy.st_gid in os.getgroups():
+                writes = mount.mode & (copy.st_mode & _READ_BY_ALL) >> 1
+                os.chown(mount.copy, -1, copy.st_gid)
+                os.chmod(mount.copy, stat.S_IMODE(copy.st_mode) | writes)
 
 
 def _duplicate(copy: bytes, duplicate: bytes, original: Rights) -> None:

@@ -28,7 +28,7 @@ from swarmcache.core.directories.layout import is_in_any
 from swarmcache.core.run.mount_modes import lacks_write
 from swarmcache.fs.attributes import rights_of
 from swarmcache.protocol.run import Mount, Serving
-from swarmcache.run.mounts.duplicates import Duplicates
+from swarmcache.run.mounts.duplicates import Duplicates, give_groups
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
@@ -79,7 +79,9 @@ class Mounter:
         reply = self._namespace.call_inside(inside)
         if not reply:  # the child was killed
             raise OSError(errno.EINTR, os.strerror(errno.EINTR))
-        return msgspec.msgpack.decode(reply, type=Outcome)
+        outcome = msgspec.msgpack.decode(reply, type=Outcome)
+        give_groups(mounts, outcome.mounted)
+        return outcome
 
     def _anchor(self, paths: Collection[bytes]) -> None:
         """Mount entries onto themselves, parents first, unless that would hide earlier mounts."""

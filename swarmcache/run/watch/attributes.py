@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.deliveries import Call
-from swarmcache.protocol.run import Mount
 
 
 class _Before(NamedTuple):
@@ -29,11 +28,13 @@ class _Before(NamedTuple):
 class HiddenAttributes:
     """Those of the destinations of one call. It is false if there are none."""
 
-    def __init__(self, call: Call, released: Sequence[Mount], inside: bytes) -> None:
-        """Call it before the tool runs. ``inside``: the root directory that the job sees."""
-        shown = {path: path for path in call.in_other_groups}
-        shown |= {mount.point: mount.copy for mount in released}
-        kept = side_by_side(lambda path: _hidden_of(path, shown[path]), shown)
+    def __init__(self, call: Call, copies: Mapping[bytes, bytes], inside: bytes) -> None:
+        """Call it before the tool runs. ``inside``: the root directory that the job sees.
+
+        ``copies``: what the job has seen at each released point.
+        """
+        paths = [*call.hiding, *(it.destination for it in call.writes if it.destination in copies)]
+        kept = side_by_side(lambda path: _hidden_of(path, copies.get(path, path)), paths)
         taken = side_by_side(lambda pair: _group_of(inside + pair[0], pair[1]), call.taking_groups)
         self._originals = list({each.path: each for each in (*taken, *kept) if each}.values())
 

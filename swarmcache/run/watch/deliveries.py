@@ -42,7 +42,6 @@ class _Caller:
     received: bytearray = field(default_factory=bytearray)
     call: Call = field(default_factory=Call)
     refused: list[tuple[Write, Refusal]] = field(default_factory=list)
-    released: list[messages.Mount] = field(default_factory=list)
     until_s: float = 0.0
 
 
@@ -67,6 +66,7 @@ class Deliveries:
         self._save = save
         self._alone = False  # no other node can be reached
         self._kept: set[bytes] = set()
+        self._copies: dict[bytes, bytes] = {}  # by released point
         self._sending: dict[int, _Caller] = {}  # by descriptor
         self._waiting: dict[str, _Caller] = {}  # by the key of their wish
         self._companions: set[int] = set()
@@ -122,7 +122,6 @@ class Deliveries:
             elif verdict is Verdict.RELEASE:
                 points.append(write.destination)
 
-        caller.released = [self._state.mounts[point] for point in points]
         self._release(points, newly_kept)
 
         if self._alone or not (points or newly_kept):
@@ -144,6 +143,8 @@ class Deliveries:
         if new := [point for point in points if point not in self._state.released]:
             with suppress(OSError):  # only the closing reports need it
                 add_released(self._namespace.directory, new)
+            mounts = self._state.mounts
+            self._copies |= {point: mounts[point].copy for point in new if point in mounts}
             self._notify(watch.Released(new))
 
     def _let_begin(self, keys: Collection[str]) -> None:
@@ -179,7 +180,7 @@ class Deliveries:
         """Save what is refused, let the tool run, and then set what it could not."""
         inside = b"/proc/%d/root" % self._namespace.holder
         save_results(caller.refused, inside, self._save)
-        attributes = HiddenAttributes(caller.call, caller.released, inside)
+        attributes = HiddenAttributes(caller.call, self._copies, inside)
         with suppress(OSError):  # the tool was killed
             caller.connection.sendall(b"\n")
             if attributes:
