@@ -17,6 +17,7 @@ from swarmcache.run.mounts.tree import Job, Tree
 
 LEFT_OUT = Globs([b"*.log"])
 SET = """mkdir few many empty; for n in 1 2 3 4 5 6; do echo $n >many/$n; done
+    for n in 1 2; do echo $n >../far$n; touch -d 2020-01-01 ../far$n; done; ln -s ../../far1 few/out
     echo a >few/a; ln few/a few/b; ln -s a few/link; echo >job.log
     find . -exec touch -h -d 2020-01-01 {} +"""
 
@@ -27,6 +28,8 @@ def shell(directory, script):
 
 def entry_of(root, path):
     name, status = bytes(path.relative_to(root)), path.lstat()
+    if name == b"few/out":
+        return Entry(name, Kind.FILE, 2, path.stat().st_mtime_ns, source=bytes(path.resolve()))
     if path.is_symlink():
         target = os.readlink(bytes(path))
         return Entry(name, Kind.SYMLINK, mtime_ns=status.st_mtime_ns, target=target)
@@ -37,11 +40,12 @@ def entry_of(root, path):
     return Entry(name, Kind.FILE, status.st_size, status.st_mtime_ns)
 
 
-def scanned(tmp_path, budget=5):
+def scanned(tmp_path, budget=6):
     root, copy = tmp_path / "set", tmp_path / "copy"
     root.mkdir()
     shell(root, SET)
     shutil.copytree(root, copy, symlinks=True)
+    shell(copy, "rm few/out; cp -p ../far1 few/out")
     entries = [entry_of(root, path) for path in sorted(root.rglob("*"), key=bytes)]
     job = Job(Exclusions(Options([], None, False, None)), lambda _: False, lambda: None)
     tree = Tree(bytes(root), bytes(copy), Snapshot(encode_snapshot(entries)), job)
@@ -67,6 +71,9 @@ def scanned(tmp_path, budget=5):
         ("echo >>few/a; touch -d 2020-01-01 few/a", True),
         ("rm few/b; echo b >few/b", True),
         ("ln -sf b few/link", True),
+        ("ln -sf ../../far2 few/out", True),
+        ("echo >>../far1", True),
+        ("rm -r few", True),
     ],
 )
 def test_any_change_outside_the_whole_mounts_counts_unless_it_is_left_out(
@@ -85,6 +92,16 @@ def test_without_a_whole_mount_the_job_sees_the_current_state(tmp_path):
     shell(tmp_path / "set", "mv few/a many/")
 
     assert not would_mix_versions(tree, LEFT_OUT, is_portion=True)
+
+
+@pytest.mark.parametrize(("change", "is_mixture"), [("true", False), ("echo >>large", True)])
+def test_a_file_that_a_whole_mount_links_to_counts(tmp_path, change, is_mixture):
+    tree = scanned(tmp_path)
+    tree.outside_files = lambda: [(bytes(tmp_path / "large"), bytes(tmp_path / "its-copy"))]
+
+    shell(tmp_path, f"echo >large; cp -p large its-copy; {change}")
+
+    assert would_mix_versions(tree, LEFT_OUT) == is_mixture
 
 
 def test_what_a_portion_leaves_out_may_have_changed(tmp_path):
