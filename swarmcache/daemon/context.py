@@ -25,6 +25,7 @@ from swarmcache.daemon.cluster.gossip import GossipServer
 from swarmcache.daemon.directory_downloads import DirectoryDownloads
 from swarmcache.daemon.local.call_holds import CallHolds
 from swarmcache.daemon.local.ipc import LocalConnection
+from swarmcache.daemon.local.jobs import Jobs
 from swarmcache.daemon.local.outcomes import Outcomes, is_counted
 from swarmcache.daemon.local.source_waits import SourceWaits
 from swarmcache.daemon.pack_memory import PackMemory
@@ -121,11 +122,13 @@ class Context:
     outcomes: Outcomes = field(init=False)
     packs: PackMemory = field(init=False)
     call_holds: CallHolds = field(init=False)
+    jobs: Jobs = field(init=False)
 
     def __post_init__(self) -> None:
         self.outcomes = Outcomes(self.submit_from_thread)
         self.packs = PackMemory(self.cache, self.submit)
         self.call_holds = CallHolds(self.cache)
+        self.jobs = Jobs(self.cache, self.config.cache.min_age_s)
 
     def count_hits(
         self, connection: LocalConnection, request: Get | LookUp | Open, count: int, size_bytes: int
@@ -155,6 +158,12 @@ class Context:
     ) -> Result:
         """Call a function that may block on the mount of ``fd``, in a thread of that user."""
         return await self.threads.examine.run(uid, self.examiner.mount_of(fd), function, *args)
+
+    async def give_directory(self, connection: LocalConnection, path: bytes) -> None:
+        """``Jobs.give`` in a thread of the user, since a hit must not queue behind disk work."""
+        await self.threads.examine.run(
+            connection.user.uid, None, self.jobs.give, connection, [path], True
+        )
 
     async def on_directory(
         self, uid: int, root: bytes, function: Callable[..., Result], *args: object

@@ -5,6 +5,7 @@
     <cache.dir>/.swarmcache/objects/ab/<id>.manifest  its digests, see ``manifest_files``
     <cache.dir>/.swarmcache/partial/<id>              a download, with its space reserved
     <cache.dir>/.swarmcache/partial/<id>.chunks       the journal of its chunks
+    <cache.dir>/.swarmcache/claims                    the paths that running jobs have been given
     <cache.dir>/<user>/<real path of the source>      a hard link to the replica
 
 The parts, each of which calls only those listed after it:
@@ -452,6 +453,7 @@ class CacheDir:
             self.index.database.shorten_log()
 
         self.registry.flush()
+        self.registry.claims.flush()
         self.registry.remove_replaced()
         self.evictor.directories.remove_abandoned(self.evictor.newest_s())
         self.views.remove_unused(self.evictor.newest_s())

@@ -107,13 +107,18 @@ def not_found(it: CfCluster, name: str) -> None:
 # --- disk space -----------------------------------------------------------------------------------
 
 
+def is_cached(copy: Path) -> bool:
+    """An evicted copy is a link to its original while the session of its job runs."""
+    return copy.exists() and not copy.is_symlink()
+
+
 @row(7)
 def remove_new_file(it: CfCluster, name: str) -> None:
     dummy, file = it.file("dummy", 2 * MIB), it.file(name)
     copy = it.get(it.here, dummy)
     with it.limit_space(it.here):
         it.cf(it.here, file).logs("LOG: not enough free space.*").original(file)
-    assert copy.exists()
+    assert is_cached(copy)
 
 
 @row(8)
@@ -127,7 +132,7 @@ def remove_old_file(it: CfCluster, name: str) -> None:
     foreign.write_bytes(bytes(MIB))
     with it.limit_space(it.a):
         it.cf(it.a, file).copied(file)
-    assert not copy.exists()
+    assert not is_cached(copy)
     assert foreign.exists()
 
 
@@ -138,7 +143,7 @@ def remove_open_file(it: CfCluster, name: str) -> None:
     copy = it.get(it.a, dummy)
     with open(copy, "rb"), it.limit_space(it.a):
         it.cf(it.a, file).logs("LOG: not enough free space.*").original(file)
-    assert copy.exists()
+    assert is_cached(copy)
 
 
 @row()
@@ -154,7 +159,7 @@ def remove_files(it: CfCluster, name: str) -> None:
             it.cf(it.a, files[number]).logs("LOG: copied .*").exits(0)
     assert copies[5].read_bytes() == files[5].read_bytes()
     assert copies[6].read_bytes() == files[6].read_bytes()
-    assert sum(copy.exists() for copy in copies[:5]) < 5
+    assert sum(map(is_cached, copies[:5])) < 5
 
 
 @row()
@@ -170,8 +175,8 @@ def a_time_confusion(it: CfCluster, name: str) -> None:
         with it.limit_space(it.a):
             it.cf(it.a, third).copied(third)
         assert begun.process.returncode is None
-        assert served.exists()
-        assert not other.exists()
+        assert is_cached(served)
+        assert not is_cached(other)
     begun.copied_from_peers(first)
 
 

@@ -31,9 +31,9 @@ from swarmcache.protocol.local import (
     LookUp,
     Original,
     Release,
+    decode_hello,
     decode_request,
     encode_answer,
-    protocol_of,
 )
 
 HELLO = b'{"op":"hello","protocol":%d}\n' % LOCAL_PROTOCOL  # for tests that use a plain socket
@@ -143,7 +143,7 @@ class ScriptedDaemon:
     def _serve_line(
         self, connection: socket.socket, number: int, line: bytes, descriptors: list[int]
     ) -> bool:
-        if protocol_of(line) == LOCAL_PROTOCOL:
+        if decode_hello(line).protocol == LOCAL_PROTOCOL:
             return True
         request = decode_request(line)
         if isinstance(request, CheckMounts | Detach):

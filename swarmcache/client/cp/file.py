@@ -37,6 +37,7 @@ from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
 from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.captures import Capture
+from swarmcache.client.cp.link_targets import replaced_copy
 from swarmcache.client.cp.permissions import Permissions
 from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import Written, offer
@@ -56,6 +57,7 @@ from swarmcache.client.cp.target import (
     SameFile,
     Target,
     UpToDate,
+    real_place,
 )
 from swarmcache.client.cp.temp_files import (
     make_beside,
@@ -236,8 +238,18 @@ class FileCopy:
         stack.callback(place.close)
         if place.former and place.former.st_size != source.size_bytes:  # else it may be identical
             self._refuse_protected(source, place)
+        self._refuse_replaced_copy(target, place)
         place.check_rights()
         return place
+
+    def _refuse_replaced_copy(self, target: bytes, place: Target) -> None:
+        """The path of a read-only copy must not come to reach its original through an eviction."""
+        named = os.path.abspath(target)
+        if named == place.path or not self._follow or not os.path.islink(target):
+            return
+        with copy_errors("use the destination"):
+            if replaced_copy(real_place(target, follow=False), os.lstat(target), self._run.modes):
+                raise CopyFailed(WRITE_PROTECTED)
 
     def _begin(self, stack: ExitStack, source: Source, place: Place) -> Slot:
         """Wait for the slot, and look at source and destination again. Raises CopyFailed."""

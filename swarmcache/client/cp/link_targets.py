@@ -23,7 +23,9 @@ from swarmcache.base.copies import is_alike
 from swarmcache.base.job_mounts import LINKS_SUFFIX
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.linux import MAXSYMLINKS
+from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_within
+from swarmcache.base.views import view_of
 from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.target import real_place
@@ -107,6 +109,19 @@ def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes
     with suppress(OSError):
         if stat.S_ISREG(os.lstat(original).st_mode):
             return end
+    return b""
+
+
+def replaced_copy(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes:
+    """The original behind a link that has replaced an evicted or outdated copy; otherwise empty."""
+    if status.st_mtime_ns != LINK_MTIME_NS or view_of(real_link):
+        return b""
+
+    original = modes.original_of(real_link)
+    with suppress(OSError):
+        is_to_original = bool(original) and os.readlink(real_link) == original
+        if is_to_original and os.path.isfile(original) and os.access(original, os.R_OK):
+            return os.path.realpath(original)
     return b""
 
 

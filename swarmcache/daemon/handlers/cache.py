@@ -88,6 +88,8 @@ class CacheHandler:
                     if isinstance(request, Rm) and _removes_unfinished(request):
                         found = await _remove_unfinished(connection, unfinished, path)
                     found |= await self._apply(connection, request, path, access)
+                    if isinstance(request, Rm) and _removes_unfinished(request):
+                        found |= await self._remove_remains(connection.user, path)
                     if isinstance(request, Ls):
                         await _note_unfinished(connection, unfinished, path)
 
@@ -96,6 +98,11 @@ class CacheHandler:
                         connection.send(*self._not_cached(path, connection.user, found=found))
         finally:
             self._requests[uid] -= 1
+
+    async def _remove_remains(self, user: User, path: bytes) -> bool:
+        """Remove the links that eviction has left for running jobs; True if there were any."""
+        owner = None if is_admin(user) else user
+        return await self._context.on_disk(self._cache.remove_remains, behind_view(path), owner)
 
     async def _send_starting_with(self, connection: LocalConnection, prefix: bytes) -> None:
         find = self._cache.trees.copies_starting_with

@@ -68,11 +68,13 @@ class ExtractionHandler:
         extractions, user, name = self._extractions, connection.user, request.name
         key, asked_s = (user.uid, name), time.monotonic()
         awaited = None
+        connection.has_no_fallback = True
         while connection.is_open:
             async with self._locks.setdefault(key, asyncio.Lock()):
                 other = self._awaited.get(key)  # read first: it may commit during the lookup
                 path = await self._context.on_disk(extractions.lookup, user, name, asked_s)
                 if path is not None:
+                    await self._context.give_directory(connection, path)
                     return [ExtractionAt(path, complete=True)]
                 if other is None or other is awaited:
                     return [await self._begin(connection, key, request)]
@@ -132,6 +134,7 @@ class ExtractionHandler:
         try:
             if not request.abort:
                 await self._run(connection, build.commit)
+                await self._context.give_directory(connection, build.path)
                 if request.take_pins:
                     with suppress(LocalError):  # then the predecessor stays pinned
                         await self._run(connection, build.take_pins)

@@ -53,7 +53,6 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import (
     Answer,
     Cached,
@@ -154,9 +153,10 @@ class GetHandler:
         """Identify the source and look for the user's copy. Runs in a thread."""
         user, streamed = connection.user, get.stream
         source = self._source(connection, fd)
+        connection.has_no_fallback = is_bucket_path(source.version.path)
         if streamed:
             self._cache.stream(source.version.version_id)
-        path = self._look_up(source, user, get, call)[1] if get.hold is None else None
+        path = self._look_up(source, connection, get, call)[1] if get.hold is None else None
 
         stored = path or (get.hold is not None and self._cache.renew(source.version.version_id))
         if not stored and not source_for(fd, source.version, connection.credentials).is_current():
@@ -164,7 +164,7 @@ class GetHandler:
             source = self._source(connection, fd)
             if streamed:
                 self._cache.stream(source.version.version_id)
-            path = self._look_up(source, user, get, call)[1] if get.hold is None else None
+            path = self._look_up(source, connection, get, call)[1] if get.hold is None else None
         if path is not None:
             return Hit(path, source.version.size_bytes)
 
@@ -184,19 +184,19 @@ class GetHandler:
         return source
 
     def _look_up(
-        self, source: SourceFile, user: User, get: Get, call: CallHold | None
+        self, source: SourceFile, connection: LocalConnection, get: Get, call: CallHold | None
     ) -> tuple[FileVersion, str | None]:
         """The version under which the source is stored, and the user's copy. Runs in a thread."""
         cache, examiner = self._cache, self.context.examiner
         if call is not None:
             call.add([source.version.version_id])
-        path = _copy_for(cache, get, source.version, user, source.seen_s)
+        path = _copy_for(self.context, connection, get, source.version, source.seen_s)
         if path is None and (old := adopted_version(cache, examiner, source.version)):
             if get.stream:
                 cache.stream(old.version_id)
             if call is not None:
                 call.add([old.version_id])
-            return old, _copy_for(cache, get, old, user, source.seen_s)
+            return old, _copy_for(self.context, connection, get, old, source.seen_s)
         return source.version, path
 
     def _examined(
@@ -236,7 +236,7 @@ class GetHandler:
         try:
             threads = self.context.threads.examine
             stored, path = await threads.run(
-                user.uid, None, self._look_up, miss.source, user, get, miss.call
+                user.uid, None, self._look_up, miss.source, connection, get, miss.call
             )
             held = path is not None and self.hold(connection, get, stored)
         except Exception as error:
@@ -261,11 +261,15 @@ class GetHandler:
 
 
 def _copy_for(
-    cache: Cache, get: Get, version: FileVersion, user: User, seen_s: float
+    context: Context, connection: LocalConnection, get: Get, version: FileVersion, seen_s: float
 ) -> str | None:
     """The user's copy, with the protection that this kind of request gives it. Runs in a thread."""
-    streamed, for_directory = get.stream, get.tree is not None
-    return cache.lookup(version, user, seen_s, streamed=streamed, for_directory=for_directory)
+    path = context.cache.lookup(
+        version, connection.user, seen_s, streamed=get.stream, for_directory=get.tree is not None
+    )
+    if path is not None and get.is_for_job:
+        context.jobs.give(connection, [os.fsencode(path)])
+    return path
 
 
 def _original(error: SwarmcacheError) -> Original:
@@ -463,7 +467,7 @@ class WaitingGet:
         seen_s, version = time.monotonic(), self._source.version
         if not source_for(self._file.fd, version, self._file.client).is_same():
             return None
-        return _copy_for(self._cache, self._get, version, self._connection.user, seen_s)
+        return _copy_for(self._context, self._connection, self._get, version, seen_s)
 
     # --- sources whose ctime keeps changing; see rereads.py ---------------------------------------
 

@@ -36,6 +36,7 @@ from swarmcache.daemon.sources.relayed import source_for
 from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
 from swarmcache.protocol.local import Found, LookUp, Progress
+from swarmcache.protocol.relay import is_bucket_path
 
 log = logging.getLogger(__name__)
 
@@ -126,6 +127,8 @@ class Lookup:
                 if source is not None and not cache.contains(source.version.path)
             }
             versions = {index: source.version for index, source in sources.items()}
+            paths = [version.path for version in versions.values()]
+            self._connection.has_no_fallback = all(map(is_bucket_path, paths))
             self._hits = hits = self._find(versions, seen_s)
 
             others = [version for index, version in versions.items() if index not in hits]
@@ -179,7 +182,10 @@ class Lookup:
         wanted = list(versions.values())
         paths = self._cache.lookup_many(wanted, user, seen_s, for_directory=for_directory)
         found = zip(versions, paths, strict=True)
-        return {index: os.fsencode(path) for index, path in found if path is not None}
+        copies = {index: os.fsencode(path) for index, path in found if path is not None}
+        if not for_directory:
+            self._context.jobs.give(self._connection, copies.values())
+        return copies
 
     def _examined(self, batches: Batches) -> None:
         if batches:

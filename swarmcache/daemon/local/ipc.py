@@ -30,6 +30,7 @@ from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL, describe_release
 from swarmcache.base.side_by_side import parallel_map
 from swarmcache.base.socket_owners import process_behind
 from swarmcache.base.version import software_version
+from swarmcache.core.claims import Job
 from swarmcache.daemon.credentials import ClientFile, Credentials
 from swarmcache.daemon.local.socket_directory import check_socket_directory
 from swarmcache.daemon.local.user_names import UserNames
@@ -46,10 +47,10 @@ from swarmcache.protocol.local import (
     Failed,
     Get,
     LookUp,
+    decode_hello,
     decode_request,
     encode_answer,
     encode_request,
-    protocol_of,
 )
 from swarmcache.runtime.executor import BulkheadPool
 
@@ -94,6 +95,8 @@ class LocalConnection:
         self.user = User(uid, str(uid))  # ``begin`` sets the name
         self.pid = pid  # 0 if the client is in another PID namespace
         self.is_counted = pid not in server.own_pids  # in the statistics of requests
+        self.job: Job | None = None  # ``Hello`` sets it, unless the daemon has started the client
+        self.has_no_fallback = False  # its latest request is for something without an original
         self.credentials = Credentials.of_peer(sock)
         self.on_closed: dict[object, Callable[[], object]] = {}
         self._server = server
@@ -360,14 +363,26 @@ class LocalConnection:
 
     def _take_hello(self, line: bytes) -> None:
         """Check the first line, and refuse a client that has another protocol number."""
-        protocol, version = protocol_of(line), self._server.version
+        hello, version = decode_hello(line), self._server.version
+        protocol = hello.protocol
         self._is_greeted = protocol == LOCAL_PROTOCOL
+        self.job = self._job_of(hello.job)
         if not self._is_greeted:
             releases = describe_release("", protocol), describe_release(version, LOCAL_PROTOCOL)
             mismatch = LocalProtocolMismatch(*releases)
             self._server.on_mismatch(self.user.name, mismatch)
             self.send(Failed(str(mismatch), version=version))
             self.close()
+
+    def _job_of(self, scheduler_id: str) -> Job | None:
+        """The client's job: the scheduler's, or else its session if this process can see that."""
+        if not self.is_counted:
+            return None
+        if scheduler_id:
+            return Job(self.user.uid, scheduler_id)
+        with suppress(OSError):
+            return Job(self.user.uid, session=os.getsid(self.pid)) if self.pid else None
+        return None
 
     def _take(self, line: bytes) -> None:
         """Decode one request, and pass it to the handler with its descriptors."""

@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 DISK_STATUS_S = 5.0
 # A job that writes 1 GB/s to the same disk takes up to 5 GB of ``cache.min_free`` in between.
 KEEP_LIMITS_S = 5.0
+WATCH_JOBS_S = 5.0
 # Between two slices of an expiry pass, so that other work gets the disk.
 EXPIRY_PAUSE_S = 0.5
 # Entries of evicted directories that one call removes: about 20 ms in a disk thread.
@@ -88,6 +89,7 @@ class Maintenance:
         spawn(self._flush_and_measure())
         spawn(self._keep_limits())
         spawn(self._remove_trash())
+        spawn(self._watch_jobs())
         spawn(self._sweep_aliases())
         spawn(self.shortages.watch())
         spawn(release_when_due(self._context))
@@ -175,6 +177,12 @@ class Maintenance:
             more = trees.has_trash() and await self._attempt(remove, "cannot remove evicted files")
             if not more:
                 await asyncio.sleep(KEEP_LIMITS_S if more is None else TRASH_POLL_S)
+
+    async def _watch_jobs(self) -> None:
+        """Remove the links that only ended jobs have needed."""
+        while True:
+            await self._attempt(self._context.jobs.drop_ended, "cannot clean up after ended jobs")
+            await asyncio.sleep(WATCH_JOBS_S)
 
     async def _sweep_aliases(self) -> None:
         """Remove dangling aliases at the start, every ``PASS_S``, and when a disk is restored."""

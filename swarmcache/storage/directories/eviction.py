@@ -20,11 +20,14 @@ from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.records.record import CachedDirectory, Record, Scope, copies_for
+from swarmcache.storage.directories.claimed.guard import Guard
+from swarmcache.storage.directories.claimed.remains import DirectoryRemains
 from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
 from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.ledgers.claims import has_original
 
 log = logging.getLogger(__name__)
 
@@ -124,12 +127,13 @@ class DirectoryEviction:
         take_large: Callable[[str, list[VersionId], float], None] | None = None,
         *,
         even_pinned: bool = False,
+        leaves_links: bool = False,
     ) -> Size | None:
         """Remove a copy unless it is pinned, held or was used after ``newest_s``.
 
         Returns what that frees once the trash is empty, without the large files. ``take_large``
         gets its user, the version ids of large files, and a time. It may evict those that have not
-        been used since then, even within ``min_age``.
+        been used since then, even within ``min_age``. ``leaves_links``: keep claimed paths valid.
         """
         cached = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
         if cached is None:
@@ -140,16 +144,29 @@ class DirectoryEviction:
             ungiven = self._ungiven_files(cached)
             given = cached.kept - ungiven
             self._registry.withdraw(cached)
+            remains = self._remains_of(cached) if leaves_links else None
+            if remains is not None:
+                remains.replace_files()
             if take_large is not None:
                 take_large(record.user.name, list(ungiven), now_s)
                 take_large(record.user.name, list(given), record.used_s)
             freed = self._registry.freed_by(cached)
-            self._discard(cached, freed)
+            if remains is None:
+                self._discard(cached, freed)
+            else:
+                self._registry.remove_withdrawn(cached, is_claimed=remains.has)
+                remains.charge()
         finally:
             self._registry.release(cached)
 
         log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
         return freed
+
+    def _remains_of(self, cached: CachedDirectory) -> DirectoryRemains | None:
+        """What running jobs need of a copy; None if that is nothing, or it has no original."""
+        user, root = cached.record.user, cached.record.root
+        is_needed = has_original(root) and self._registry.claims.jobs_at(user, root)
+        return DirectoryRemains(self._registry, cached) if is_needed else None
 
     def _ungiven_files(self, cached: CachedDirectory) -> set[VersionId]:
         """The large files of a copy that no job has got, or has read since the copy's build."""
@@ -277,6 +294,7 @@ class DirectoryEviction:
             cached.record.directory_id
             for cached in self._registry.all()
             if _is_abandoned(cached, newest_s)
+            if not Guard(self._registry).keeps_directory(cached.record.directory_id)
         ]
         for directory_id in set(abandoned) - self._protection.in_use(abandoned):
             self.evict(directory_id, newest_s)

@@ -46,11 +46,13 @@ from swarmcache.storage.directories.packs import Packs
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.layout.chunk_sources import ChunkSource
 from swarmcache.storage.ledgers.charges import Charges
+from swarmcache.storage.ledgers.claims import Claims
 from swarmcache.storage.ledgers.owners import Owners
 from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 # A time of last use is written to the disk when it differs by this much.
 USE_SAVED_S = 60.0
+INLINE_LINK_MAX_BYTES = 59  # ext4 stores such a link in its inode, and others store longer ones
 
 
 @dataclass
@@ -128,7 +130,10 @@ class Registry:
         self.owners = Owners()
         self.records = RecordFiles(replicas.root.fd, replicas.root.durability)
         with disk_errors("query the block size"):
-            self.charges = Charges(os.fstatvfs(replicas.root.fd).f_frsize)
+            self._block_bytes = os.fstatvfs(replicas.root.fd).f_frsize
+        self.charges = Charges(self._block_bytes)
+        self.claims = Claims(replicas.root.own_fd)
+        replicas.tree.keeps_links = self.claims.has_remains_at
         self.holds = LargeFileHolds()  # replaced by those of the node, see ``set_disks``
         # Guards the copies, and is never held during I/O. Notified when one is no longer busy.
         self.lock = threading.Condition()
@@ -257,6 +262,16 @@ class Registry:
                 cached.saved = False
                 raise
 
+    def save_new_copies(self, user: User, path: bytes) -> None:
+        """Save the records of the just built copies around a path, which ``flush`` would do later.
+
+        Otherwise they would not hold their large files after a crash.
+        """
+        for cached in self.covering(user, path):
+            if cached.ready and not (cached.synced or cached.saved):
+                with suppress(NoSpace):
+                    self.save(cached)
+
     def flush(self) -> None:
         """Make finished copies durable, and save the records."""
         written = {
@@ -297,12 +312,19 @@ class Registry:
         self.holds.keep_only(cached, ())
 
     def remove_withdrawn(
-        self, cached: CachedDirectory, take: Callable[[UserFiles, bytes], bool] | None = None
+        self,
+        cached: CachedDirectory,
+        take: Callable[[UserFiles, bytes], bool] | None = None,
+        is_claimed: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
-        """Delete the files and record of a withdrawn copy. ``take``: see ``TreeEditor.erase``."""
+        """Delete the record of a withdrawn copy, and those of its files that are not claimed.
+
+        ``take``: see ``TreeEditor.erase``.
+        """
         record, others = cached.record, self.overlapping(cached)
         with self.visiting(record.user, f"remove the copy of {os.fsdecode(record.root)}") as files:
-            remove_copy(self.editor, files, cached, others, take and partial(take, files))
+            take_here = take and partial(take, files)
+            remove_copy(self.editor, files, cached, others, take_here, is_claimed)
         with self.lock:
             # Overlapping copies inherit what jobs added, which is recognised by its ctime.
             for heir in others:
@@ -354,6 +376,10 @@ class Registry:
 
     # --- for the space account and the evictor ------------------------------------------------
 
+    def link_bytes(self, text: bytes) -> int:
+        """What a symbolic link takes at most, besides its inode."""
+        return self._block_bytes if len(text) > INLINE_LINK_MAX_BYTES else 0
+
     def sizes(self) -> list[tuple[Record, Size]]:
         """What each copy without its large files, and each bin, is charged."""
         records = [cached.record for cached in self.all()]
@@ -361,11 +387,12 @@ class Registry:
         return [*zip(records, self.charges.of(records), strict=True), *bins]
 
     def usage(self) -> list[tuple[str, int, int]]:
-        """For each of the ``sizes``: its user, its inodes as copies, and its bytes."""
+        """For each of the ``sizes``, and for remains: the user, inodes as copies, and bytes."""
         charged = self.sizes()
-        return [
+        of_copies = [
             (record.user.name, copies_for(size.inodes), size.size_bytes) for record, size in charged
         ]
+        return of_copies + self.claims.usage()
 
     def listed_replicas(self) -> set[VersionId]:
         """The replicas that the site list pins, singly or through a copy on any disk."""

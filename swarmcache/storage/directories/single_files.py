@@ -24,6 +24,7 @@ from swarmcache.storage.directories.dependents import redirect_links, redirect_t
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.index.rows import Replica
+from swarmcache.storage.ledgers.claims import Remains
 from swarmcache.storage.ledgers.owners import outdated
 from swarmcache.storage.replicas.user_links import Seen
 
@@ -126,6 +127,8 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
 
         redirect_links(disk, files, user, [path])
         disk.owners.mark(user, path)
+        if disk.claims.covers(user, path) and (user, path) not in replicas.copies:
+            disk.claims.add_remains(Remains(user, path, 0.0, disk.link_bytes(path), inodes=1))
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
             disk.editor.replace(files, path, scratch)
 

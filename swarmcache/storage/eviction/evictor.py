@@ -12,6 +12,9 @@ A victim that is opened between its choice and removal is spared, and another is
 is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
 window of milliseconds.
 
+Where a running job has been given a victim, links to the originals take its place
+(``directories/claimed/``). Only the commands that remove copies leave none.
+
 A new copy is open during its background fsync, so it may not be evictable at once, even with a
 ``min_age`` of 0.
 """
@@ -33,8 +36,11 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.eviction import Candidate
 from swarmcache.errors import NoSpace
 from swarmcache.fs.in_use import FILES_MAX
+from swarmcache.fs.user_tree import User
 from swarmcache.records.record import copies_for
 from swarmcache.storage.directories.additions import Additions
+from swarmcache.storage.directories.claimed.guard import Guard
+from swarmcache.storage.directories.claimed.remains import link_missing, replace_replica
 from swarmcache.storage.directories.eviction import DirectoryEviction
 from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.registry import Registry
@@ -61,12 +67,15 @@ class _Goal:
     ``limited``: the user whose charge must fall; empty if the disk's total usage must.
 
     ``for_space``: the disk is short of room, so the victims count in the ``EvictionLog``.
+
+    ``leaves_links``: false for a command that removes copies.
     """
 
     measure: Measure = Measure.DISK_BYTES
     demand: Demand | None = None
     limited: str = ""
     for_space: bool = False
+    leaves_links: bool = True
 
 
 class Evictor:
@@ -127,8 +136,8 @@ class Evictor:
 
         # The cutoff for young copies that may go for a user's share or limit.
         idle_s = max(newest_s, now_s - self._account.limits.users.min_age_s)
-        count = self.hooks.count_elsewhere
-        return Search(self._store, self.directories, newest_s, idle_s, measure, count)
+        count, guard = self.hooks.count_elsewhere, Guard(self._registry)
+        return Search(self._store, self.directories, newest_s, idle_s, measure, count, guard)
 
     def yielded_bytes(self, demand: Demand) -> int:
         """What other users would give up for ``demand``, beyond ``spare_bytes``: an upper bound.
@@ -289,7 +298,7 @@ class Evictor:
         """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
         for batch in batches(list(self.hooks.streamed), FILES_MAX):
             self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
-            replicas = self._not_kept(batch, goal.limited)
+            replicas = self._not_kept(batch, goal)
             with self._store.unused(list(replicas)) as unused:
                 idle = [key for key in batch if key in unused]
             for version_id in idle:
@@ -321,13 +330,19 @@ class Evictor:
         replicas = self._not_kept(outdated).values()
         return sum(row.stored_bytes - self.spare_bytes(row.version_id) for row in replicas)
 
-    def _not_kept(
-        self, version_ids: Sequence[VersionId], user: str = ""
-    ) -> dict[VersionId, Replica]:
-        """The replicas among these that are neither pinned nor held.
+    def _guard_for(self, user: str) -> Guard:
+        """The guard that lets a job of this user give up its own copies."""
+        return Guard(self._registry, self.hooks.asker(user))
 
-        With ``user``, only the replicas that this user is charged for.
+    def _not_kept(
+        self, version_ids: Sequence[VersionId], goal: _Goal | None = None
+    ) -> dict[VersionId, Replica]:
+        """The replicas among these that are not pinned, held or guarded.
+
+        If the goal is a user's limit, only the replicas that this user is charged for.
         """
+        user = goal.limited if goal else ""
+        guard = self._guard_for(goal.demand.user if goal and goal.demand else "")
         if user:
             charged = self._index.charged(version_ids)
             version_ids = [key for key in version_ids if user in charged.get(key, ())]
@@ -336,6 +351,7 @@ class Evictor:
             for batch in batches(version_ids, FILES_MAX)
             for version_id, replica in self._index.find_all(batch).items()
             if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
+            if not guard.kept_replicas([version_id])
         }
 
     def _evict_at_any_age(self, version_ids: Sequence[VersionId], wanted: int, goal: _Goal) -> int:
@@ -344,7 +360,7 @@ class Evictor:
         Raises NoSpace, and evicts none, if they and the ordinary candidates together are not
         enough.
         """
-        replicas = self._not_kept(version_ids, goal.limited)
+        replicas = self._not_kept(version_ids, goal)
         going: set[VersionId] = set()
         for batch in batches(replicas, FILES_MAX):
             with self._store.unused(batch) as unused:
@@ -381,7 +397,7 @@ class Evictor:
         dropped = examined = 0
         expired = (copy for copy in search.directories() if copy.last_used_s <= since_s)
         old = [DirectoryId(copy.copy_id) for copy in expired]
-        dropped += len(self.take_directories_away(old, since_s))
+        dropped += len(self.take_directories_away(old, since_s, leaves_links=True))
         for partial in self._partials.oldest_first():
             if partial.last_used_s <= since_s:
                 dropped += self._partials.evict(partial.version_id) is not None
@@ -389,7 +405,7 @@ class Evictor:
         candidates = (VersionId(copy.copy_id) for copy in search.replicas())
         for batch in batches(islice(candidates, files_max), FILES_MAX):
             examined += len(batch)
-            dropped += len(self.take_away(batch, since_s, now_s))
+            dropped += len(self.take_away(batch, since_s, now_s, leaves_links=True))
         return dropped, examined
 
     def take_away(
@@ -399,6 +415,7 @@ class Evictor:
         now_s: float,
         *,
         even_pinned: bool = False,
+        leaves_links: bool = False,
     ) -> list[Replica]:
         """Remove and return those replicas that are not in use, pinned or used after ``newest_s``.
 
@@ -411,24 +428,32 @@ class Evictor:
                     in_use = set(batch) - unused
                 self._search().note_use(dict.fromkeys(in_use, now_s))
                 going = [version_id for version_id in batch if version_id not in in_use]
-                removed += self._evict(going, newest_s, even_pinned=even_pinned)
+                removed += self._evict(
+                    going, newest_s, even_pinned=even_pinned, leaves_links=leaves_links
+                )
         return removed
 
     def take_from_user(self, user: str, version_ids: Sequence[VersionId], newest_s: float) -> None:
         """``take_away`` for one user. A replica that others have too only loses that link."""
         with self._pass_lock:
-            self._take_from(user, version_ids, newest_s)
+            self._take_from(user, version_ids, newest_s, leaves_links=False)
 
     def take_directories_away(
-        self, directory_ids: Collection[DirectoryId], newest_s: float, *, even_pinned: bool = False
+        self,
+        directory_ids: Collection[DirectoryId],
+        newest_s: float,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool = False,
     ) -> list[DirectoryId]:
         """``take_away`` for cached directories; returns the ids of those that went."""
         idle = self.directories.without_used(directory_ids)
+        goal = _Goal(leaves_links=leaves_links)
         with self._pass_lock:
             gone = [
                 key
                 for key in idle
-                if self._evict_directory(key, newest_s, _Goal(), even_pinned=even_pinned)
+                if self._evict_directory(key, newest_s, goal, even_pinned=even_pinned)
             ]
         self._registry.trash.empty()
         return gone
@@ -439,9 +464,12 @@ class Evictor:
         This is for copies that share their files, so that only the last to go frees them.
         """
         newest_s = self.newest_s()
-        old = {copy.directory_id for copy in self.directories.summaries() if copy.may_go(newest_s)}
-        if not old.issuperset(directory_ids):
-            return False
+        copies = {copy.directory_id: copy for copy in self.directories.summaries()}
+        for key in directory_ids:
+            if key not in copies or not copies[key].may_go(newest_s):
+                return False
+            if self._guard_for(copies[key].user).keeps_directory(key):
+                return False
         if len(self.directories.without_used(directory_ids)) < len(directory_ids):
             return False
 
@@ -468,10 +496,17 @@ class Evictor:
 
         def take_large(user: str, version_ids: list[VersionId], used_s: float) -> None:
             from_user = user if own_only else ""
-            taken.extend(self._take_from(from_user, version_ids, max(newest_s, used_s)))
+            cutoff_s, links = max(newest_s, used_s), goal.leaves_links
+            taken.extend(self._take_from(from_user, version_ids, cutoff_s, leaves_links=links))
 
         cached = self._registry.get(directory_id)
-        freed = self.directories.evict(directory_id, newest_s, take_large, even_pinned=even_pinned)
+        freed = self.directories.evict(
+            directory_id,
+            newest_s,
+            take_large,
+            even_pinned=even_pinned,
+            leaves_links=goal.leaves_links,
+        )
         if cached is None or freed is None:
             return 0
         if goal.limited:  # what the site list pins has not counted against the limit
@@ -495,6 +530,7 @@ class Evictor:
             search = self._search(None, goal.measure)
             victims = self._choose(search, wanted, goal, spared)
             spared.update(victim.copy_id for victim in victims)
+            wanted -= self._of_remains(goal)
 
             old = [victim.copy_id for victim in victims if not victim.young]
             freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
@@ -503,12 +539,20 @@ class Evictor:
             young = [victim.copy_id for victim in victims if victim.young]
             freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
 
-            wanted -= freed
+            wanted += self._of_remains(goal) - freed
             # Only for debugging: a full cache does it for every new file.
             log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
 
         # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
         trash.shrink_to(-wanted, goal.measure, goal.limited)
+
+    def _of_remains(self, goal: _Goal) -> int:
+        """The amount that the links in place of evicted copies take."""
+        return sum(
+            goal.measure.of(size_bytes, copies)
+            for user, copies, size_bytes in self._registry.claims.usage()
+            if goal.limited in ("", user)
+        )
 
     def _evict_victims(
         self, ids: Sequence[CopyId], newest_s: float, goal: _Goal, *, own_only: bool
@@ -534,7 +578,23 @@ class Evictor:
     def _choose(
         self, search: Search, wanted: int, goal: _Goal, skip: Collection[CopyId]
     ) -> list[Candidate]:
-        """Choose victims that are not in use. Raises NoSpace if there are not enough."""
+        """Choose victims that are not in use. Raises NoSpace if there are not enough.
+
+        The claimed copies that have no original go last, and only for their own job.
+        """
+        try:
+            return self._choose_guarded(search, wanted, goal, skip)
+        except NoSpace:
+            asker = self.hooks.asker(goal.demand.user) if goal.demand else None
+            if asker is None:
+                raise
+
+        search.guard = Guard(self._registry, asker)
+        return self._choose_guarded(search, wanted, goal, skip)
+
+    def _choose_guarded(
+        self, search: Search, wanted: int, goal: _Goal, skip: Collection[CopyId]
+    ) -> list[Candidate]:
         if goal.demand is not None:
             skip = {*skip, goal.demand.version.version_id}  # the chunks that it resumes
             if not goal.demand.is_awaited:  # or two such downloads would evict each other
@@ -546,7 +606,12 @@ class Evictor:
         return search.for_space(wanted, shares, self.why_young(), skip)
 
     def _take_from(
-        self, user: str, version_ids: Sequence[VersionId], newest_s: float
+        self,
+        user: str,
+        version_ids: Sequence[VersionId],
+        newest_s: float,
+        *,
+        leaves_links: bool = True,
     ) -> list[Replica]:
         """Evict replicas, and return those that ``user`` is no longer charged for.
 
@@ -557,11 +622,15 @@ class Evictor:
         for batch in batches(version_ids, FILES_MAX):
             charged = self._index.charged(batch) if user else {}
             shared = [key for key in batch if set(charged.get(key, ())) - {user}]
-            taken += self._evict([key for key in batch if key not in shared], newest_s)
-            taken += filter(None, (self._unlink(user, key, newest_s) for key in shared))
+            own = [key for key in batch if key not in shared]
+            taken += self._evict(own, newest_s, leaves_links=leaves_links)
+            unlinked = (self._unlink(user, key, newest_s, leaves_links) for key in shared)
+            taken += filter(None, unlinked)
         return taken
 
-    def _unlink(self, name: str, version_id: VersionId, newest_s: float) -> Replica | None:
+    def _unlink(
+        self, name: str, version_id: VersionId, newest_s: float, leaves_links: bool
+    ) -> Replica | None:
         """Remove a user's link to an idle replica; None if the link stays."""
         with self._store.lock:
             users = [user for user in self._index.links(version_id) if user.name == name]
@@ -571,6 +640,9 @@ class Evictor:
             used_s = self._uses.used_s(version_id)
             if used_s > newest_s or self._registry.is_held_for(name, version_id):
                 return None
+            if leaves_links:
+                with self._registry.editor.links.restamping(version_id):
+                    replace_replica(self._registry, replica, users)
             for user in users:
                 self._registry.editor.unlink(replica, user)
             if self._uses.used_s(version_id) > used_s:  # a hit takes no lock
@@ -579,11 +651,17 @@ class Evictor:
         return replica
 
     def _evict(
-        self, version_ids: Sequence[VersionId], newest_s: float, *, even_pinned: bool = False
+        self,
+        version_ids: Sequence[VersionId],
+        newest_s: float,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool,
     ) -> list[Replica]:
         """Remove and return those of a few replicas that are still not in use."""
         leaving: list[VersionId] = []
         removed: list[Replica] = []
+        unserved: list[tuple[User, bytes]] = []
         try:
             with self._store.unused(version_ids) as unused:
                 # ``leave`` stops the daemon from serving a replica, until ``left`` below.
@@ -600,6 +678,8 @@ class Evictor:
                 if lost and self.hooks.notify:
                     wait([self.hooks.notify(lost)], NOTIFY_MAX_S)
                 for version_id in going:
+                    if leaves_links:
+                        unserved += self._leave_links(version_id)
                     replica = self._store.remove_files(version_id)
                     if replica is not None:
                         removed.append(replica)
@@ -610,7 +690,18 @@ class Evictor:
             finally:
                 for version_id in leaving:
                     self._uses.left(version_id)
+
+        for user, path in unserved:
+            link_missing(self._registry, user, path)
         return removed
+
+    def _leave_links(self, version_id: VersionId) -> list[tuple[User, bytes]]:
+        """Replace the claimed links to a replica; returns those for which there was no room."""
+        replica = self._index.find(version_id)
+        if replica is None or not self._registry.claims.has_any_at(replica.path):
+            return []
+        unserved = replace_replica(self._registry, replica, self._index.links(version_id))
+        return [(user, replica.path) for user in unserved]
 
 
 def _amount(replicas: Iterable[Replica], goal: _Goal) -> int:

@@ -48,9 +48,10 @@ _LOCK = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 class CacheRoot:
     """One cache directory, open for the lifetime of ``stack``.
 
-    ``path`` has no symbolic links; ``own`` is the path of ``.swarmcache``. ``fd``, ``objects_fd``
-    and ``partial_fd`` are directories on one file system. ``removed_files`` counts the removals of
-    replicas and of entries of cached directories. It only shows progress, so it has no lock.
+    ``path`` has no symbolic links; ``own`` is the path of ``.swarmcache``. ``fd``, ``own_fd``,
+    ``objects_fd`` and ``partial_fd`` are directories on one file system. ``removed_files`` counts
+    the removals of replicas and of entries of cached directories. It only shows progress, so it has
+    no lock.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class CacheRoot:
             fcntl.flock(self.fd, fcntl.LOCK_SH)
             status = os.fstat(self.fd)
             self._device, self._inode = status.st_dev, status.st_ino
-            self._own_fd = own_fd = self._open_directory(stack, OWN_DIRECTORY, self.fd)
+            self.own_fd = own_fd = self._open_directory(stack, OWN_DIRECTORY, self.fd)
             check_ours(own_fd, self.own, "cache.dir", forbidden=0o077)
             self.form_marks = FormMarks(own_fd, self.own, durability)
             self._lock_fd = self._lock(stack, own_fd)
@@ -151,7 +152,7 @@ class CacheRoot:
     def _has(self, name: str) -> bool:
         """Whether a name exists in ``.swarmcache``."""
         try:
-            os.stat(name, dir_fd=self._own_fd, follow_symlinks=False)
+            os.stat(name, dir_fd=self.own_fd, follow_symlinks=False)
         except FileNotFoundError:
             return False
         return True
@@ -160,7 +161,7 @@ class CacheRoot:
         """Recreate a directory under its old descriptor number, which many objects hold."""
         with self._restoring, ExitStack() as stack:
             if not self._has(name):
-                os.dup2(self._open_directory(stack, name, self._own_fd), fd, inheritable=False)
+                os.dup2(self._open_directory(stack, name, self.own_fd), fd, inheritable=False)
                 log.warning("%s/%s was removed; created it again", self.own, name)
 
     def was_emptied(self) -> bool:
@@ -224,7 +225,7 @@ class CacheRoot:
             if not self._is_it(os.lstat(self.path)):
                 return None
             # An ext4 that was shut down still answers ``stat`` from memory, but opens no file.
-            os.close(os.open(LOCK_FILE, OPEN_READ, dir_fd=self._own_fd))
+            os.close(os.open(LOCK_FILE, OPEN_READ, dir_fd=self.own_fd))
             status = status_within(path[len(self.path) + 1 :], self.fd)
         except OSError:
             return None  # the slow path finds the cause

@@ -138,7 +138,8 @@ def assert_nothing_left_over(node: LocalNode) -> None:
     listed = {file["path"] for file in node.listed()}
     objects = list((node.cache_dir / ".swarmcache" / "objects").glob("*/*"))
     assert len(objects) == 2 * len(listed)  # each with its manifest
-    users_files = [file for file in (node.cache_dir / "root").rglob("*") if file.is_file()]
+    entries = (node.cache_dir / "root").rglob("*")
+    users_files = [file for file in entries if file.is_file() and not file.is_symlink()]
     assert len(users_files) == len(listed)
     used_bytes = node.status()["node"]["disk"]["used_bytes"]
     taken = sum(512 * file.stat().st_blocks for file in objects)

@@ -110,7 +110,7 @@ def test_a_second_user_is_cached_when_the_first_has_filled_the_cache(cluster, so
         get(node, BEN, sources / "model")
 
     assert Path(os.fsdecode(bens)).read_bytes() == files[5].read_bytes()
-    assert anns[0].exists() and sum(copy.exists() for copy in anns) == 2
+    assert not anns[0].is_symlink() and sum(copy.is_symlink() for copy in anns) == 2
     users = sorted(line["cached_by"] for line in node.listed())
     assert users == [[str(ANN)]] * 2 + [[str(BEN)]] * 3
     assert node.status()["node"]["shortage"]["fallbacks"] == {"no_space": 1}

@@ -481,7 +481,7 @@ def test_a_small_file_does_not_wait_for_a_large_namesake_but_for_its_own_index(c
 @pytest.mark.parametrize("has_result", [False, True])
 def test_the_links_for_outdated_copies_go_with_the_last_copy(node, client, tmp_path, has_result):
     data, labels = (write(tmp_path / "set" / name, "old") for name in ("data", "labels"))
-    link = Path(get(client, labels))
+    [link] = map(Path, client.iter_files([labels]))  # from ``get`` it would stay for this session
     get(client, data)
     for path in (data, labels):
         path.write_text("the new one")

@@ -20,6 +20,7 @@ from swarmcache.client.cp.link_targets import (
     SECOND_NAME,
     UNEDITED,
     file_only_in_cache,
+    replaced_copy,
     stored_file,
 )
 from swarmcache.client.cp.modes import Modes
@@ -186,13 +187,24 @@ def _examine(modes: Modes, entry: Entry) -> Entry:
         return entry._replace(status=None, error=reason_of(error), is_gone=is_gone)
 
     is_inner_link = stat.S_ISLNK(status.st_mode) and not entry.link_text
-    if is_inner_link and (file := stored_file(entry.paths.real_source, status, modes)):
-        return _examine_stored(modes, entry._replace(stored_file=file))
-    if is_inner_link and (
-        file := file_only_in_cache(entry.paths.real_source, status, entry.real_top, modes)
-    ):
-        return _examine(modes, entry._replace(stored_file=file))
+    if is_inner_link and (as_file := _examine_as_file(modes, entry, status)):
+        return as_file
     return entry._replace(status=status, is_fresh=is_fresh(status))
+
+
+def _examine_as_file(modes: Modes, entry: Entry, status: os.stat_result) -> Entry | None:
+    """Examine a link that is copied as the file behind it. None if it is copied as a link."""
+    link = entry.paths.real_source
+    if file := stored_file(link, status, modes):
+        return _examine_stored(modes, entry._replace(stored_file=file))
+
+    if file := replaced_copy(link, status, modes):
+        is_own_target = modes.real_original_of(link) == os.path.realpath(entry.paths.real_target)
+        return None if is_own_target else _examine(modes, entry._replace(stored_file=file))
+
+    if file := file_only_in_cache(link, status, entry.real_top, modes):
+        return _examine(modes, entry._replace(stored_file=file))
+    return None
 
 
 def _examine_stored(modes: Modes, entry: Entry) -> Entry:

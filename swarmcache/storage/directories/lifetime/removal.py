@@ -18,9 +18,10 @@ def remove_copy(
     files: UserFiles,
     cached: CachedDirectory,
     others: Sequence[CachedDirectory],
-    take: Callable[[bytes], bool] | None = None,
+    take: Callable[[bytes], bool] | None,
+    is_claimed: Callable[[bytes], bool],
 ) -> None:
-    """Remove a copy with what jobs added, except for replicas and what ``others`` own.
+    """Remove a copy with what jobs added, but no replica, claimed path or entry of ``others``.
 
     What jobs added within another directory's copy stays with that one. ``take``: see
     ``TreeEditor.erase``. Raises OSError, LocalError.
@@ -29,6 +30,8 @@ def remove_copy(
     roots = [other.record.root for other in others if other.record.scope is Scope.DIRECTORY]
 
     def stays(path: bytes) -> bool:
+        if is_claimed(path):
+            return True
         status = files.status(path)
         if status is None or editor.replica_at(path, status) or any(o.owns(path) for o in others):
             return True
@@ -49,7 +52,7 @@ def remove_copy(
 
     # Remove the parents that have become empty.
     for path in with_ancestors(record.root):
-        if any(other.owns(path) for other in others):
+        if is_claimed(path) or any(other.owns(path) for other in others):
             break
         files.rmdir(path)
 

@@ -1,0 +1,45 @@
+"""Tells eviction which claimed copies must stay, because no link could take their place."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from swarmcache.base.ids import DirectoryId, VersionId
+from swarmcache.base.locations import BUCKETS_ROOT
+from swarmcache.core.claims import Job
+from swarmcache.fs.user_tree import User
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.ledgers.claims import has_original
+
+
+class Guard:
+    """The copies without an original that running jobs have been given.
+
+    ``asker``: the job that needs the room, whose own claims do not count.
+    """
+
+    def __init__(self, disk: Registry, asker: Job | None = None) -> None:
+        self._disk = disk
+        self._asker = asker
+
+    def keeps_directory(self, directory_id: DirectoryId) -> bool:
+        cached = self._disk.get(directory_id)
+        return cached is not None and self._keeps(cached.record.user, cached.record.root)
+
+    def kept_replicas(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
+        """Those of a page of replicas that must stay. Raises LocalError."""
+        if not self._disk.claims.has_any_at(BUCKETS_ROOT):
+            return set()
+
+        index = self._disk.replicas.index
+        return {
+            version_id
+            for version_id, replica in index.find_all(version_ids).items()
+            if not has_original(replica.path)
+            if any(self._keeps(user, replica.path) for user in index.links(version_id))
+        }
+
+    def _keeps(self, user: User, path: bytes) -> bool:
+        if has_original(path):
+            return False
+        return bool(self._disk.claims.jobs_at(user, path) - {self._asker})

@@ -1,0 +1,271 @@
+"""A path from ``get`` stays valid until its job ends, and its eviction endangers no original."""
+
+import os
+import subprocess
+import tarfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import fsspec
+import pytest
+
+from swarmcache import Client
+from swarmcache.client.cp.target import WRITE_PROTECTED
+from swarmcache.errors import NotCached
+from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from testbed.box import wait_until
+from tests.integration.cp.test_cp_checkpoints import cp, errors
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.mock_bucket import MockBucket
+
+pytestmark = pytest.mark.slow
+MIB = 1 << 20
+SETTINGS = f"""[cache]
+min_free = "0%"
+max_usage = {UNCOUNTED_MAX_BYTES + 14 * MIB}
+min_age = "0s"
+"""
+
+
+@pytest.fixture
+def local(tmp_path):
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker()
+        yield local
+
+
+@pytest.fixture
+def node(local):
+    return local.start_daemon(settings=SETTINGS)
+
+
+@pytest.fixture
+def data(tmp_path):
+    (top := tmp_path / "server/data").mkdir(parents=True)
+    (top / "sub").mkdir()
+    (top / "sub/small").write_text("small")
+    (top / "large").write_bytes(os.urandom(6 * MIB))
+    os.link(top / "large", top / "twin")
+    (top / "inner").symlink_to("sub/small")
+    (top.parent / "far").write_bytes(os.urandom(2 * MIB))
+    (top / "outer").symlink_to(top.parent / "far")
+    return top
+
+
+def content(top):
+    if top.is_file():
+        return top.read_bytes()
+    return {
+        str(each.relative_to(top)): each.read_bytes() for each in top.rglob("*") if each.is_file()
+    }
+
+
+@contextmanager
+def job(node, *arguments, variables=None):
+    """Yield the first path that ``get`` prints in a new session, which ends with the block."""
+    get = [*COMMAND, "get", f"--socket={node.socket}", *arguments]
+    with subprocess.Popen(
+        ["sh", "-c", '"$@"; echo; read -r _', "sh", *get],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=os.environ | (variables or {}),
+        start_new_session=True,
+    ) as shell:
+        first, *_ = iter(shell.stdout.readline, "\n")
+        assert first.startswith(str(node.cache_dir))
+        yield Path(first.rstrip())
+
+
+def fill(node, size_mib=12):
+    """Ask for nearly all of the cache, and return whether that was granted."""
+    (filler := node.cache_dir.with_name("filler")).write_bytes(os.urandom(size_mib * MIB))
+    node.wait_until_idle()
+    with Client(node.socket) as client:
+        answer = client.get(filler)
+    print(answer.reason)
+    node.run("rm", filler)
+    return answer.cached
+
+
+def wait_until_gone(path):
+    wait_until(lambda: not os.path.lexists(path), PATIENCE_S, "the removal of the links")
+
+
+@pytest.mark.parametrize("name", ["", "large"])
+def test_an_evicted_copy_leads_to_the_original_until_its_job_ends(node, data, name):
+    with job(node, data / name) as path:
+        assert fill(node)
+
+        assert node.listed() == []
+        assert content(path) == content(data / name)
+    wait_until_gone(path.parent)
+
+
+def test_a_long_list_leads_to_its_originals(node, data):
+    files = [data / "sub" / str(number) for number in range(1000)]
+    for file in files:
+        file.write_text(file.name.ljust(8000))
+
+    with job(node, *files) as path:
+        assert fill(node, 8)  # the links take room too
+
+        assert all(path.with_name(file.name).readlink() == file for file in files)
+    wait_until_gone(path.parent)
+
+
+def test_a_job_keeps_its_file_when_the_directory_of_an_ended_job_is_evicted(node, data):
+    with job(node, data) as top:
+        pass
+    with job(node, data / "sub/small") as path:
+        assert fill(node)
+
+        wait_until_gone(top / "large")
+        assert path.read_text() == "small"
+    wait_until_gone(top)
+
+
+@pytest.mark.parametrize("is_evicted_before", [False, True])
+def test_a_path_outlasts_a_killed_daemon(local, node, data, is_evicted_before):
+    with job(node, data) as path:
+        assert not is_evicted_before or fill(node)
+        node.kill()
+        assert fill(local.start_daemon(settings=SETTINGS))
+
+        assert content(path) == content(data)
+    wait_until_gone(path)
+
+
+def test_a_schedulers_job_outlasts_the_session_of_its_get(node, data):
+    variables = {"SLURM_JOB_ID": str(os.getpid())}
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=variables):
+        with (
+            job(node, data.parent / "far") as other,
+            job(node, data / "large", variables=variables) as path,
+        ):
+            assert fill(node)
+
+        wait_until_gone(other)
+        assert content(path) == content(data / "large")
+    wait_until_gone(path)
+
+
+def test_a_job_that_writes_and_empties_its_evicted_copy_changes_no_original(node, data):
+    before = content(data)
+    with job(node, "--writable", "small", data) as path:
+        (path / "added").write_text("result")
+        assert fill(node)
+
+        (path / "sub/small").write_text("edited")
+        (path / "sub/new").write_text("new")
+        assert (path / "added").read_text() == "result"
+        assert errors(cp(path / "added", path / "large")) == {"added": WRITE_PROTECTED}
+        subprocess.run(["sh", "-c", 'rm -rf "$0"/*/* "$0"/*', path], check=True)
+
+    assert content(data) == before
+
+
+def test_cp_of_an_evicted_copy_delivers_files(node, data):
+    with job(node, data) as path:
+        assert fill(node)
+
+        assert errors(cp(path, backup := data.with_name("backup"))) == {}
+        assert errors(cp(f"{path}/sub/.", data / "sub")) == {}
+
+    assert [each.name for each in backup.rglob("*") if each.is_symlink()] == ["inner"]
+    assert content(backup) == content(data)
+    assert not (data / "sub/small").is_symlink()
+
+
+def test_a_later_request_replaces_the_links_and_leaves_the_originals(node, data):
+    with job(node, data) as path:
+        assert fill(node)
+        (data / "twin").unlink()
+        (data / "inner").unlink()
+        before = {each: each.lstat().st_ctime_ns for each in data.rglob("*")}
+
+        assert node.get(data) == [bytes(path)]
+
+        assert sorted(os.listdir(path)) == ["large", "outer", "sub"]
+        assert not (path / "large").is_symlink()
+        assert not (path / "sub/small").is_symlink()
+        assert {each: each.lstat().st_ctime_ns for each in data.rglob("*")} == before
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+@pytest.mark.parametrize("name", ["", "large"])
+@pytest.mark.parametrize("command", ["rm", "forget"])
+def test_a_command_leaves_no_link(node, data, command, name, is_evicted):
+    with job(node, data / name) as path:
+        node.wait_until_idle()
+        assert not is_evicted or fill(node)
+
+        done = node.run(command, data / name)
+
+        assert (done.returncode, os.path.lexists(path)) == (0, False), done.stderr
+
+
+def test_an_unpacked_archive_is_not_evicted_for_another_job(node, data):
+    with tarfile.open(archive := data.with_suffix(".tar"), "w") as tar:
+        tar.add(data / "large", "large")
+
+    with job(node, "--extract", archive) as path:
+        assert not fill(node)
+        assert content(path / "large") == content(data / "large")
+    wait_until(lambda: fill(node), PATIENCE_S, "the end of the job")
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    with MockBucket() as bucket:
+        for name, value in bucket.environ().items():
+            monkeypatch.setenv(name, value)
+        for key in ("a/object", "b/object"):
+            bucket.put(key, os.urandom(8 * MIB), modified_s=1000)
+        yield bucket
+
+
+@pytest.mark.parametrize("key", ["a/", "a/object"])
+def test_an_object_is_not_evicted_for_another_job(node, bucket, key):
+    with job(node, bucket.url(key)) as path:
+        node.wait_until_idle()
+        with Client(node.socket) as client, pytest.raises(NotCached, match="in use"):
+            client.get(bucket.url("b/object"))
+
+        assert content(path)
+
+
+@pytest.mark.parametrize("name", ["", "object"])
+def test_a_job_gives_up_its_own_object_only_for_another_object(node, bucket, name):
+    with Client(node.socket) as client:
+        client.get(bucket.url(f"a/{name}"))
+        assert not fill(node)
+
+        assert client.get(bucket.url(f"b/{name}")).cached
+
+
+def test_fsspec_and_python_keep_their_paths_too(node, data):
+    with Client(node.socket) as client:
+        paths = client.get_many([data / "large", data / "sub/small"])
+    paths.append(fsspec.open_local(f"swarmcache://{data}/outer", socket_path=str(node.socket)))
+
+    assert fill(node)
+
+    names = ["large", "sub/small", "outer"]
+    assert [content(Path(path)) for path in paths] == [content(data / name) for name in names]
+    assert os.path.islink(paths[0])
+
+
+def test_the_link_for_an_outdated_copy_outlasts_the_last_copy_beside_it(node, data):
+    (index := data / "index").write_text("old")
+    with job(node, index) as path:
+        node.get(data / "large")
+        index.write_text("the new one")
+        (data / "large").write_text("new")
+        node.get(data / "large")
+        assert path.is_symlink()
+
+        node.run("rm", data / "large")
+
+        assert path.read_text() == "the new one"
+    wait_until_gone(path.parent)
