@@ -120,6 +120,13 @@ def require_same(copy, source):
         assert is_same, f"{found} differs from its source"
 
 
+def require_copy(copy, source):
+    """An evicted copy has the same content too, through its links to the originals."""
+    require_same(copy, source)
+    for file in files_of(source):
+        assert not (copy / file.relative_to(source)).samefile(file), f"{copy} was evicted"
+
+
 def open_among(node, files):
     """Those of the files that the daemon has open."""
     opened = set()
@@ -270,9 +277,9 @@ class History:
         eventually(lambda: open_among(self.node, files_of(*self.paths)))
 
         for (_, path), copy in self.pins.items():
-            require_same(copy, path)
+            require_copy(copy, path)
         for path, hold in self.holds.items():
-            require_same(Path(hold.answer), path)
+            require_copy(Path(hold.answer), path)
         assert "Traceback" not in self.node.said(), self.node.said()
 
     def _difference(self):
