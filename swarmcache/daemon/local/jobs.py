@@ -34,7 +34,6 @@ class Jobs:
         self._sessions: list[LocalConnection] = []  # one for each request for a directory
         self._seen_s: dict[Job, float] = {}
         self._witnesses: dict[Job, int] = {}  # a process of each job, which spares most searches
-        cache.ask_for_asker(self.asker)
 
     def give(
         self, connection: LocalConnection, paths: Iterable[bytes], is_directory: bool = False

@@ -410,12 +410,12 @@ def test_a_file_on_another_disk_replaces_its_original_only_if_edited(data, sprea
 
 
 def test_links_of_the_cache_that_lead_to_no_cached_file_stay_links(get, work, data):
-    put_link_of_cache((copy := get(data)) / "a", data / "a")
+    put_link_of_cache((copy := get(data)) / "a", data / "c")
     put_link_of_cache(copy / "b", "empty")
 
     assert errors(cp(f"{copy}/.", work)) == {}
 
-    assert [os.readlink(work / name) for name in "ab"] == [str(data / "a"), "empty"]
+    assert [os.readlink(work / name) for name in "ab"] == [str(data / "c"), "empty"]
 
 
 def test_a_relocated_file_arrives_where_it_replaces_no_original(client, tmp_path):
