@@ -64,7 +64,7 @@ def measure(options: Options) -> list[Figure]:
     with tempfile.TemporaryDirectory(prefix="swarm-") as name:
         directory = Path(name)
         top = _make_input(directory / "set", files)
-        run = [options.command, "run", "--mount", top]
+        run: list[str | Path] = [options.command, "run", "--mount", top]
 
         kept = _samples([*run, "--keep-cache", "--cache-dir", directory / "kept"], top, runs, None)
         with LocalCluster(directory, command=options.command) as cluster:
