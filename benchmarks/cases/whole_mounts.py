@@ -66,7 +66,8 @@ def measure(options: Options) -> list[Figure]:
         top = _make_input(directory / "set", files)
         run: list[str | Path] = [options.command, "run", "--mount", top]
 
-        kept = _samples([*run, "--keep-cache", "--cache-dir", directory / "kept"], top, runs, None)
+        keeping: list[str | Path] = ["--keep-cache", "--cache-dir", directory / "kept"]
+        kept = _samples(run + keeping, top, runs, None)
         with LocalCluster(directory, command=options.command) as cluster:
             permanent = _samples(run, top, runs, cluster)
 

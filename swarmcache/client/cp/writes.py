@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from swarmcache.base.job_mounts import own_directory, read_released
+from swarmcache.base.job_mounts import has_mounts_below, own_directory, read_released
 from swarmcache.base.linux import O_PATH
 from swarmcache.protocol.deliveries import Call, Manner, Write
 
@@ -54,7 +54,9 @@ class Writes:
 
     def note_attributes(self, destination: bytes) -> None:
         with suppress(OSError):
-            if destination in self._released or os.lstat(destination).st_gid != os.getegid():
+            status = os.lstat(destination)
+            may_lose_acl = stat.S_ISDIR(status.st_mode) and has_mounts_below(destination)
+            if destination in self._released or status.st_gid != os.getegid() or may_lose_acl:
                 self.call.hiding.append(destination)
 
     def pass_group_on(self, source: bytes, destination: bytes) -> None:

@@ -42,7 +42,7 @@ def plan(tool: str, words: Sequence[str], environ: Mapping[str, str], writes: Wr
     if arguments.has(*_WITHOUT_DATA):
         return
 
-    for source, destination in _pairs(arguments):
+    for source, destination in _pairs(arguments, writes):
         if tool == "ln" or arguments.has("-l", "--link"):
             _add_kept(source, destination, writes)
         elif tool == "mv":
@@ -51,16 +51,21 @@ def plan(tool: str, words: Sequence[str], environ: Mapping[str, str], writes: Wr
             writes.add_copy(source, destination, _rules_of_cp(arguments, environ))
 
 
-def _pairs(arguments: Arguments) -> Iterator[tuple[bytes, bytes]]:
+def _pairs(arguments: Arguments, writes: Writes) -> Iterator[tuple[bytes, bytes]]:
     """Each source with the path that it gets. Raises BadArguments."""
     sources = list(map(os.fsencode, arguments.operands))
     target = os.fsencode(arguments.value_of("-t", "--target-directory"))
+    names_directory = bool(target) or len(sources) > 2
     if not target:
         if len(sources) < 2:
             raise BadArguments
         target = sources.pop()
 
-    is_into = os.path.isdir(target) and not arguments.has("-T", "--no-target-directory")
+    # In a directory that is mounted whole, the job may have failed to create the target.
+    names_directory |= target.endswith(b"/")
+    was_refused = not os.path.lexists(target) and writes.is_read_only(real_name(target))
+    is_into = os.path.isdir(target) or (names_directory and was_refused)
+    is_into = is_into and not arguments.has("-T", "--no-target-directory")
     if not is_into and len(sources) > 1:
         raise BadArguments
 

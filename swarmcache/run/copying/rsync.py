@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import closing
 from functools import cache
+from pathlib import Path
 from typing import IO
 
 from swarmcache.base.job_mounts import own_directory
@@ -46,6 +47,7 @@ _NOT_FOR_DRY_RUN = (
 _LISTS = ("--files-from", "--exclude-from", "--include-from")
 _IN_PLACE = ("--inplace", "--append", "--append-verify")
 _DESCRIPTOR = re.compile(r"-|/dev/stdin|/(?:dev|proc/self)/fd/(\d+)")
+_MERGE_RULE = re.compile(r"(?:merge|\.)[^ _]*[ _](.+)")
 _CHANGE = re.compile(rb"^//(.{9,12}?)//(.*)$", re.MULTILINE)
 _ESCAPE = re.compile(rb"\\#([0-3][0-7]{2})")
 # ``run`` may have saved results in the directory that the job mirrors onto.
@@ -134,10 +136,10 @@ def _backup_of(change: Change, arguments: Arguments) -> bytes:
 def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> bytes:
     """The itemized changes. Nothing if the dry run would use up a list in a named pipe."""
     descriptors = []
-    for path in (value for name, value in arguments.options if name in _LISTS and value):
+    for path in _lists_of(arguments):
         if match := _DESCRIPTOR.fullmatch(path):
             descriptors.append(int(match[1] or 0))
-        elif not os.path.isfile(path):
+        elif Path(path).is_fifo():
             return b""
     offsets = {fd: _make_seekable(fd, environ) for fd in descriptors}
 
@@ -145,6 +147,7 @@ def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> byt
     options += [("--dry-run", None), ("--out-format", "//%i//%n")]
     output = subprocess.run(
         [real, *arguments._replace(options=options).words()],
+        stdin=None if 0 in offsets else subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         env=environ,
@@ -155,6 +158,15 @@ def _dry_run(real: str, arguments: Arguments, environ: Mapping[str, str]) -> byt
     for fd, offset in offsets.items():
         os.lseek(fd, offset, os.SEEK_SET)
     return output
+
+
+def _lists_of(arguments: Arguments) -> Iterator[str]:
+    """The files from which rsync reads names or rules."""
+    for name, value in arguments.options:
+        if name in _LISTS and value:
+            yield value
+        elif name in ("-f", "--filter") and (merge := _MERGE_RULE.fullmatch(value or "")):
+            yield merge[1]
 
 
 def _make_seekable(fd: int, environ: Mapping[str, str]) -> int:

@@ -106,15 +106,19 @@ def _stands_in(change: Change, modes: Modes) -> bool:
     except OSError:
         return False
 
+    # If the two agree, an option such as --chmod has asked for the change.
+    has_other_rights = (copy.st_mode, copy.st_gid) != (original.st_mode, original.st_gid)
+    has_other_rights |= not set(b"ax").isdisjoint(change.items)  # a copy has no ACL
     if stat.S_ISDIR(copy.st_mode):
-        has_other_rights = not set(b"pgax").isdisjoint(change.items)
         return has_other_rights and _has_given_rights(change.source, copy, original)
     if modes.is_of_job(change.source, copy):
         return False
     if stat.S_ISLNK(original.st_mode):
         return True
     has_other_content = change.items[2:3] == b"c" or not is_alike(copy, original)
-    return not has_other_content and _has_given_rights(change.source, copy, original)
+    if has_other_content or not has_other_rights:
+        return False
+    return _has_given_rights(change.source, copy, original)
 
 
 def _leads_to_copies_only(missing: bytes) -> bool:

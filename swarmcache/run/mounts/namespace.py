@@ -27,6 +27,7 @@ from swarmcache.fs.stale_names import STALE_NAME_TYPES
 from swarmcache.run import system_calls
 from swarmcache.run.mounts import nvidia, ssh
 from swarmcache.run.processes import become_idle, die_with
+from swarmcache.run.task.full_paths import wrapped_paths
 
 _HIDDEN = b".swarmcache-hidden"
 _UNMOUNT_MAX_S = 10.0
@@ -235,4 +236,5 @@ def _unmount_if_used(namespace: Namespace) -> None:
     with suppress(OSError):
         # No watcher is left to drop an anchor whose name becomes stale.
         anchors = {cover.point for cover in covers_in(namespace.table())}.difference(points)
-        namespace.unmount([*reversed(points), *anchors], _UNMOUNT_MAX_S)
+        wrappers = wrapped_paths(namespace.directory)
+        namespace.unmount([*wrappers, *reversed(points), *anchors], _UNMOUNT_MAX_S)

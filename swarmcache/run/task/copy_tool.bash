@@ -28,10 +28,15 @@ if [[ ! ${swarmcache_real-} ]]; then
     [[ $swarmcache_real -ef $swarmcache_each.wrapper ]] && swarmcache_real=$swarmcache_each
 fi
 
-# Succeeds if there is a mount at or below a directory.
-swarmcache_has_mounts() (
-    CDPATH= cd -P -- "$1" 2>/dev/null && [[ -d $swarmcache_records/.swarmcache-above$PWD ]]
-)
+# Succeeds if there is a mount below the directory $1, or below its entry $2. Many operands with one
+# parent cost one subshell.
+swarmcache_has_mounts() {
+    if [[ $1 != "${swarmcache_resolved-}" ]]; then
+        swarmcache_resolved=$1
+        swarmcache_real_path=$(CDPATH= cd -P -- "$1" 2>/dev/null && echo "$PWD")
+    fi
+    [[ $swarmcache_real_path && -d $swarmcache_records/.swarmcache-above$swarmcache_real_path/${2-} ]]
+}
 
 # Succeeds if a directory is in a cache, which has the daemon's directory beside the user's.
 swarmcache_is_cached() (
@@ -48,23 +53,27 @@ swarmcache_set_parent() {
     [[ $1 != */* ]] || swarmcache_parent=${1%/*}/
 }
 
-# Succeeds if a write to a path may meet a mount, which is read-only, or a group that the job
-# cannot set.
+# Succeeds if a write to a path may meet a mount, which is read-only. With $2, also if the write may
+# cost a file beside the mounts its group.
 swarmcache_may_be_covered() {
     swarmcache_set_parent "$1"
-    if [[ -d $1 ]]; then
-        [[ ! -w $1 ]] || swarmcache_has_mounts "$1"
-    elif [[ -e $1 ]]; then
-        [[ ! -w $1 || ! -w $swarmcache_parent ]] ||
-            { [[ ! -G $1 ]] && swarmcache_has_mounts "$swarmcache_parent"; }
-    else
+    if [[ ! -e $1 ]]; then
         [[ ! -w $swarmcache_parent ]]
+    elif [[ ! -w $1 ]]; then
+        return 0
+    elif [[ ! -d $1 ]]; then
+        [[ ! -w $swarmcache_parent ]] ||
+            { [[ ${2-} && ! -G $1 ]] && swarmcache_has_mounts "$swarmcache_parent"; }
+    elif [[ -L $1 || ${1##*/} == .. ]]; then
+        swarmcache_has_mounts "$1"
+    else
+        swarmcache_has_mounts "$swarmcache_parent" "${1##*/}"
     fi
 }
 
 # For cp, mv and ln. An option that takes a value or changes the destination is left to Python.
 swarmcache_coreutils_may_meet_mount() {
-    local word target= operands=() names_target= has_options=yes renames=
+    local word target= operands=() names_target= has_options=yes renames= links= sets_group=
     [[ $swarmcache_tool == cp ]] || renames=yes
     for word; do
         if [[ $names_target ]]; then
@@ -75,7 +84,8 @@ swarmcache_coreutils_may_meet_mount() {
                 --t*=*) target=${word#*=} ;;
                 --t*) names_target=yes ;;
                 --sy*) return 1 ;;
-                --l*) renames=yes ;;
+                --l*) links=yes ;;
+                --a* | --b* | --pr* | --rem*) sets_group=yes ;;
                 --pa* | --no-t*) return 0 ;;
                 --*=*) ;;
                 --no-p* | --s[up]*) return 0 ;;
@@ -83,7 +93,8 @@ swarmcache_coreutils_may_meet_mount() {
                 -*S* | -*t?*) return 0 ;;
                 -*s*) return 1 ;;
                 -*)
-                    [[ $word != *l* ]] || renames=yes
+                    [[ $word != *l* ]] || links=yes
+                    [[ $word != *[abp]* ]] || sets_group=yes
                     [[ $word != *t ]] || names_target=yes
                     [[ $word != *T* ]] || operands+=(.)
                     ;;
@@ -98,16 +109,28 @@ swarmcache_coreutils_may_meet_mount() {
         unset 'operands[-1]'
     fi
 
+    # A source that is mounted cannot get another name.
     for word in ${renames:+"${operands[@]}"}; do
-        [[ -e $word ]] && swarmcache_may_be_covered "$word" && return
+        [[ -e $word && ! -w $word ]] && return
     done
+    for word in ${links:+"${operands[@]}"}; do
+        swarmcache_may_be_covered "$word" && return
+    done
+    # Within a directory, mv gives the result the group that any new file has there.
+    if [[ $swarmcache_tool == mv ]]; then
+        swarmcache_set_parent "$target"
+        word=$swarmcache_parent
+        swarmcache_set_parent "${operands[0]-}"
+        [[ ! -d $target && $word -ef $swarmcache_parent ]] || sets_group=yes
+    fi
+
     [[ -d $target ]] || {
-        swarmcache_may_be_covered "$target"
+        swarmcache_may_be_covered "$target" $sets_group
         return
     }
     for word in "${operands[@]}"; do
         while [[ $word == ?*/ ]]; do word=${word%/}; done
-        swarmcache_may_be_covered "$target/${word##*/}" && return
+        swarmcache_may_be_covered "$target/${word##*/}" $sets_group && return
     done
     return 1
 }
@@ -118,9 +141,10 @@ swarmcache_rsync_needs_dry_run() {
     for word; do
         [[ $word == -* ]] && continue
         if [[ $swarmcache_records ]]; then
-            [[ $is_later ]] && swarmcache_may_be_covered "${word%/}" && return
+            [[ $is_later ]] && swarmcache_may_be_covered "${word%/}" yes && return
             # rsync -a cannot pass on a group that the namespace lacks.
-            [[ -e $word && ! -G $word && ${GROUPS[1]-} ]] && swarmcache_may_be_covered "$word" && return
+            [[ -e $word && ! -G $word && ${GROUPS[1]-} ]] &&
+                swarmcache_may_be_covered "${word%/}" && return
         fi
         is_later=yes
 

@@ -1,5 +1,6 @@
-"""Mounts a wrapper over ``/bin/cp``, ``mv``, ``ln`` or ``rsync`` if the job names that full path.
+"""Mounts a wrapper over a copy tool, such as ``/bin/cp``, if the job may bypass its ``PATH``.
 
+It does if it names that full path, and may if it starts a login shell or sets the variable anew.
 Doing so for every job would break sandboxes that bind only ``/usr``, and builds that copy the tool.
 """
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
 _WRAPPERS = os.path.join(os.path.dirname(__file__), "copy")
 _DIRECTORY = ".swarmcache-tools"  # see copy_tool.bash
+_TOOLS = ("cp", "mv", "ln", "rsync")
+_RESETTING_PATH = (b"sh -l", b"sh --login", b"/etc/profile\n", b"PATH=/usr/bin", b"PATH=/bin")
 _SCRIPT_MAX_BYTES = 1 << 20
 _WORDS_MAX = 8  # a script comes early in a command, and the later words may be data
 
@@ -30,9 +33,24 @@ def wrap_those_named(command: Sequence[str], records: str, environ: Mapping[str,
     in_path = (f"{directory}/{command[0]}" for directory in search_path if "/" not in command[0])
     scripts = [next(filter(os.path.isfile, in_path), ""), *command[:_WORDS_MAX]]
     text = b" ".join([*map(os.fsencode, command), *map(_text_of, scripts), b""])
-    for tool in ("cp", "mv", "ln", "rsync"):
-        if any(b"/bin/%s%c" % (tool.encode(), end) in text for end in b" \t\n\"';})"):
+    resets_path = any(words in text for words in _RESETTING_PATH)
+    for tool in _TOOLS:
+        if resets_path or any(
+            b"/bin/%s%c" % (tool.encode(), end) in text for end in b" \t\n\"';})"
+        ):
             _wrap(tool, f"{records}/{_DIRECTORY}", environ)
+
+
+def wrapped_paths(records: str) -> list[bytes]:
+    """Outside the namespace: the paths over which its tasks may have mounted a wrapper."""
+    tools = _TOOLS if os.path.isdir(f"{records}/{_DIRECTORY}") else ()
+    return [os.fsencode(path) for tool in tools for path in _paths_of(tool)]
+
+
+def _paths_of(tool: str) -> set[str]:
+    """The system's files of a tool. A link would lead to one program for many, such as BusyBox."""
+    paths = {os.path.realpath(f"{top}/bin") + f"/{tool}" for top in ("", "/usr")}
+    return {path for path in paths if os.path.isfile(path) and not os.path.islink(path)}
 
 
 def _text_of(path: str) -> bytes:
@@ -63,9 +81,7 @@ def _mount_wrapper(tool: str, real: str, environ: Mapping[str, str]) -> None:
     """Show the tool at ``real``, and its wrapper in its place."""
     from shlex import quote
 
-    # A link leads to one program for many tools, such as BusyBox.
-    paths = {os.path.realpath(f"{top}/bin") + f"/{tool}" for top in ("", "/usr")}
-    paths = {path for path in paths if os.path.isfile(path) and not os.path.islink(path)}
+    paths = _paths_of(tool)
     if not paths:
         return
 

@@ -1,11 +1,12 @@
 """Gives the destinations of a copy tool the attributes that the job could not see or set.
 
-In its user namespace, a job can give a file only its primary group. And the mounted copy of a
-permanent daemon may lack write permission, which ``cp -a`` to the scratch space and back passes on.
+In its user namespace, a job can give a file only its primary group, and no ACL. And a mounted copy
+may have fewer rights than its original, which ``cp -a`` to the scratch space and back passes on.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Mapping
@@ -15,6 +16,8 @@ from typing import NamedTuple
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.protocol.deliveries import Call
 
+_ACL_NAMES = ("system.posix_acl_access", "system.posix_acl_default")
+
 
 class _Before(NamedTuple):
     """An original before a tool has run. ``shown_mode``: the one that the job has seen."""
@@ -23,6 +26,7 @@ class _Before(NamedTuple):
     group: int
     mode: int = 0
     shown_mode: int = 0
+    acls: tuple[tuple[str, bytes], ...] = ()
 
 
 class HiddenAttributes:
@@ -56,9 +60,22 @@ def _hidden_of(path: bytes, shown: bytes) -> _Before | None:
     with suppress(OSError):
         status = os.lstat(path)
         mode, shown_mode = stat.S_IMODE(status.st_mode), stat.S_IMODE(os.lstat(shown).st_mode)
-        if status.st_gid != os.getegid() or shown_mode != mode:
-            return _Before(path, status.st_gid, mode, shown_mode)
+        acls = () if stat.S_ISLNK(status.st_mode) else _acls_of(path)
+        if status.st_gid != os.getegid() or shown_mode != mode or acls:
+            return _Before(path, status.st_gid, mode, shown_mode, acls)
     return None
+
+
+def _acls_of(path: bytes) -> tuple[tuple[str, bytes], ...]:
+    """Raises OSError."""
+    acls = []
+    for name in _ACL_NAMES:
+        try:
+            acls.append((name, os.getxattr(path, name)))
+        except OSError as error:
+            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+                raise
+    return tuple(acls)
 
 
 def _restore(before: _Before) -> None:
@@ -68,6 +85,10 @@ def _restore(before: _Before) -> None:
         if status.st_gid == os.getegid() != before.group:
             os.chown(before.path, -1, before.group, follow_symlinks=False)
 
-        has_shown_mode = stat.S_IMODE(status.st_mode) == before.shown_mode != before.mode
-        if has_shown_mode and stat.S_ISREG(status.st_mode):
+        if stat.S_ISLNK(status.st_mode) or stat.S_IMODE(status.st_mode) != before.shown_mode:
+            return  # the job has chosen a mode
+        if before.acls:  # they include the mode, whose group bits are only their mask
+            for name, acl in set(before.acls).difference(_acls_of(before.path)):
+                os.setxattr(before.path, name, acl)
+        elif before.shown_mode != before.mode:
             os.chmod(before.path, before.mode)

@@ -28,7 +28,7 @@ from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import parts_of, send, send_problem
 from swarmcache.run.watch.attributes import HiddenAttributes
 from swarmcache.run.watch.originals import current_status
-from swarmcache.run.watch.undelivered import Save, save_results
+from swarmcache.run.watch.undelivered import Refused, Save, SavedNames, save_results
 
 # A wish may wait for one round to end, and then for its own.
 _GRANT_MAX_S = 2 * ROUND_MAX_S + 5.0
@@ -41,7 +41,7 @@ class _Caller:
     connection: socket.socket
     received: bytearray = field(default_factory=bytearray)
     call: Call = field(default_factory=Call)
-    refused: list[tuple[Write, Refusal]] = field(default_factory=list)
+    refused: list[Refused] = field(default_factory=list)
     until_s: float = 0.0
 
 
@@ -67,6 +67,7 @@ class Deliveries:
         self._alone = False  # no other node can be reached
         self._kept: set[bytes] = set()
         self._copies: dict[bytes, bytes] = {}  # by released point
+        self._saved_names = SavedNames()
         self._sending: dict[int, _Caller] = {}  # by descriptor
         self._waiting: dict[str, _Caller] = {}  # by the key of their wish
         self._companions: set[int] = set()
@@ -118,7 +119,7 @@ class Deliveries:
         writes = [write for write in call.writes if write.destination not in self._state.released]
         for write, verdict in zip(writes, side_by_side(self._judge, writes), strict=True):
             if isinstance(verdict, Refusal):
-                caller.refused.append((write, verdict))
+                caller.refused.append(Refused(write, verdict, self._saved_names.of(write)))
             elif verdict is Verdict.RELEASE:
                 points.append(write.destination)
 

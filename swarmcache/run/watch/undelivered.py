@@ -6,6 +6,8 @@ import filecmp
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import compress
+from typing import NamedTuple
 
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.run.deliveries import Refusal
@@ -17,18 +19,39 @@ from swarmcache.run.workspace.added_files import BY_PATH, AddedFile
 Save = Callable[[list[AddedFile]], None]
 
 
-def save_results(refused: Sequence[tuple[Write, Refusal]], inside: bytes, save: Save) -> None:
+class Refused(NamedTuple):
+    """A write that cannot be delivered. ``saved_as``: its path among the saved files."""
+
+    write: Write
+    cause: Refusal
+    saved_as: bytes
+
+
+class SavedNames:
+    """Names the saved files. A result replaces an earlier one only if its source has the same name.
+
+    Results with other names may be meant for a directory that the job has failed to create.
+    """
+
+    def __init__(self) -> None:
+        self._first_sources: dict[bytes, bytes] = {}  # by destination
+
+    def of(self, write: Write) -> bytes:
+        name = os.path.basename(write.source)
+        is_like_first = self._first_sources.setdefault(write.destination, name) == name
+        return BY_PATH + write.destination + (b"" if is_like_first else b"~" + name)
+
+
+def save_results(refused: Sequence[Refused], inside: bytes, save: Save) -> None:
     """Save the sources that are results, and fail the job if there is one.
 
     ``inside``: the root directory that the job sees.
     """
-    are_results = side_by_side(lambda each: _is_result(each[0], inside), refused)
-
-    files = []
-    for (write, refusal), is_result in zip(refused, are_results, strict=True):
-        if is_result:
-            name = write.destination
-            files.append(AddedFile(write.source, "--mount", refusal, name, BY_PATH + name))
+    are_results = side_by_side(lambda each: _is_result(each.write, inside), refused)
+    files = [
+        AddedFile(write.source, "--mount", cause, write.destination, saved_as)
+        for write, cause, saved_as in compress(refused, are_results)
+    ]
     if files:
         send(Undelivered())
         save(files)

@@ -1,6 +1,7 @@
 """`cp`, `mv` and `rsync` under `run`. ``generated_jobs/by_hand.py`` varies the calls."""
 
 import os
+import struct
 import subprocess
 from pathlib import Path
 
@@ -157,6 +158,63 @@ def test_rsync_of_a_files_directory_spares_its_neighbours_and_its_mode(nfs, call
     assert done.returncode == 0, done.stderr
     assert before.items() <= statuses(nfs.parent).items()
     assert (nfs / "a.idx").exists() and (nfs.parent / "home/new").exists()
+
+
+@needs_rsync
+def test_rsync_gets_the_rules_that_it_reads_from_a_pipe(nfs):
+    script = "mkdir w; cp new w/a; echo 'P /sub' | rsync -rI --delete -f 'merge -' w/ $N"
+    (nfs / "sub/c").write_text("")  # an empty file is not mounted
+
+    done = job(nfs, script)
+
+    assert (nfs / "sub/c").exists() and (nfs / "a").read_text() == "new\n", done.stderr
+
+
+@needs_rsync
+def test_rsync_out_of_a_copy_obeys_its_options_for_modes(nfs):
+    job(nfs, 'rsync -a --chmod=F664 "$D/" $N', f"--data=D={nfs}")
+
+    assert (nfs / "a").stat().st_mode & 0o777 == 0o664
+
+
+def test_an_original_keeps_its_acl(nfs):
+    (nfs / "a").write_bytes(bytes(100_000))
+    entries = [(1, 6, -1), (2, 6, 61002), (4, 0, -1), (16, 6, -1), (32, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    try:
+        os.setxattr(nfs / "a", "system.posix_acl_access", acl)
+    except OSError as error:
+        pytest.skip(f"no ACLs: {error}")
+
+    done = job(nfs, "cp -a $N/a w && cp -a w $N/a")
+
+    assert done.returncode == 0, done.stderr
+    assert os.getxattr(nfs / "a", "system.posix_acl_access") == acl
+
+
+def test_results_for_a_directory_that_a_whole_mount_has_refused_are_saved(nfs):
+    crowd(nfs / "many")
+
+    done = job(nfs, "mkdir $N/many/out; echo 2 >more; cp new more $N/many/out; rm new more")
+
+    assert (done.returncode, saved(nfs)) == (4, {"new": "new\n", "more": "2\n"}), done.stderr
+
+
+def test_results_that_have_one_destination_by_a_refused_step_are_all_saved(nfs):
+    crowd(nfs / "many")
+
+    job(nfs, "mkdir $N/many/out; echo 2 >more; for f in new more; do cp $f $N/many/out; done")
+
+    assert saved(nfs) == {"out": "new\n", "out~more": "2\n"}
+
+
+@pytest.mark.parametrize(
+    "script", ["PATH=/usr/bin:/bin; cp new $N/a", 'ln -s "$(command -v cp)"; ./cp new x; cp x $N/a']
+)
+def test_a_tool_works_however_the_script_finds_it(nfs, script):
+    done = job(nfs, script)
+
+    assert (nfs / "a").read_text() == "new\n", done.stderr
 
 
 def test_a_job_that_can_write_to_no_original_gets_no_wrappers(nfs, monkeypatch):
