@@ -1,6 +1,6 @@
 """Reads the access control list (ACL) of a file that ``cp`` replaces, and applies it to the copy.
 
-POSIX and NFSv4 ACLs are both extended attributes, and are copied unchanged.
+POSIX and NFSv4 ACLs are both extended attributes.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ POSIX = "system.posix_acl_access"
 NFS4 = "system.nfs4_acl"
 _NO_ACL = (errno.ENODATA, errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP, ENOTSUPP)
 _MODE_PRINCIPALS = (b"OWNER@", b"GROUP@", b"EVERYONE@")
+_POSIX_HEADER_BYTES = 4
+_POSIX_ENTRY = struct.Struct("<HHI")  # tag, rights, id
+_NAMED_USER, _OWNING_GROUP, _NAMED_GROUP, _MASK, _OTHERS = 0x02, 0x04, 0x08, 0x10, 0x20
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +37,36 @@ class Acl:
         os.setxattr(fd, self.attribute, self.value)
         if self.attribute == POSIX:
             os.fchmod(fd, mode & 0o700 | os.fstat(fd).st_mode & 0o077)
+
+    def is_inherited_by(self, fd: int) -> bool:
+        """Whether a new file has the same POSIX entries for named users and groups."""
+        if self.attribute != POSIX:
+            return False
+        try:
+            inherited = Acl(POSIX, os.getxattr(fd, POSIX))
+        except OSError:
+            return False
+        return inherited._named_entries() == self._named_entries()
+
+    @property
+    def group_rights(self) -> int:
+        """What a POSIX ACL gives to the file's own group, before the mask."""
+        return next(rights for tag, rights, _ in self._entries() if tag == _OWNING_GROUP)
+
+    def limited(self, mask: int, group: int, others: int) -> Acl:
+        """A POSIX ACL with at most these rights in its mask, for its own group, and for others."""
+        limits = {_MASK: mask, _OWNING_GROUP: group, _OTHERS: others}
+        entries = (
+            _POSIX_ENTRY.pack(tag, rights & limits.get(tag, rights), whose)
+            for tag, rights, whose in self._entries()
+        )
+        return Acl(POSIX, self.value[:_POSIX_HEADER_BYTES] + b"".join(entries))
+
+    def _entries(self) -> list[tuple[int, int, int]]:
+        return list(_POSIX_ENTRY.iter_unpack(self.value[_POSIX_HEADER_BYTES:]))
+
+    def _named_entries(self) -> set[tuple[int, int, int]]:
+        return {entry for entry in self._entries() if entry[0] in (_NAMED_USER, _NAMED_GROUP)}
 
 
 def read_acl(path: bytes) -> Acl | None:

@@ -13,6 +13,7 @@ from swarmcache.client.cp.acl import Acl, read_acl, remove_inherited_acl
 from swarmcache.client.cp.target import Place
 
 _FREE_BITS = stat.S_IRUSR | stat.S_IXUSR  # the owner may gain these
+_READ_BY_ALL = 0o444
 
 
 class Permissions:
@@ -37,21 +38,19 @@ class Permissions:
         self._set_mode(mode & 0o777)
 
     def _replace_file(self, mode: int, status: os.stat_result, former: os.stat_result) -> None:
-        """Keep the group of the replaced file, and its ACL if the user owns it.
+        """Keep the group of the replaced file, and its ACL if that is the user's or inherited.
 
         Another user could have created the destination to give themselves access to the copy. So
-        their group gets only what the source gives to all, and their ACL is dropped.
+        their group can read only what the source gives to all, and their own ACL is dropped.
         """
         is_own = former.st_uid == status.st_uid
         has_other_group = former.st_gid != status.st_gid
+        mask = _replacing(mode, former) >> 3
         if has_other_group and not is_own:
             mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
-        mode &= _FREE_BITS | former.st_mode & 0o777
+        mode = _replacing(mode, former)
         closed_mode = mode & (stat.S_IRWXU | _for_any_group(former))
-
-        if has_other_group and not self._set_group(former.st_gid):
-            self._set_mode(closed_mode)
-            return
+        keeps_group = not has_other_group or self._set_group(former.st_gid)
 
         try:
             acl = read_acl(self._place.path)
@@ -63,11 +62,16 @@ class Permissions:
             return
 
         if acl is None:
-            self._set_mode(mode)
-        elif is_own:
+            self._set_mode(mode if keeps_group else closed_mode)
+        elif is_own and keeps_group:
             self._set_acl(acl, mode, closed_mode)
+        elif acl.is_inherited_by(self._fd):
+            of_all = closed_mode & acl.group_rights
+            group, others = (mode >> 3, mode) if keeps_group else (of_all, of_all)
+            self._set_acl(acl.limited(mask, group, others), mode, closed_mode)
         else:
-            self._note("the ACL was not kept: the replaced file belonged to another user")
+            if not is_own:
+                self._note("the ACL was not kept: the replaced file belonged to another user")
             self._set_mode(closed_mode)
 
     def _set_group(self, gid: int) -> bool:
@@ -91,6 +95,15 @@ class Permissions:
                 os.fchmod(self._fd, mode)
             except OSError as error:
                 self._note(f"the mode could not be kept: {error.strerror}")
+
+
+def _replacing(mode: int, former: os.stat_result) -> int:
+    """The bits of a source's mode that the replaced file allows.
+
+    Those who can still read keep their right to write, or their next ``cp`` would be refused.
+    """
+    allowed = mode & (_FREE_BITS | former.st_mode & 0o777)
+    return allowed | former.st_mode & (allowed & _READ_BY_ALL) >> 1
 
 
 def _for_any_group(former: os.stat_result) -> int:

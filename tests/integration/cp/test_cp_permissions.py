@@ -3,6 +3,7 @@
 import errno
 import os
 import stat
+import struct
 import tempfile
 from contextlib import chdir, nullcontext
 from pathlib import Path
@@ -51,13 +52,54 @@ def mode_of(path):
 @each_form
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(new=st.integers(0, 0o77), former=st.integers(0, 0o77), text=st.sampled_from(["a", "bb"]))
-def test_a_result_has_only_the_rights_that_both_files_give(source, new, former, text):
+def test_a_result_keeps_the_former_rights_that_its_source_allows(source, new, former, text):
     put("out/file", "a", 0o600 | new)
     result = put("results/file", text, 0o600 | former)
 
     assert errors(cp(source, "results")) == {}
 
-    assert (result.read_text(), mode_of(result)) == ("a", 0o600 | new & former)
+    writers = (new & former & 0o044) >> 1
+    assert (result.read_text(), mode_of(result)) == ("a", 0o600 | (new | writers) & former)
+
+
+@each_form
+def test_a_read_only_source_does_not_protect_its_destination(without_root, source):
+    result = put("results/file", "first", 0o644)
+    for text, mode in (("base", 0o444), ("trained", 0o644)):
+        put("out/file", text, mode)
+
+        assert errors(cp(source, "results")) == {}
+        assert result.read_text() == text
+
+
+def team_acl(of_group, team=4242, of_team=6):
+    """A POSIX ACL with entries for the owner, the group, a named team, the mask and others."""
+    entries = [(1, 6, -1), (4, of_group, -1), (8, of_team, team), (16, 6, -1), (32, 0, -1)]
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *each) for each in entries)
+
+
+@pytest.mark.as_root
+@pytest.mark.parametrize(("group", "of_group"), [(0, 6), (4243, 0)])
+def test_a_teammates_file_keeps_the_acl_that_the_directory_gives(group, of_group):
+    os.setxattr("results", "system.posix_acl_default", team_acl(6))
+    os.chown(put("results/file", "older", 0o660), 4001, group)
+    put("out/file", "new", 0o640)
+
+    assert errors(cp("out/file", "results")) == {}
+
+    assert os.getxattr("results/file", "system.posix_acl_access") == team_acl(of_group)
+
+
+@pytest.mark.as_root
+def test_an_inherited_acl_admits_nobody_whom_a_teammates_file_kept_out():
+    os.setxattr("results", "system.posix_acl_default", team_acl(6))
+    os.chown(put("results/file", "older", 0o660), 4001, -1)
+    os.setxattr("results/file", "system.posix_acl_access", team_acl(6, of_team=0))
+    put("out/file", "new", 0o660)
+
+    cp("out/file", "results")
+
+    assert mode_of("results/file") == 0o600
 
 
 def test_a_file_that_replaces_a_link_is_as_private_as_what_that_led_to():
