@@ -1,10 +1,10 @@
 """Which running jobs have been given which paths of the cache.
 
-A job that gets a path has a *claim* on it, and on all below it, until the job ends. A claim does
-not keep a copy from being evicted. It decides what takes the copy's place
-(``storage/directories/claimed/``). Paths are those of the sources.
+A job that gets a path has a *claim* on it, and on all below it, until the job ends. A claim
+either keeps the copy, or has links take its place (``storage/directories/claimed/``). Paths are
+those of the sources.
 
-Invariant: a user's jobs have at most ``CLAIMS_PER_USER_MAX`` claims together.
+Invariant: a table has at most ``CLAIMS_PER_USER_MAX`` claims of one user's jobs.
 """
 
 from __future__ import annotations
@@ -29,6 +29,13 @@ class Job(NamedTuple):
     session: int = 0
 
 
+class Asker(NamedTuple):
+    """A job that needs room. ``has_no_fallback``: for something without an original."""
+
+    job: Job
+    has_no_fallback: bool
+
+
 class PathSet:
     """Paths in the order of their addition, each of which stands for all below it too."""
 
@@ -41,6 +48,9 @@ class PathSet:
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._paths)
+
+    def __contains__(self, path: bytes) -> bool:
+        return path in self._paths
 
     def add(self, path: bytes) -> bool:
         """Add a path, or make it the newest. Returns whether it is new."""
@@ -78,7 +88,7 @@ def _directories_above(path: bytes) -> list[bytes]:
 
 
 class ClaimTable:
-    """The claims on one disk."""
+    """The claims of one kind on one disk."""
 
     def __init__(self) -> None:
         self._by_user: dict[int, dict[Job, PathSet]] = {}
@@ -114,6 +124,14 @@ class ClaimTable:
     def covers(self, uid: int, path: bytes) -> bool:
         """Whether a job of this user has been given a path, or a directory above it."""
         return any(claimed.covers(path) for claimed in self._by_user.get(uid, {}).values())
+
+    def has(self, uid: int, path: bytes) -> bool:
+        """Whether a job of this user has been given this very path."""
+        return any(path in claimed for claimed in self._by_user.get(uid, {}).values())
+
+    def jobs_over(self, uid: int, path: bytes) -> set[Job]:
+        """The user's jobs that have a claim at or above a path."""
+        return {job for job, claimed in self._by_user.get(uid, {}).items() if claimed.covers(path)}
 
     def jobs_at(self, uid: int, path: bytes) -> set[Job]:
         """The user's jobs that have a claim at, above or below a path."""

@@ -159,10 +159,12 @@ class Context:
         """Call a function that may block on the mount of ``fd``, in a thread of that user."""
         return await self.threads.examine.run(uid, self.examiner.mount_of(fd), function, *args)
 
-    async def give_directory(self, connection: LocalConnection, path: bytes) -> None:
+    async def give_directory(
+        self, connection: LocalConnection, path: bytes, *, keeps: bool = False
+    ) -> None:
         """``Jobs.give`` in a thread of the user, since a hit must not queue behind disk work."""
         await self.threads.examine.run(
-            connection.user.uid, None, self.jobs.give, connection, [path], True
+            connection.user.uid, None, self.jobs.give, connection, [path], True, keeps
         )
 
     async def on_directory(

@@ -98,6 +98,7 @@ class Record(Struct, omit_defaults=True):
     lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
     groups: tuple[int, ...] = ()  # of the user, at the last build
     needed_groups: tuple[int, ...] = ()  # those of them that a file may have
+    has_read_only_entries: bool = False  # ``Snapshot.is_read_only_for`` those groups
     has_users_files: bool = False  # root's daemon has had to give files to the user
     snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
     permit_id: VersionId = NO_VERSION  # the same for the permit of its last build

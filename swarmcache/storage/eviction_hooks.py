@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 
 from swarmcache.base.ids import VersionId
-from swarmcache.core.claims import Job
+from swarmcache.core.claims import Asker, Job
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.eviction_log import EvictionLog
 
@@ -20,13 +20,15 @@ class EvictionHooks:
 
     ``notify`` is told of replicas that are about to be evicted, and ``on_download_evicted`` of
     open partial files. ``count_elsewhere`` returns how many other nodes have each candidate.
-    ``asker`` returns the job for which a user needs room, if its own copies may go for that.
+    ``asker`` returns the job for which a user needs room, and ``has_process`` whether a job
+    has one on this node now.
     """
 
     notify: Callable[[Sequence[VersionId]], Future[None]] | None = None
     on_download_evicted: Callable[[Partial], None] = lambda partial: None
     count_elsewhere: CountElsewhere | None = None
-    asker: Callable[[str], Job | None] = lambda user_name: None
+    asker: Callable[[str], Asker | None] = lambda user_name: None
+    has_process: Callable[[Job], bool] = lambda job: True
     # Versions whose recent requests all came from ``iter_files`` or an aborted build, oldest first,
     # with the monotonic time of the last one. See ``Cache.stream``.
     streamed: dict[VersionId, float] = field(default_factory=dict)

@@ -41,6 +41,12 @@ class Root:
             return os.path.samestat(os.stat(asked), self.status)
         return False
 
+    def is_read_only(self) -> bool:
+        """Whether the user cannot write to it. Its owner can, as ``rsync`` does after a chmod."""
+        if self.status.st_uid == os.geteuid():
+            return False
+        return not os.access(b".", os.W_OK, dir_fd=self.fd, effective_ids=True)
+
 
 class FileSystemTypes:
     """The type of each mounted file system, by device number."""

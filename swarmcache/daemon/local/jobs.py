@@ -1,7 +1,8 @@
 """The jobs of local clients: records the paths that they get, and finds out when they have ended.
 
 A session has ended with its last process. A scheduler's job may have no process on a node between
-two of its steps, so it counts as ended only after ``cache.min_age`` without one.
+two of its steps, so it counts as ended only after ``cache.min_age`` without one. During such a
+pause it keeps its links, but no copy, since the next job may need the room at once.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from contextlib import contextmanager, suppress
 from swarmcache.base import procfs
 from swarmcache.base.clock import now_s
 from swarmcache.base.locations import jobs_of
-from swarmcache.core.claims import Job
+from swarmcache.core.claims import Asker, Job
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.disk import Cache
 from swarmcache.protocol.local import Get, GrowExtraction, LookUp, OpenExtraction
@@ -24,7 +25,7 @@ _NEED_ROOM = (Get, GrowExtraction, LookUp, OpenExtraction)
 class Jobs:
     """The jobs of one daemon. ``pause_max_s``: how long a scheduler's job may have no process.
 
-    ``connections`` are those of the local server. Any thread may call ``give`` and ``asker``.
+    ``connections`` are those of the local server. Only ``drop_ended`` is for one thread.
     """
 
     def __init__(self, cache: Cache, pause_max_s: float) -> None:
@@ -34,17 +35,25 @@ class Jobs:
         self._sessions: list[LocalConnection] = []  # one for each request for a directory
         self._seen_s: dict[Job, float] = {}
         self._witnesses: dict[Job, int] = {}  # a process of each job, which spares most searches
+        self._paused: set[Job] = set()  # those for which the last search has found none
 
     def give(
-        self, connection: LocalConnection, paths: Iterable[bytes], is_directory: bool = False
+        self,
+        connection: LocalConnection,
+        paths: Iterable[bytes],
+        is_directory: bool = False,
+        keeps: bool = False,
     ) -> None:
         """Record that a client's job is about to get these paths of the cache.
 
-        Touches the disk. Raises LocalError.
+        ``keeps``: no links may replace them. Touches the disk. Raises LocalError.
         """
         job, user = connection.job, connection.user
-        if job and self._cache.claim(job, user, list(paths), is_directory=is_directory):
+        if job and self._cache.claim(
+            job, user, list(paths), is_directory=is_directory, keeps=keeps
+        ):
             self._seen_s[job] = now_s()
+            self._paused.discard(job)
 
     @contextmanager
     def requesting_directory(self, connection: LocalConnection) -> Iterator[None]:
@@ -55,16 +64,24 @@ class Jobs:
         finally:
             self._sessions.remove(connection)
 
-    def asker(self, user_name: str) -> Job | None:
-        """The job for which a user needs room, if it would fail without; None in any doubt.
+    def asker(self, user_name: str) -> Asker | None:
+        """The job for which a user needs room; None in any doubt.
 
         Downloads are shared and know no jobs, so all requests of the user must agree.
         """
         connections = list(self.connections)
         requesting = [each for each in connections if isinstance(each.request, _NEED_ROOM)]
         waiting = [each for each in (*requesting, *self._sessions) if each.user.name == user_name]
-        jobs = {each.job if each.has_no_fallback else None for each in waiting}
-        return jobs.pop() if len(jobs) == 1 else None
+        jobs = {each.job for each in waiting}
+        job = jobs.pop() if len(jobs) == 1 else None
+        return job and Asker(job, all(each.has_no_fallback for each in waiting))
+
+    def has_process(self, job: Job) -> bool:
+        """Whether a job has a process. The end of a pause shows after ``drop_ended``. Slow."""
+        if job in self._paused:
+            return False
+        witness = self._witnesses.get(job)
+        return bool((witness and _is_in(witness, job)) or _find_witnesses({job}))
 
     def drop_ended(self) -> None:
         """End the claims of the jobs that have ended. Slow. Raises LocalError."""
@@ -73,6 +90,7 @@ class Jobs:
         witnesses = {job: pid for job, pid in self._witnesses.items() if job in jobs}
         self._witnesses = {job: pid for job, pid in witnesses.items() if _is_in(pid, job)}
         self._witnesses |= _find_witnesses(jobs - self._witnesses.keys())
+        self._paused = jobs - self._witnesses.keys()
 
         for job in jobs:
             if job in self._witnesses or job not in self._seen_s:

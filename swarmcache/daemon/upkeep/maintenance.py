@@ -68,7 +68,7 @@ class Maintenance:
         self.shortages = Shortages(context)
         self.directories = cache.directories()  # as last measured
         self.is_full = False  # as last measured for the gossip
-        cache.ask_for_asker(context.jobs.asker)
+        cache.ask_about_jobs(context.jobs.asker, context.jobs.has_process)
         cache.ask_before_evicting(ReplicasElsewhere(context.pending, context.spawn).counts)
 
     def start(self) -> None:

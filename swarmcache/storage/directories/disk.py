@@ -28,8 +28,8 @@ class Reserver(Protocol):
 class Evicting(Forecaster, Protocol):
     """The part of ``Evictor`` that a build calls."""
 
-    def take_all_or_none(self, directory_ids: Collection[DirectoryId]) -> bool:
-        """Evict these cached directories for space, unless one of them has to stay."""
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool:
+        """Evict these cached directories for a user's request, unless one of them has to stay."""
 
 
 class Disk(Protocol):

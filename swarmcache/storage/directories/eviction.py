@@ -163,9 +163,9 @@ class DirectoryEviction:
         return freed
 
     def _remains_of(self, cached: CachedDirectory) -> DirectoryRemains | None:
-        """What running jobs need of a copy; None if that is nothing, or it has no original."""
+        """What running jobs need links for in a copy; None if that is nothing."""
         user, root = cached.record.user, cached.record.root
-        is_needed = has_original(root) and self._registry.claims.jobs_at(user, root)
+        is_needed = has_original(root) and self._registry.claims.wants_links_at(user, root)
         return DirectoryRemains(self._registry, cached) if is_needed else None
 
     def _ungiven_files(self, cached: CachedDirectory) -> set[VersionId]:

@@ -353,7 +353,7 @@ class DirectoryStore:
         if home is None or whole_bytes > self._attainable_bytes(blank.user):
             return False
         with home.gate.visit():
-            return home.evictor.take_all_or_none([key])
+            return home.evictor.take_all_or_none([key], blank.user.name)
 
     def _begin(
         self,

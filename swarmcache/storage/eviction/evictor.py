@@ -12,8 +12,8 @@ A victim that is opened between its choice and removal is spared, and another is
 is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
 window of milliseconds.
 
-Where a running job has been given a victim, links to the originals take its place
-(``directories/claimed/``). Only the commands that remove copies leave none.
+Where a running job has been given a victim, links to the originals take its place, or else only
+that job may evict it (``directories/claimed/``). The commands that remove copies leave no links.
 
 A new copy is open during its background fsync, so it may not be evictable at once, even with a
 ``min_age`` of 0.
@@ -458,17 +458,18 @@ class Evictor:
         self._registry.trash.empty()
         return gone
 
-    def take_all_or_none(self, directory_ids: Collection[DirectoryId]) -> bool:
-        """Evict these cached directories for space, unless one of them has to stay.
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool:
+        """Evict these cached directories for a user's request, unless one of them has to stay.
 
         This is for copies that share their files, so that only the last to go frees them.
         """
         newest_s = self.newest_s()
         copies = {copy.directory_id: copy for copy in self.directories.summaries()}
+        guard = self._guard_for(user)
         for key in directory_ids:
             if key not in copies or not copies[key].may_go(newest_s):
                 return False
-            if self._guard_for(copies[key].user).keeps_directory(key):
+            if guard.keeps_directory(key):
                 return False
         if len(self.directories.without_used(directory_ids)) < len(directory_ids):
             return False
@@ -580,7 +581,7 @@ class Evictor:
     ) -> list[Candidate]:
         """Choose victims that are not in use. Raises NoSpace if there are not enough.
 
-        The claimed copies that have no original go last, and only for their own job.
+        The claimed copies that no links may replace go last, and only for their own job.
         """
         try:
             return self._choose_guarded(search, wanted, goal, skip)

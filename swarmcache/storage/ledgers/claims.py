@@ -1,5 +1,8 @@
 """The claims and the remains of one disk, and the journal with which they outlast the daemon.
 
+A *linking* claim has links to the originals take the place of an evicted copy. A *keeping* claim
+keeps the copy instead, because it has no original, or because links would endanger that.
+
 The journal has one line of JSON for each change, and is rewritten when entries go. It is never
 synced: no job outlives a power cut, and remains are recorded long after their copies were.
 
@@ -21,7 +24,7 @@ from msgspec import Struct
 
 from swarmcache.base.clock import boot_uuid
 from swarmcache.base.locations import EXTRACTIONS_ROOT
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.claims import ClaimTable, Job, PathSet
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.errors import NoSpace
@@ -40,12 +43,15 @@ class _Claimed(Struct, tag="claim"):
     boot: str
     job: Job
     paths: list[bytes]
+    keeps: bool = False
 
 
 class Remains(Struct, tag="remains", frozen=True):
     """What eviction has left at and below a path.
 
     ``since_s``: for a whole directory, when its copy was made. What is newer there goes with it.
+    ``unmarked``: the paths of the copy's empty directories and writable files. Unlike its links,
+    they look like what a job has added.
     """
 
     user: User
@@ -53,6 +59,7 @@ class Remains(Struct, tag="remains", frozen=True):
     since_s: float = 0.0
     size_bytes: int = 0
     inodes: int = 0
+    unmarked: frozenset[bytes] = frozenset()
 
     @property
     def size(self) -> Size:
@@ -75,7 +82,7 @@ class Claims:
         self._open = partial(os.open, mode=0o600, dir_fd=own_fd)
         self._own_fd = own_fd
         self._boot = boot_uuid()
-        self._table = ClaimTable()
+        self._linking, self._keeping = ClaimTable(), ClaimTable()
         self._remains: dict[tuple[User, bytes], Remains] = {}
         self._places: dict[User, PathSet] = {}  # the keys of ``_remains``
         self._sizes: dict[User, Size] = {}
@@ -102,21 +109,35 @@ class Claims:
         if isinstance(line, Remains):
             self._put(line)
         elif line.boot == self._boot:
-            self._table.add(line.job, line.paths)
-            self._table.trim(line.job.uid)
+            table = self._keeping if line.keeps else self._linking
+            table.add(line.job, line.paths)
+            table.trim(line.job.uid)
 
     # --- claims ---------------------------------------------------------------------------------
 
-    def claim(self, job: Job, user: User, paths: list[bytes]) -> None:
-        """Record that a job is being given the copies of these paths."""
+    def claim(self, job: Job, user: User, paths: list[bytes], *, keeps: bool = False) -> None:
+        """Record that a job is being given the copies of these paths.
+
+        ``keeps``: no links may replace them, even if they have originals.
+        """
+        kept = [path for path in paths if keeps or not has_original(path)]
+        if kept:
+            self._claim(job, user, kept, keeps=True)
+        if len(kept) < len(paths):
+            self._claim(
+                job, user, list(filter(has_original, paths)) if kept else paths, keeps=False
+            )
+
+    def _claim(self, job: Job, user: User, paths: list[bytes], *, keeps: bool) -> None:
+        table = self._keeping if keeps else self._linking
         with self._lock:
-            new_paths = self._table.add(job, paths)
-            if self._table.trim(job.uid):
+            new_paths = table.add(job, paths)
+            if table.trim(job.uid):
                 self._is_outdated = self.may_have_unclaimed_remains = True
             for path in paths if self._remains else ():
                 self._note_cached_again(user, path)
         if new_paths:
-            self._append(_Claimed(self._boot, job, new_paths))
+            self._append(_Claimed(self._boot, job, new_paths, keeps))
 
     def _note_cached_again(self, user: User, path: bytes) -> None:
         """A new copy is charged for the room of the remains that it has replaced."""
@@ -127,31 +148,54 @@ class Claims:
 
     def jobs(self) -> list[Job]:
         with self._lock:
-            return [job for job, _ in self._table]
+            return list({job for job, _ in (*self._linking, *self._keeping)})
 
     def end(self, jobs: Iterable[Job]) -> None:
         """Drop the claims of jobs that have ended."""
         with self._lock:
             for job in jobs:
-                if self._table.end(job):
+                if self._linking.end(job) | self._keeping.end(job):
                     self._is_outdated = self.may_have_unclaimed_remains = True
 
     def covers(self, user: User, path: bytes) -> bool:
+        """Whether a link must replace a path. In a kept directory, only a single file gets one."""
         with self._lock:
-            return self._table.covers(user.uid, path)
+            return self._covers(user.uid, path)
 
-    def jobs_at(self, user: User, path: bytes) -> set[Job]:
+    def _covers(self, uid: int, path: bytes) -> bool:
+        if not self._keeping.covers(uid, path):
+            return self._linking.covers(uid, path)
+        return self._linking.has(uid, path) and not self._keeping.has(uid, path)
+
+    def covers_all(self, user: User, top: bytes) -> bool:
+        """Whether ``covers`` holds for a directory and for all below it."""
         with self._lock:
-            return self._table.jobs_at(user.uid, path)
+            return self._linking.covers(user.uid, top) and not self._keeping.jobs_at(user.uid, top)
+
+    def wants_links_at(self, user: User, path: bytes) -> bool:
+        """Whether there is a linking claim at, above or below a path."""
+        with self._lock:
+            return bool(self._linking.jobs_at(user.uid, path))
+
+    def keepers_of(self, user: User, path: bytes) -> set[Job]:
+        """The jobs whose claims keep the copy at a path.
+
+        Objects that jobs have got singly keep the prefix that has them.
+        """
+        find = self._keeping.jobs_over if has_original(path) else self._keeping.jobs_at
+        with self._lock:
+            return find(user.uid, path)
 
     def within(self, user: User, top: bytes) -> set[bytes]:
+        """The paths of the linking claims at or below a directory."""
         with self._lock:
-            return self._table.within(user.uid, top)
+            return self._linking.within(user.uid, top)
 
-    def has_any_at(self, path: bytes) -> bool:
-        """Whether a job of any user has a claim at, above or below a path."""
+    def has_any_at(self, path: bytes, *, keeping: bool = False) -> bool:
+        """Whether a job of any user has a linking or keeping claim at, above or below a path."""
+        table = self._keeping if keeping else self._linking
         with self._lock:
-            return any(claimed.overlaps(path) for _, claimed in self._table)
+            return any(claimed.overlaps(path) for _, claimed in table)
 
     # --- remains --------------------------------------------------------------------------------
 
@@ -164,6 +208,12 @@ class Claims:
         with self._lock:
             return user in self._places and self._places[user].overlaps(path)
 
+    def is_unmarked_remnant(self, user: User, path: bytes) -> bool:
+        """Whether a path is among the ``unmarked`` of any remains."""
+        with self._lock:
+            found = (self._remains.get((user, top)) for top in (*with_ancestors(path), b""))
+            return any(path in remains.unmarked for remains in found if remains)
+
     def add_remains(self, remains: Remains) -> None:
         """Record remains, in place of earlier ones at their path, whose ``since_s`` they keep."""
         with self._lock:
@@ -173,7 +223,7 @@ class Claims:
             self._put(remains)
             self._is_outdated |= earlier is not None
             # Their job may have ended since the caller has looked.
-            is_claimed = self._table.covers(remains.user.uid, remains.path)
+            is_claimed = self._covers(remains.user.uid, remains.path)
             self.may_have_unclaimed_remains |= not is_claimed
         self._append(remains)
 
@@ -241,8 +291,9 @@ class Claims:
                     self._is_outdated = True
 
     def _lines(self) -> Iterator[_Claimed | Remains]:
-        for job, claimed in self._table:
-            yield _Claimed(self._boot, job, list(claimed))
+        for keeps, table in ((False, self._linking), (True, self._keeping)):
+            for job, claimed in table:
+                yield _Claimed(self._boot, job, list(claimed), keeps)
         yield from self._remains.values()
 
     def _rewrite(self, lines: list[_Claimed | Remains]) -> None:

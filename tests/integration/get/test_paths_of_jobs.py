@@ -1,6 +1,7 @@
 """A path from ``get`` stays valid until its job ends, and its eviction endangers no original."""
 
 import os
+import shutil
 import subprocess
 import tarfile
 from contextlib import contextmanager
@@ -11,10 +12,12 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.cp.target import WRITE_PROTECTED
+from swarmcache.client.directories.root import Root
 from swarmcache.errors import NotCached
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.integration.cp.test_cp_checkpoints import cp, errors
+from tests.support.disk_helpers import as_stranger
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import MockBucket
 
@@ -25,6 +28,12 @@ min_free = "0%"
 max_usage = {UNCOUNTED_MAX_BYTES + 14 * MIB}
 min_age = "0s"
 """
+# The tests own their originals. This command takes them for another user's.
+AS_READER = [
+    *COMMAND[:-1],
+    "from swarmcache.client.directories.root import Root; Root.is_read_only = lambda _: True\n"
+    + COMMAND[-1],
+]
 
 
 @pytest.fixture
@@ -49,7 +58,13 @@ def data(tmp_path):
     (top / "inner").symlink_to("sub/small")
     (top.parent / "far").write_bytes(os.urandom(2 * MIB))
     (top / "outer").symlink_to(top.parent / "far")
+    close_to_writers(top.parent)
     return top
+
+
+def close_to_writers(top):
+    for each in top.rglob("*"):
+        each.chmod(0o755 if each.is_dir() else 0o644)
 
 
 def content(top):
@@ -61,9 +76,9 @@ def content(top):
 
 
 @contextmanager
-def job(node, *arguments, variables=None):
+def job(node, *arguments, variables=None, command=AS_READER):
     """Yield the first path that ``get`` prints in a new session, which ends with the block."""
-    get = [*COMMAND, "get", f"--socket={node.socket}", *arguments]
+    get = [*command, "get", f"--socket={node.socket}", *arguments]
     with subprocess.Popen(
         ["sh", "-c", '"$@"; echo; read -r _', "sh", *get],
         stdin=subprocess.PIPE,
@@ -100,6 +115,55 @@ def test_an_evicted_copy_leads_to_the_original_until_its_job_ends(node, data, na
         assert node.listed() == []
         assert content(path) == content(data / name)
     wait_until_gone(path.parent)
+
+
+@pytest.mark.parametrize("shared", [None, "sub", "sub/small", "large"])
+def test_a_directory_that_the_user_can_write_is_not_evicted_for_another_job(node, data, shared):
+    if shared:
+        (data / shared).chmod(0o775)
+
+    with job(node, data, command=AS_READER if shared else COMMAND) as path:
+        assert not fill(node)
+
+        assert not (path / "large").is_symlink()
+        assert content(path) == content(data)
+    assert fill(node)
+
+
+@pytest.mark.as_root
+@pytest.mark.parametrize(
+    ("owner", "mode", "is_read_only"), [(0, 0o755, True), (0, 0o777, False), (65534, 0o555, False)]
+)
+def test_a_directory_is_read_only_for_a_user_who_cannot_write_or_open_it_up(
+    data, owner, mode, is_read_only
+):
+    os.chown(data, owner, -1)
+    data.chmod(mode)
+    root = Root(bytes(data))
+
+    with as_stranger():
+        assert root.is_read_only() == is_read_only
+
+
+def test_a_job_gives_up_a_directory_that_it_can_write_last_and_without_links(node, data):
+    (other := data.with_name("other")).write_bytes(os.urandom(4 * MIB))
+    with Client(node.socket) as client:
+        path, other_copy = Path(client.get(data)), Path(client.get(other))
+        assert client.get(path / "sub").cached
+
+    assert fill(node, 4)
+    assert (other_copy.is_symlink(), content(path)) == (True, content(data))
+
+    assert fill(node)
+    assert [each for each in (path, *path.rglob("*")) if each.is_symlink()] == []
+    assert not (path / "sub/small").exists()
+
+
+def test_a_schedulers_job_keeps_a_copy_only_while_it_has_a_process(node, data):
+    variables = {"SLURM_JOB_ID": str(os.getpid())}
+    with job(node, data, variables=variables, command=COMMAND):
+        assert not fill(node)
+    assert fill(node)
 
 
 def test_a_long_list_leads_to_its_originals(node, data):
@@ -190,6 +254,25 @@ def test_a_later_request_replaces_the_links_and_leaves_the_originals(node, data)
         assert not (path / "large").is_symlink()
         assert not (path / "sub/small").is_symlink()
         assert {each: each.lstat().st_ctime_ns for each in data.rglob("*")} == before
+
+
+def test_a_later_copy_has_nothing_that_the_original_has_lost_since_the_eviction(node, data):
+    (data / "old/empty").mkdir(parents=True)
+    (data / "old/file").write_text("old")
+    (data / "gone").mkdir()
+    close_to_writers(data)
+    with job(node, "--writable", "small", data) as path:
+        (path / "results").mkdir()
+        assert fill(node)
+        shutil.rmtree(data / "old")
+        (data / "gone").rmdir()
+        (data / "sub/small").unlink()
+        (data / "inner").unlink()
+
+        node.get(data)
+
+        names = {str(each.relative_to(path)) for each in path.rglob("*")}
+        assert names == {"large", "outer", "results", "sub", "twin"}
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])

@@ -304,7 +304,7 @@ class Build:
         site_copies = charges.lenders_of(own_id) or {own_id}
         sharers = {*site_copies, *charges.borrowers_of(site_copies)} - {own_id}
         existing = [key for key in sorted(sharers) if self._disk.get(key) is not None]
-        return self.directory.evictor.take_all_or_none(existing)
+        return self.directory.evictor.take_all_or_none(existing, self._record.user.name)
 
     def start(self) -> None:
         """Give the copy its new record and snapshot, and clear what is in the entries' way.

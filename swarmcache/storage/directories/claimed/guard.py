@@ -1,26 +1,29 @@
-"""Tells eviction which claimed copies must stay, because no link could take their place."""
+"""Tells eviction which claimed copies must stay, because no link may take their place."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache
 
 from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.base.locations import BUCKETS_ROOT
-from swarmcache.core.claims import Job
+from swarmcache.core.claims import Asker, Job
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.ledgers.claims import has_original
 
 
 class Guard:
-    """The copies without an original that running jobs have been given.
+    """The copies that jobs with a process keep. For one search, since it remembers those jobs.
 
-    ``asker``: the job that needs the room, whose own claims do not count.
+    ``asker``: the job that needs the room, whose own claims do not count. But it gives up a copy
+    without an original only for another such copy.
     """
 
-    def __init__(self, disk: Registry, asker: Job | None = None) -> None:
+    def __init__(self, disk: Registry, asker: Asker | None = None) -> None:
         self._disk = disk
         self._asker = asker
+        self._has_process: Callable[[Job], bool] = cache(disk.replicas.hooks.has_process)
 
     def keeps_directory(self, directory_id: DirectoryId) -> bool:
         cached = self._disk.get(directory_id)
@@ -28,7 +31,7 @@ class Guard:
 
     def kept_replicas(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
         """Those of a page of replicas that must stay. Raises LocalError."""
-        if not self._disk.claims.has_any_at(BUCKETS_ROOT):
+        if not self._disk.claims.has_any_at(BUCKETS_ROOT, keeping=True):
             return set()
 
         index = self._disk.replicas.index
@@ -40,6 +43,7 @@ class Guard:
         }
 
     def _keeps(self, user: User, path: bytes) -> bool:
-        if has_original(path):
-            return False
-        return bool(self._disk.claims.jobs_at(user, path) - {self._asker})
+        jobs = self._disk.claims.keepers_of(user, path)
+        if self._asker and (self._asker.has_no_fallback or has_original(path)):
+            jobs.discard(self._asker.job)
+        return any(map(self._has_process, jobs))

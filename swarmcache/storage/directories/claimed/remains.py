@@ -14,6 +14,8 @@ import stat
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 
+from msgspec import structs
+
 from swarmcache.base.locations import LINK_MTIME_NS, OWN_DIRECTORY, VIEW_PREFIX
 from swarmcache.base.paths import is_within, parent_of, with_ancestors
 from swarmcache.core.directories.overlaps import Size
@@ -22,7 +24,7 @@ from swarmcache.core.provenance import has_mtime
 from swarmcache.errors import CacheDirUnusable, NoSpace
 from swarmcache.fs.disk_calls import Stamp, disk_errors
 from swarmcache.fs.user_tree import User
-from swarmcache.records.record import CachedDirectory, Scope
+from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.index.rows import Replica
@@ -95,7 +97,7 @@ class DirectoryRemains:
         self._disk = disk
         self._cached = cached
         self._record = record
-        self._is_whole = disk.claims.covers(record.user, record.root)
+        self._is_whole = disk.claims.covers_all(record.user, record.root)
 
         # What the jobs of ``run`` have written must stay until it is saved.
         takes_additions = record.scope is Scope.DIRECTORY and not disk.editor.is_for_run
@@ -108,6 +110,7 @@ class DirectoryRemains:
     def replace_files(self) -> None:
         """Turn the claimed files into links. Large files are left to ``replace_replica``."""
         disk, record = self._disk, self._record
+        self._remains = structs.replace(self._remains, unmarked=self._unmarked())
         disk.claims.add_remains(self._remains)
         others = disk.overlapping(self._cached)
         with disk.visiting(record.user, _replacing(record.root)) as files:
@@ -118,6 +121,16 @@ class DirectoryRemains:
                 if not any(other.owns(path) for other in others):
                     with disk.replicas.lock:  # or a request could put a new version there
                         self._replace(files, entry, path)
+
+    def _unmarked(self) -> frozenset[bytes]:
+        """The empty directories and writable files that stay."""
+        record = self._record
+        names: set[bytes] = set()
+        for entry in self._cached.listing:
+            names.discard(parent_of(entry.name))
+            if entry.kind is Kind.DIRECTORY or record.is_writable(entry.name):
+                names.add(entry.name)
+        return frozenset(filter(self.has, map(record.path_of, names)))
 
     def _replace(self, files: UserFiles, entry: Entry, path: bytes) -> None:
         editor, status = self._disk.editor, files.status(path)
@@ -163,7 +176,7 @@ def _add_measured(disk: Registry, files: UserFiles, remains: Remains) -> None:
     for _, status in _entries_of(disk, files, remains, remains.path):
         size += Size(512 * status.st_blocks, inodes=1)
     disk.claims.add_remains(
-        Remains(remains.user, remains.path, remains.since_s, size.size_bytes, size.inodes)
+        structs.replace(remains, size_bytes=size.size_bytes, inodes=size.inodes)
     )
 
 
@@ -178,12 +191,23 @@ def remove_unclaimed(disk: Registry) -> None:
 
     claims.may_have_unclaimed_remains = False
     try:
+        unfinished = [cached.record for cached in disk.all() if not cached.record.complete]
         for remains in claims.remains():
-            if not claims.covers(remains.user, remains.path):
+            if claims.covers(remains.user, remains.path):
+                continue
+            if any(_is_built_over(record, remains) for record in unfinished):
+                claims.may_have_unclaimed_remains = True  # the commit must know them as surplus
+            else:
                 _remove_unclaimed(disk, remains)
     except BaseException:
         claims.may_have_unclaimed_remains = True
         raise
+
+
+def _is_built_over(record: Record, remains: Remains) -> bool:
+    if record.user != remains.user or record.scope is not Scope.DIRECTORY:
+        return False
+    return is_within(record.root, remains.path) or is_within(remains.path, record.root)
 
 
 def _remove_unclaimed(disk: Registry, remains: Remains) -> None:
@@ -193,7 +217,8 @@ def _remove_unclaimed(disk: Registry, remains: Remains) -> None:
         _erase(disk, files, remains, remains.path, partial(disk.claims.covers, user))
         for path in disk.claims.within(user, remains.path):
             if not disk.claims.covers(user, parent_of(path)):
-                _add_measured(disk, files, Remains(user, path, remains.since_s))
+                unmarked = frozenset(each for each in remains.unmarked if is_within(each, path))
+                _add_measured(disk, files, Remains(user, path, remains.since_s, unmarked=unmarked))
     _drop(disk, remains)
 
 
