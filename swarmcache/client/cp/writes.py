@@ -42,7 +42,9 @@ class Writes:
 
     def add(self, source: bytes, destination: bytes, manner: Manner) -> None:
         """Add one entry. Both paths come from ``real_name``."""
-        if manner is Manner.WITH_DIRECTORY or self.is_read_only(destination):
+        # An excluded file in a whole mount is writable, but cannot be replaced.
+        is_fixed = manner is Manner.REPLACING and self._is_closed(os.path.dirname(destination))
+        if is_fixed or manner is Manner.WITH_DIRECTORY or self.is_read_only(destination):
             self.call.writes.append(Write(source, destination, manner))
         else:
             self.note_attributes(destination)
@@ -127,9 +129,12 @@ class Writes:
             return _is_on_read_only_mount(path)
         except OSError:
             directory = os.path.dirname(path)
-            if directory not in self._read_only:
-                self._read_only[directory] = directory != path and self.is_read_only(directory)
-            return self._read_only[directory]
+            return directory != path and self._is_closed(directory)
+
+    def _is_closed(self, directory: bytes) -> bool:
+        if directory not in self._read_only:
+            self._read_only[directory] = self.is_read_only(directory)
+        return self._read_only[directory]
 
 
 def real_name(path: bytes) -> bytes:

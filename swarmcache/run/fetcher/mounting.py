@@ -271,7 +271,7 @@ class Mounting:
         """Make the planned mounts, and return those that have succeeded. Raises OSError."""
         earlier_points = read_points(namespace.directory)
         planned = [mount for mount in self._table.mounts() if mount.point not in earlier_points]
-        room = max(0, MOUNTS_MAX - len(earlier_points))
+        room = max(0, self._table.limit() - len(earlier_points))
         mounter = Mounter(namespace, earlier_points, self._job.is_written, self._table.packages)
         try:
             with self._timed():
@@ -314,7 +314,7 @@ class Mounting:
         by_cause |= self._findings.without_tree
         by_cause["changed since it was copied"] = outcome.changed
         by_cause["its copy cannot be mounted as a whole"] = self._findings.unmountable
-        by_cause[f"a job has at most {MOUNTS_MAX:,} mounts"] = [
+        by_cause[f"a job has at most {self._table.limit():,} mounts"] = [
             mount.point for mount in beyond_limit
         ]
         for path, number in outcome.failed:

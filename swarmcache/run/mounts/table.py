@@ -16,7 +16,7 @@ from functools import partial
 from swarmcache.base.paths import with_ancestors
 from swarmcache.client.calls.threads import side_by_side
 from swarmcache.core.directories.layout import Layout, is_in_any
-from swarmcache.core.run.hub_records import closed_among, repository_of
+from swarmcache.core.run.hub_records import closed_among, is_store, repository_of
 from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.core.run.mounts import (
     BUDGET,
@@ -63,7 +63,13 @@ class Table:
             return not repository or repository in closed
 
         wanted = filter(is_wanted, self._mounts.values())
-        return sorted(wanted, key=lambda mount: (not mount.is_whole, -mount.size_bytes))
+        return sorted(wanted, key=lambda it: (not it.is_whole, _is_in_store(it), -it.size_bytes))
+
+    def limit(self) -> int:
+        """How many mounts the job may have. A Hub cache alone must not make containers fail."""
+        points = self._earlier_points - self._mounts.keys()
+        others = len(points) + sum(not _is_in_store(mount) for mount in self._mounts.values())
+        return min(MOUNTS_MAX, max(MOUNTS_WITH_SHARDS_MAX, others + BUDGET))
 
     def wholes_by_tree(self) -> dict[Tree, list[Mount]]:
         """The whole mounts that the job does not have yet."""
@@ -227,3 +233,8 @@ class Table:
             self._mounts[mount.point] = mount
             self._trees[mount.point] = tree
         return further
+
+
+def _is_in_store(mount: Mount) -> bool:
+    """Whether it is a file of a Hub cache, whose directory stays open at any size."""
+    return is_store(os.path.dirname(mount.point))

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.core.run.mounts import MOUNTS_MAX
 from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.originals import may_write_to
 from tests.integration.run.test_run_inputs import SWARMCACHE
-from tests.integration.run.test_run_mount import crowd
+from tests.integration.run.test_run_mount import crowd, put
 from tests.support.local_daemons import LocalDaemons
 from tests.support.tools import installed
 
@@ -198,6 +199,15 @@ def test_results_for_a_directory_that_a_whole_mount_has_refused_are_saved(nfs):
     done = job(nfs, "mkdir $N/many/out; echo 2 >more; cp new more $N/many/out; rm new more")
 
     assert (done.returncode, saved(nfs)) == (4, {"new": "new\n", "more": "2\n"}), done.stderr
+
+
+def test_a_result_that_cannot_replace_an_excluded_file_of_a_whole_mount_is_saved(nfs):
+    put(nfs / "many", *map(str, range(MOUNTS_MAX + 1)))  # with fewer, they are mounted singly
+    (nfs / "many/log").write_text("old\n")
+
+    done = job(nfs, "mv new $N/many/log; rm -f new", f"--mount={nfs}", "--exclude=log")
+
+    assert (done.returncode, saved(nfs)) == (4, {"log": "new\n"}), done.stderr
 
 
 def test_results_that_have_one_destination_by_a_refused_step_are_all_saved(nfs):

@@ -250,3 +250,16 @@ def test_a_repository_inside_a_whole_directory_is_closed_and_other_refs_are_moun
 
     assert table.closed_repositories() == {bytes(tmp_path / "home/hub/models--o--m")}
     assert bytes(tmp_path / "home/genomes/refs/hg38") in {mount.point for mount in table.mounts()}
+
+
+def test_a_large_hub_cache_takes_no_mount_from_another_input(tmp_path):
+    table = Table()
+    blobs = files("datasets--a--b/blobs", MOUNTS_MAX + 1, size_bytes=9)
+    for name, sizes in ("hub", blobs), ("own", files("small", BUDGET)):
+        table.add_tree(tree_of(tmp_path / name, sizes), is_library=False)
+    table.settle([])
+
+    made = table.mounts()[: table.limit()]
+
+    assert len(made) == WITH_SHARDS_MAX
+    assert sum(b"/own/" in mount.point for mount in made) == BUDGET
