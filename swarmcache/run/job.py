@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import resource
 import signal
@@ -19,7 +20,7 @@ from swarmcache.run.task.program import explain_missing_command, report_failure,
 from swarmcache.run.witnesses import Witnesses, placement_of
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
-_WAIT_MAX_S = 3600.0
+_POLL_S = 0.02  # while a signal is undecided
 
 
 class Ending(NamedTuple):
@@ -100,11 +101,12 @@ def _wait_for(child: subprocess.Popen[bytes], witnesses: Witnesses) -> Ending:
             with suppress(PermissionError):  # it is a setuid program
                 os.kill(child.pid, number)
 
-        wait_s = min(forwarding.wake_at_s() - time.monotonic(), _WAIT_MAX_S)
-        info = signal.sigtimedwait(_AWAITED, max(0.0, wait_s))
-        if info is not None and info.si_signo != signal.SIGCHLD:
-            received.add(info.si_signo)
-            forwarding.receive(info.si_signo, time.monotonic())
+        # Not ``sigtimedwait``, which returns garbage if this process is suspended past its timeout.
+        if forwarding.wake_at_s() < math.inf and _AWAITED.isdisjoint(signal.sigpending()):
+            time.sleep(_POLL_S)
+        elif (number := signal.sigwaitinfo(_AWAITED).si_signo) != signal.SIGCHLD:
+            received.add(number)
+            forwarding.receive(number, time.monotonic())
 
     # A scheduler signals one process after the other, and the command may have been first.
     got_sigterm = signal.SIGTERM in {*received, *signal.sigpending()}
