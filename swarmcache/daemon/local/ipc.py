@@ -96,6 +96,7 @@ class LocalConnection:
         self.pid = pid  # 0 if the client is in another PID namespace
         self.is_counted = pid not in server.own_pids  # in the statistics of requests
         self.job: Job | None = None  # ``Hello`` sets it, unless the daemon has started the client
+        self.is_for_run = False  # see ``Hello``
         self.has_no_fallback = False  # its latest request is for something without an original
         self.credentials = Credentials.of_peer(sock)
         self.on_closed: dict[object, Callable[[], object]] = {}
@@ -366,7 +367,7 @@ class LocalConnection:
         hello, version = decode_hello(line), self._server.version
         protocol = hello.protocol
         self._is_greeted = protocol == LOCAL_PROTOCOL
-        self.job = self._job_of(hello.job)
+        self.job, self.is_for_run = self._job_of(hello.job), hello.for_run
         if not self._is_greeted:
             releases = describe_release("", protocol), describe_release(version, LOCAL_PROTOCOL)
             mismatch = LocalProtocolMismatch(*releases)

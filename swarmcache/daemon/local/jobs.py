@@ -48,6 +48,9 @@ class Jobs:
 
         ``keeps``: no links may replace them. Touches the disk. Raises LocalError.
         """
+        if connection.is_for_run and (keeps or connection.has_no_fallback):
+            return  # its session may outlast ``run`` by days
+
         job, user = connection.job, connection.user
         if job and self._cache.claim(
             job, user, list(paths), is_directory=is_directory, keeps=keeps

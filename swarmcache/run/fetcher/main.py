@@ -17,6 +17,7 @@ from typing import NoReturn
 import msgspec
 
 from swarmcache.client.calls.threads import side_by_side
+from swarmcache.client.connection.local_socket import Connection
 from swarmcache.core.run import rounds
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.protocol.run import CacheUsers, Fetch, Ready
@@ -165,6 +166,7 @@ def _job_has_started() -> bool:
 
 
 def main(agent_began_s: float) -> NoReturn:
+    Connection.for_run = True
     with open(0, "rb", 0, closefd=False) as stdin:  # a buffer would hide the next line
         order = msgspec.json.decode(stdin.readline(), type=Fetch)
 
