@@ -13,6 +13,7 @@ import re
 import shutil
 import stat
 import tempfile
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -24,6 +25,8 @@ from swarmcache.client.cp.writes import real_name
 from swarmcache.core.copy_modes import modes_of_copies
 
 _WRITE_BY_ANY = 0o222
+_EXTENSION = re.compile(rb"\.\w+\Z")
+_NAMED_MAX = 10  # hidden files with one extension, beyond which one rule covers them
 
 
 class Change(NamedTuple):
@@ -159,20 +162,34 @@ def _parents(name: bytes) -> Iterable[bytes]:
 def filter_rules(spared: Spared, end: bytes) -> bytes:
     """The rules that hide stand-ins from the sender, and protect their originals from deletion.
 
-    rsync tries each rule on each file. So if most changes are hidden, as when all files of a shared
-    copy lack write permission, the rules name the others instead.
+    rsync tries each rule on each file, and all files of a shared copy may lack write permission. So
+    the rules name extensions where they can, and else the shorter of the two lists.
     """
     shown = {change.name for change in (*spared.wanted, *spared.directories)}
     shown |= {parent for name in shown for parent in _parents(name)}
-    if len(spared.hidden) <= len(shown):
-        rules = [b"H " + _pattern(change.name) for change in spared.hidden]
-        rules += [b"P " + _pattern(change.name) for change in spared.hidden]
+    hidden = _patterns([change.name for change in spared.hidden], shown)
+    if len(hidden) <= len(shown):
+        rules = [kind + pattern for kind in (b"H ", b"P ") for pattern in hidden]
     else:
         removed = {change.name for change in spared.wanted if change.is_removal}
         rules = [b"S " + _pattern(name) for name in sorted(shown - removed)]
         rules += [b"R " + _pattern(name) for name in sorted(removed)]
         rules += [b"H *", b"P *"]
     return b"".join(rule + end for rule in rules)
+
+
+def _patterns(hidden: Sequence[bytes], shown: Iterable[bytes]) -> list[bytes]:
+    """Patterns that match all hidden names and no shown one. rsync changes no third name."""
+    extensions = Counter(map(_extension_of, hidden))
+    common = {extension for extension, count in extensions.items() if count > _NAMED_MAX}
+    common -= {b"", *map(_extension_of, shown)}
+    named = (name for name in hidden if _extension_of(name) not in common)
+    return [*(b"*" + extension for extension in sorted(common)), *map(_pattern, named)]
+
+
+def _extension_of(name: bytes) -> bytes:
+    match = _EXTENSION.search(name)
+    return match[0] if match else b""
 
 
 def _pattern(name: bytes) -> bytes:

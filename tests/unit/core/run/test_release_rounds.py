@@ -13,7 +13,7 @@ A, B = (0, 0), (0, 1)
 
 
 def parts(key):
-    wish = Wish(key, [key.encode() * 900], [b"kept " + key.encode()])
+    wish = Wish(key, [b"a", key.encode() * 900], [b"b", b"kept " + key.encode()])
     return [ReleaseWanted(part) for part in parts_of(msgspec.msgpack.encode(wish))]
 
 
@@ -80,3 +80,20 @@ def test_a_node_that_exits_is_not_awaited():
 
     assert rounds.advance({A}, 0) == [Granted(["key"])]
     assert not rounds.late
+
+
+def test_a_late_node_stays_late_while_others_become_so():
+    rounds = ReleaseRounds()
+    for now_s, awaited in (0, {A}), (100, {A, B}):
+        wish(rounds, A, "key")
+        rounds.advance(awaited, now_s)
+        rounds.advance(awaited, now_s + ROUND_MAX_S)
+
+    assert rounds.late == {A, B}
+
+
+def test_other_reports_and_idle_times_cause_no_order():
+    rounds = ReleaseRounds()
+    rounds.hear(A, "a line of a login script")
+
+    assert rounds.advance(set(), 0) == []

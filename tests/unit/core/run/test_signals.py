@@ -32,7 +32,8 @@ def test_only_the_witness_that_is_placed_like_the_command_counts(
 
 def test_one_witnessed_signal_stands_for_one_received():
     forwarding = Forwarding()
-    forwarding.witness(SIGTERM, Placement.JOB, 0)
+    for placement in Placement:
+        forwarding.witness(SIGTERM, placement, 0)
     for number in (SIGTERM, SIGUSR1, SIGTERM):
         forwarding.receive(number, 0)
 
