@@ -142,7 +142,7 @@ class Claims:
     def _note_cached_again(self, user: User, path: bytes) -> None:
         """A new copy is charged for the room of the remains that it has replaced."""
         remains = self._remains.get((user, path))
-        if remains is not None and remains.inodes:
+        if remains is not None and (remains.inodes or remains.unmarked):
             self._put(Remains(user, path, remains.since_s))
             self._is_outdated = True
 
@@ -207,6 +207,18 @@ class Claims:
         """Whether there are remains at, above or below a path."""
         with self._lock:
             return user in self._places and self._places[user].overlaps(path)
+
+    def size_of_remains(self, user: User, path: bytes) -> Size:
+        """What the remains with this very path are charged."""
+        with self._lock:
+            return self._remains.get((user, path), Remains(user, path)).size
+
+    def end_charge(self, user: User, path: bytes) -> None:
+        """Stop charging for remains, since a build has taken their entries over."""
+        with self._lock:
+            if (remains := self._remains.get((user, path))) and remains.inodes:
+                self._put(msgspec.structs.replace(remains, size_bytes=0, inodes=0))
+                self._is_outdated = True
 
     def is_unmarked_remnant(self, user: User, path: bytes) -> bool:
         """Whether a path is among the ``unmarked`` of any remains."""

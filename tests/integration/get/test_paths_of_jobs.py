@@ -275,6 +275,17 @@ def test_a_later_copy_has_nothing_that_the_original_has_lost_since_the_eviction(
         assert names == {"large", "outer", "results", "sub", "twin"}
 
 
+def test_a_later_copy_gets_the_room_of_the_remains(node, data):
+    (data / "sub/small").write_bytes(os.urandom(MIB))
+    for number in range(4):
+        shutil.copy(data / "sub/small", data / f"sub/small{number}")
+    with job(node, "--writable", "small*", data) as path:
+        assert fill(node, 8)
+        assert (path / "large").is_symlink()
+
+        assert node.get("--writable", "small*", data) == [bytes(path)]
+
+
 @pytest.mark.parametrize("is_evicted", [False, True])
 @pytest.mark.parametrize("name", ["", "large"])
 @pytest.mark.parametrize("command", ["rm", "forget"])

@@ -232,6 +232,8 @@ class Build:
         whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
         charges = self._disk.charges
         growth = whole - shared - charges.on_loan(record) - charges.exclusive(self._old)
+        if record.scope is Scope.DIRECTORY:
+            growth -= self._disk.claims.size_of_remains(record.user, record.root)
         missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
         return missing + (growth - missing)  # the maximum: subtracting sizes stops at zero
 
@@ -332,6 +334,8 @@ class Build:
                 cached.superseded = [former, *cached.superseded][:SUPERSEDED_MAX]
             cached.record, cached.listing = record, self._sharer.listing
             self._view.publish(cached.listing)
+        if record.scope is Scope.DIRECTORY:
+            disk.claims.end_charge(record.user, record.root)
 
         assert self._allowance is not None, "started before it was admitted"
         self._allowance.spend(
