@@ -23,7 +23,7 @@ from swarmcache.base.copies import is_alike
 from swarmcache.base.job_mounts import LINKS_SUFFIX
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.linux import MAXSYMLINKS
-from swarmcache.base.locations import LINK_MTIME_NS
+from swarmcache.base.locations import BUCKETS_ROOT, EXTRACTIONS_ROOT, LINK_MTIME_NS
 from swarmcache.base.paths import is_within
 from swarmcache.base.views import view_of
 from swarmcache.client.cp.captures import Capture
@@ -250,11 +250,21 @@ def _text_to_end(real_link: bytes, real_top: bytes, modes: Modes) -> bytes:
         return end
 
     original = modes.real_original_of(end)
-    if original and os.path.exists(original):
+    if original and os.path.exists(original) and not _is_edited_file(end, modes):
         return original
     if is_within(end, real_top):
         return os.path.relpath(end, os.path.dirname(real_link))
     return b""
+
+
+def _is_edited_file(real_path: bytes, modes: Modes) -> bool:
+    return os.path.isfile(real_path) and modes.is_of_job(real_path, os.stat(real_path))
+
+
+def leads_to_input_without_original(real_link: bytes, modes: Modes) -> bool:
+    """Whether a link leads into an unpacked archive, or into the copy of a prefix."""
+    end = modes.original_of(os.path.realpath(real_link))
+    return is_within(end, EXTRACTIONS_ROOT) or is_within(end, BUCKETS_ROOT)
 
 
 def file_only_in_cache(

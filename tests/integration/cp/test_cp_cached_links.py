@@ -493,6 +493,31 @@ def test_a_link_to_what_only_a_cache_has_is_not_delivered(get, work, data, exist
     assert (results / "file").read_text() == "first"
 
 
+def test_a_link_to_an_edited_copy_arrives_as_that_file(get, work, data):
+    replace((copy := get(data)) / "a", b"edited")
+    (work / "a").symlink_to(copy / "a")
+
+    assert errors(cp(work, results := work.with_name("results"))) == {}
+    assert errors(cp(f"{work}/.", data)) == {}
+
+    assert ((results / "a").read_text(), (data / "a").read_text()) == ("edited", "first")
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_link_to_an_unpacked_archive_is_left_out_with_a_note(client, work, data, exists):
+    archive = shutil.make_archive(str(data), "tar", data)
+    (work / "input").symlink_to(client.extract(archive))
+    (work / "result").write_text("result")
+    results = work.with_name("results")
+    if exists:
+        results.mkdir()
+
+    outcomes = cp(f"{work}/.", results)
+
+    assert (errors(outcomes), os.listdir(results)) == ({}, ["result"])
+    assert any(ONLY_IN_CACHE in each.notes for each in outcomes)
+
+
 def test_a_link_to_a_result_in_the_copied_directory_leads_to_its_copy(get, work, data):
     copy = get(data)
     (copy / "step-1").mkdir()

@@ -203,7 +203,10 @@ def _examine_as_file(modes: Modes, entry: Entry, status: os.stat_result) -> Entr
         return None if is_own_target else _examine(modes, entry._replace(stored_file=file))
 
     if file := file_only_in_cache(link, status, entry.real_top, modes):
-        return _examine(modes, entry._replace(stored_file=file))
+        target = entry.paths.real_target
+        is_own_target = modes.real_original_of(file) == os.path.realpath(target)
+        is_kept = is_own_target and os.path.exists(target)  # no link replaces what it leads to
+        return None if is_kept else _examine(modes, entry._replace(stored_file=file))
     return None
 
 

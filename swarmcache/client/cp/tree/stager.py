@@ -33,6 +33,7 @@ from swarmcache.client.cp.link_targets import (
     lasting_text,
     leads_into_ended_job,
     leads_to,
+    leads_to_input_without_original,
 )
 from swarmcache.client.cp.pipeline import OrderedWrites, Position, Step
 from swarmcache.client.cp.publication import is_real_directory
@@ -336,7 +337,7 @@ class Stager:
                 os.symlink(text, leaf.path)
                 leaf.staged = leaf.path
             else:
-                yield self._leave_out(leaf, ONLY_IN_CACHE, position)
+                yield self._leave_out_link_into_cache(leaf, position)
         except OSError as error:
             position.wait_for(Step.ENDED)
             yield self._ledger.fail(leaf.source, leaf.target, reason_of(error), unit)
@@ -349,6 +350,13 @@ class Stager:
         position.wait_for(Step.ENDED)
         self._linked.add(leaf.entry.paths.real_target)
         return self._ledger.skip(leaf.source, leaf.target, reason)
+
+    def _leave_out_link_into_cache(self, leaf: Leaf, position: Position) -> CopyOutcome:
+        """That is an error unless it leads to an input, since a job's results may be behind it."""
+        if not leads_to_input_without_original(leaf.entry.paths.real_source, self._run.modes):
+            return self._leave_out(leaf, ONLY_IN_CACHE, position)
+        position.wait_for(Step.ENDED)
+        return self._leave_linked(leaf, ONLY_IN_CACHE)
 
     def _stage_link_over_target(
         self, leaf: Leaf, own_text: bytes, text: bytes, position: Position
@@ -378,7 +386,7 @@ class Stager:
                 return
 
         if not text:
-            yield self._leave_out(leaf, ONLY_IN_CACHE, position)
+            yield self._leave_out_link_into_cache(leaf, position)
             return
 
         unit = leaf.unit
@@ -388,7 +396,7 @@ class Stager:
         leaf.staged = unit.staged
 
     def _leave_linked(self, leaf: Leaf, note: str = LINKED) -> CopyOutcome:
-        """Count a link to its own target as copied."""
+        """Count a link as copied although it is not, such as one to its own target."""
         self._linked.add(leaf.entry.paths.real_target)
         return CopyOutcome(leaf.source, leaf.target, notes=[note])
 
