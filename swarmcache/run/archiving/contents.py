@@ -38,7 +38,6 @@ _PARTS = {
         "swarmcache.client.environments.*",
         "swarmcache.commands.run.arguments",
         "swarmcache.commands.run.main",
-        "swarmcache.protocol.plan_sealing",
         "swarmcache.records.reader",
         "swarmcache.run.*",
         "swarmcache.run.coordinator.*",
@@ -50,6 +49,7 @@ _PARTS = {
     code_archive.DAEMON: (
         "swarmcache.commands.run.agent",
         "swarmcache.protocol.noise",
+        "swarmcache.protocol.plan_sealing",
         "swarmcache.run.agent.*",
         "swarmcache.run.server.*",
         "swarmcache.run.watch.*",

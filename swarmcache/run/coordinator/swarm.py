@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from swarmcache.base import code_archive
 from swarmcache.base.console import report
 from swarmcache.core.run import events
 from swarmcache.core.run.coordinator import Coordinator, Phase
@@ -79,6 +80,10 @@ class Swarm:
 
     def start(self) -> None:
         """Launch the agents, and return when the job need not wait for them any longer."""
+        seals = not all(launcher.is_local for launcher in self._launchers)
+        if seals and code_archive.is_in_use():  # the large crypto library is in the last part
+            code_archive.use(code_archive.DAEMON)
+
         for number, launcher in enumerate(self._launchers):
             self._launch(number, launcher)
         self._serve_until(Phase.RUNNING)
