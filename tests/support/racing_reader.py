@@ -10,6 +10,7 @@ process has a file open, mapped or held.
 from __future__ import annotations
 
 import base64
+import errno
 import json
 import mmap
 import os
@@ -56,8 +57,9 @@ class Reader:
     def _open_in_time(self, path: str, source: Path, began_s: float) -> int | None:
         """Open the copy; None if this process was later than ``min_age`` allows."""
         try:
-            fd = os.open(path, os.O_RDONLY)
-        except FileNotFoundError:
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+        except OSError as error:
+            assert error.errno == errno.ELOOP, error  # a link has replaced it
             fd = None
         took_s = time.monotonic() - began_s
         if fd is not None and os.fstat(fd).st_nlink > 0:
@@ -104,13 +106,14 @@ class Reader:
         if answer["answer"] == "cached":
             path = os.fsdecode(base64.b64decode(answer["path"]))
             self._keep_busy_until(time.monotonic() + 1.5 * self._min_age_s)
+            assert not os.path.islink(path), f"{path} was evicted while it was held"
             self._check(source, Path(path).read_bytes(), "held")
         connection.close()
 
     def _come_late(self, source: Path) -> None:
-        """A late open finds the file or nothing, never a part of it or another file.
+        """A late open finds the copy or a link to its original, never a part or another file.
 
-        A slow daemon evicts few files within ``min_age``, so until it has found the file missing
+        A slow daemon evicts few files within ``min_age``, so until it has found the link
         once, the job retries after each further request.
         """
         path, _ = self._get(source)
@@ -118,13 +121,9 @@ class Reader:
             return
         self._keep_busy_until(time.monotonic() + 1.5 * self._min_age_s)
         for _ in self._sources:
-            try:
-                data = Path(path).read_bytes()
-            except FileNotFoundError:
-                self.happened["gone after min_age"] += 1
-            else:
-                self._check(source, data, "there after min_age")
-            if self.happened["gone after min_age"]:
+            how = "linked after min_age" if os.path.islink(path) else "there after min_age"
+            self._check(source, Path(path).read_bytes(), how)
+            if self.happened["linked after min_age"]:
                 return
             self._get(self._rng.choice(self._sources))
 

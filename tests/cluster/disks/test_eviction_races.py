@@ -71,5 +71,5 @@ def test_eviction_never_removes_or_swaps_a_file_in_use(
     assert "Traceback" not in daemon_said
     # Every kind of use was exercised.
     assert happened["fetched"] > 2 * FIT
-    for way in ("hit", "opened", "mapped", "held", "gone after min_age"):
+    for way in ("hit", "opened", "mapped", "held", "linked after min_age"):
         assert happened[way] > 0, way
