@@ -115,20 +115,24 @@ def _look_fast() -> None:
 
 def _obey_limits(directory: Path) -> None:
     disk, uploads = _Device(directory / DISK), _Device(directory / UPLOADS)
-    write_piece, send_range = Partial.write_piece, chunk_server.send_range
+    write_piece, send_encrypted = Partial.write_piece, chunk_server.send_encrypted
 
     def write_slowly(partial, offset_bytes, data):
         disk.wait_for(len(data))
         write_piece(partial, offset_bytes, data)
 
-    def send_slowly(sock, source, offset_bytes, size_bytes):
-        if uploads.limit.exists():
-            size_bytes = min(size_bytes, SEND_MAX_BYTES)
-        uploads.wait_for(size_bytes)
-        return send_range(sock, source, offset_bytes, size_bytes)
+    def send_slowly(records, size_bytes, read, send):
+        def send_in_pieces(data):
+            while data:
+                piece_bytes = SEND_MAX_BYTES if uploads.limit.exists() else len(data)
+                piece, data = data[:piece_bytes], data[piece_bytes:]
+                uploads.wait_for(len(piece))
+                send(piece)
+
+        send_encrypted(records, size_bytes, read, send_in_pieces)
 
     Partial.write_piece = write_slowly
-    chunk_server.send_range = send_slowly
+    chunk_server.send_encrypted = send_slowly
 
 
 def _keep_log(log: Path) -> None:

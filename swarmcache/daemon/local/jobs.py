@@ -17,6 +17,7 @@ from swarmcache.base.locations import jobs_of
 from swarmcache.core.claims import Asker, Job
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.disk import Cache
+from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.protocol.local import Get, GrowExtraction, LookUp, OpenExtraction
 
 _NEED_ROOM = (Get, GrowExtraction, LookUp, OpenExtraction)
@@ -125,7 +126,12 @@ def _session_of(pid: int) -> int | None:
 
 
 def _find_witnesses(jobs: Collection[Job]) -> dict[Job, int]:
-    """A process of each of these jobs that has one."""
+    """A process of each of these jobs that has one. Raises LocalError."""
+    with disk_errors("list the processes"):
+        return _search_processes(jobs)
+
+
+def _search_processes(jobs: Collection[Job]) -> dict[Job, int]:
     found: dict[Job, int] = {}
     for uid in {job.uid for job in jobs if job.scheduler_id}:
         for process in procfs.processes_of(uid):

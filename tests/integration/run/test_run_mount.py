@@ -134,7 +134,7 @@ def test_new_files_reach_the_source_and_other_writes_fail(tmp_path):
     age(tmp_path / "nfs")
     before = (tmp_path / "nfs/few/a").read_bytes()
     script = """echo 1 >../new; echo 2 >../few/new
-    for each in 'echo >new' 'echo >>0.jpg' 'echo >../few/a' 'mv ../new ../few/a' 'rm ../few/a'
+    for each in 'echo >new' 'echo >>0.jpg' 'echo >../few/a' 'ln -f ../new ../few/a' 'rm ../few/a'
     do sh -c "$each" || echo refused; done"""
     options = [f"--cache-dir={tmp_path}/cache", f"--mount={tmp_path}/nfs"]
 
@@ -226,7 +226,7 @@ def test_a_package_that_is_mounted_whole_needs_bytecode_but_no_sorted_listing(tm
 def test_the_command_inherits_what_it_does_without_mounts(tmp_path):
     put(tmp_path, "file")
     script = """id -u; id -g; pwd -P; umask; ulimit -a; ls /proc/self/fd
-    PATH=${PATH#*/task/bin:} env | grep -v SWARMCACHE_
+    PATH=$(sed -E 's,[^:]*/task/(bin|copy|rsync):,,g' <<<"$PATH") env | grep -v SWARMCACHE_
     grep -E '^(SigIgn|SigBlk|CapEff)' /proc/self/status; kill -USR1 $$"""
 
     plain, mounted = (

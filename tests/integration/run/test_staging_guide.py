@@ -85,7 +85,8 @@ def test_the_unchanged_script_gives_those_results_with_a_permanent_daemon(tmp_pa
     with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
         local.start_tracker()
         socket = local.start_daemon().socket
-        check_against_copying_by_hand(WITH_MOUNT, tmp_path_factory.mktemp("sites"), socket)
+        script = WITH_MOUNT.replace(" -- ", " --exclude WAVECAR -- ")  # as the guide says
+        check_against_copying_by_hand(script, tmp_path_factory.mktemp("sites"), socket)
 
 
 @pytest.mark.smoke
