@@ -2,6 +2,8 @@
 # call may meet a mount or leave a copy. Most calls do neither, so builtins decide that.
 # full_paths.py sets the variables "real" and "here" for a wrapper that is mounted over the tool.
 set +o posix +eux
+# Patterns are faster in the C locale. The tool does not get a variable that it did not have.
+[[ ${LC_ALL+set} ]] || LC_ALL=C
 swarmcache_tool=${0##*/} swarmcache_name=$0
 
 # The job's directory of links, where base/job_mounts.py has its records.
