@@ -46,3 +46,12 @@ def test_beyond_the_limit_the_largest_job_loses_what_it_has_not_asked_for_longes
     assert table.trim(1)
 
     assert table.within(1, b"") == {b"/a", b"/b", b"/d"}
+
+
+def test_each_of_a_users_jobs_is_asked():
+    table, jobs = ClaimTable(), {b"/a": Job(1, "a"), b"/b": Job(1, "b")}
+    for path, job in jobs.items():
+        table.add(job, [path])
+
+    for path, job in jobs.items():
+        assert table.covers(1, path) and table.jobs_at(1, path) == {job}
