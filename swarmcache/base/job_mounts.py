@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 
+from swarmcache.base.linux import PATH_MAX
 from swarmcache.base.locations import MOUNTS_VARIABLE, SWARMS_DIRS
 
 TYPE_CHECKING = False  # avoids importing typing
@@ -24,7 +25,6 @@ _RELEASED = ".swarmcache-released"
 _ABOVE = ".swarmcache-above"
 CALLS_SOCKET = ".calls"  # see protocol/deliveries.py
 LINKS_SUFFIX = ".paths"
-_PATH_MAX_BYTES = 4096
 
 
 def namespace_of(process: int | str) -> str:
@@ -56,7 +56,7 @@ def _mark_parents(directory: str, points: Iterable[bytes]) -> None:
     """Record the directories above these points for ``has_mounts_below``. Raises OSError."""
     top = os.fsencode(f"{directory}/{_ABOVE}")
     for parent in {os.path.dirname(point) for point in points}:
-        if len(top + parent) < _PATH_MAX_BYTES:
+        if len(top + parent) < PATH_MAX:
             os.makedirs(top + parent, exist_ok=True)
 
 

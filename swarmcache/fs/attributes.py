@@ -61,10 +61,10 @@ def _overflow_gid() -> int:
         return _USUAL_OVERFLOW_GID
 
 
-def read_acl(file: int | bytes) -> bytes | None:
+def read_acl(file: int | bytes, name: str = ACL_NAME) -> bytes | None:
     """The POSIX ACL of a file, in the kernel's format; None if it has none. Raises OSError."""
     try:
-        return os.getxattr(file, ACL_NAME)
+        return os.getxattr(file, name)
     except OSError as error:
         if error.errno in (errno.ENODATA, errno.EOPNOTSUPP):
             return None

@@ -4,8 +4,8 @@ srun copies its stdin to all agents, so the plan is encrypted once, under a rand
 answers with a fresh public key, and gets that key wrapped (RFC 3394) under the result of ECDH.
 The curve is P-256, which OpenSSL has in FIPS mode too.
 
-This stops those who read the traffic. It authenticates nobody: the launcher is trusted to deliver
-its lines unchanged, as it is trusted to start the right program.
+The encryption stops eavesdroppers, but authenticates neither side. The launcher is trusted to
+deliver its lines unchanged, as it is trusted to start the right program.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def test_the_results_arrive_or_are_saved(tmp_path, seed):
     report = f"{script}\n{done.stderr}"
     assert done.returncode in (0, 4), report
     assert ("saved in" in done.stderr) == (done.returncode == 4), report
-    # After a refused `mv`, the script appends to the file that it would have begun anew.
+    # After a refused `mv`, the script appends to the old file instead of creating a new one.
     kept = {line for text in (*found.values(), *saved) for line in text.splitlines()}
     assert {line for text in expected.values() for line in text.splitlines()} <= kept, report
     if done.returncode == 0:

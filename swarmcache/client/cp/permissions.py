@@ -1,6 +1,6 @@
 """Gives the copy of a file its mode, group and ACL.
 
-Invariant: nobody but the copy's owner can do more with it than with the file that it replaces.
+Invariant: no user but its owner can do more with the copy than with the replaced file.
 """
 
 from __future__ import annotations
@@ -107,6 +107,6 @@ def _replacing(mode: int, former: os.stat_result) -> int:
 
 
 def _for_any_group(former: os.stat_result) -> int:
-    """The bits for group and others that give nobody more than this file, whatever the group."""
+    """The bits for group and others that give no user more than this file, whatever the group."""
     of_all = former.st_mode & former.st_mode >> 3 & stat.S_IRWXO
     return of_all << 3 | of_all

@@ -42,13 +42,18 @@ def plan(tool: str, words: Sequence[str], environ: Mapping[str, str], writes: Wr
     if arguments.has(*_WITHOUT_DATA):
         return
 
-    for source, destination in _pairs(arguments, writes):
-        if tool == "ln" or arguments.has("-l", "--link"):
+    pairs = _pairs(arguments, writes)
+    if tool == "ln" or arguments.has("-l", "--link"):
+        for source, destination in pairs:
             _add_kept(source, destination, writes)
-        elif tool == "mv":
-            _add_move(source, destination, _rules_of_mv(arguments, environ), writes)
-        else:
-            writes.add_copy(source, destination, _rules_of_cp(arguments, environ))
+    elif tool == "mv":
+        rules = _rules_of_mv(arguments, environ)
+        for source, destination in pairs:
+            _add_move(source, destination, rules, writes)
+    else:
+        rules = _rules_of_cp(arguments, environ)
+        for source, destination in pairs:
+            writes.add_copy(source, destination, rules)
 
 
 def _pairs(arguments: Arguments, writes: Writes) -> Iterator[tuple[bytes, bytes]]:

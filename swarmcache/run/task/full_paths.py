@@ -1,7 +1,7 @@
 """Mounts a wrapper over a copy tool, such as ``/bin/cp``, if the job may bypass its ``PATH``.
 
-It does if it names that full path, and may if it starts a login shell or sets the variable anew.
-Doing so for every job would break sandboxes that bind only ``/usr``, and builds that copy the tool.
+A job bypasses ``PATH`` with a full path, and may do so with a login shell or a new ``PATH``.
+Wrapping every job would break sandboxes that bind only ``/usr``, and builds that copy the tool.
 """
 
 from __future__ import annotations

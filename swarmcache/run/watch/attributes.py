@@ -6,7 +6,6 @@ may have fewer rights than its original, which ``cp -a`` to the scratch space an
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 from collections.abc import Mapping
@@ -14,9 +13,10 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.client.calls.threads import side_by_side
+from swarmcache.fs.attributes import ACL_NAME, read_acl
 from swarmcache.protocol.deliveries import Call
 
-_ACL_NAMES = ("system.posix_acl_access", "system.posix_acl_default")
+_ACL_NAMES = (ACL_NAME, "system.posix_acl_default")
 
 
 class _Before(NamedTuple):
@@ -68,14 +68,7 @@ def _hidden_of(path: bytes, shown: bytes) -> _Before | None:
 
 def _acls_of(path: bytes) -> tuple[tuple[str, bytes], ...]:
     """Raises OSError."""
-    acls = []
-    for name in _ACL_NAMES:
-        try:
-            acls.append((name, os.getxattr(path, name)))
-        except OSError as error:
-            if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
-                raise
-    return tuple(acls)
+    return tuple((name, acl) for name in _ACL_NAMES if (acl := read_acl(path, name)) is not None)
 
 
 def _restore(before: _Before) -> None:

@@ -7,15 +7,6 @@ import pytest
 from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.errors import SourceUnreadable
-from tests.support.mock_bucket import MockBucket
-
-
-@pytest.fixture
-def server(monkeypatch):
-    with MockBucket({"set/a": b"a"}) as server:
-        for name, value in server.environ().items():
-            monkeypatch.setenv(name, value)
-        yield server
 
 
 @pytest.fixture

@@ -10,15 +10,7 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import Input, Kind, Options
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.workspace.links import path_for_job
-from tests.support.mock_bucket import MockBucket, Refuse
-
-
-@pytest.fixture
-def server(monkeypatch):
-    with MockBucket({"set/a": b"a"}) as server:
-        for name, value in server.environ().items():
-            monkeypatch.setenv(name, value)
-        yield server
+from tests.support.mock_bucket import Refuse
 
 
 def path_of(text):
