@@ -277,6 +277,20 @@ def _decoded(listing: Listing, index: int) -> dict[bytes, Entry]:
         return {}
 
 
+@dataclass(frozen=True, slots=True)
+class ExactCheck:
+    """What a passed exact check has found; see ``storage/directories/checks.py``.
+
+    It holds while the copy has this record and these stamps. It is never stored, so the first
+    check after a crash examines every file.
+    """
+
+    record: Record
+    stamps: dict[bytes, int] | None  # None if a directory had only just changed
+    unsealed: list[int]  # the indexes of the segments that the user can change
+    unlisted: list[bytes]  # see ``Census.unlisted``
+
+
 @dataclass(eq=False)
 class CachedDirectory:
     """A record and its state in memory. Changed under the lock of its ``Registry``."""
@@ -299,6 +313,7 @@ class CachedDirectory:
     )  # small files: path by version id
     checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
     last_check: PassedCheck | None = None  # unless its files have changed since
+    last_exact_check: ExactCheck | None = None  # unless it is in doubt
 
     @property
     def ready(self) -> bool:

@@ -22,7 +22,7 @@ from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.recency import PassedCheck
 from swarmcache.core.directories.snapshot import DirectorySource, Snapshot, packed_among
-from swarmcache.errors import DiskFailed, NoSpace, SourceChanged
+from swarmcache.errors import DiskFailed, NoSpace
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import (
     CachedDirectory,
@@ -38,7 +38,7 @@ from swarmcache.storage.directories.building.site_files import SiteFiles, is_sit
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.registry import LargeFileHolds, Registry
-from swarmcache.storage.directories.surplus import Census, Surveyor
+from swarmcache.storage.directories.surplus import Surveyor
 from swarmcache.storage.directories.unneeded import globs_with_copy, names_with_copy
 from swarmcache.storage.disk_order import eviction_order
 from swarmcache.storage.ledgers.owners import ScanView
@@ -114,7 +114,7 @@ class DirectoryStore:
 
         With ``scanned_after_s``, its scan must have begun then or later. With ``digest``, it must
         have the snapshot of the scan at ``scanned_s``, or that of a later one. That request is
-        exact: it has cost a ``stat`` of every source file, so the whole copy is examined too.
+        exact: it has cost a ``stat`` of every source file, so the check of the copy is exact too.
 
         ``asked_s``: when the request arrived. ``oldest_s``: the start of the oldest scan that it
         accepts. Both are by ``time.monotonic``, and let the tasks of a job share one check.
@@ -158,7 +158,7 @@ class DirectoryStore:
     ) -> bool:
         """Whether a copy still has ``record`` and all its files; counts as a use.
 
-        With ``exact``, every entry is examined, and a whole directory must have no surplus either.
+        With ``exact``, the check is exact, and a whole directory must have no surplus either.
         """
         with disk.lock:
             if not disk.note_used(cached) or cached.record is not record:
@@ -168,14 +168,18 @@ class DirectoryStore:
                 exact.publish(listing)
         with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
             disk.replicas.root.check_mounted()
-            census = Census(record, files) if exact and record.scope is Scope.DIRECTORY else None
-            if not CopyCheck(disk, record, listing, files).is_whole(exact, census):
-                return False
-            try:
-                if exact and census and Surveyor(disk, cached, exact, files).survey(census).surplus:
+            check = CopyCheck(disk, record, listing, files)
+            if exact is None:
+                if not check.is_whole():
+                    cached.last_exact_check = None
                     return False
-            except SourceChanged:
-                return False  # the build comes to the same conclusion, and raises it
+            else:
+                last, cached.last_exact_check = cached.last_exact_check, None
+                found = check.examine(exact, last)
+                surveyor = Surveyor(disk, cached, exact, files)
+                if found is None or surveyor.finds_surplus(found.unlisted):
+                    return False
+                cached.last_exact_check = found
         if missing_large_files(self.disks(), record.user, list(record.large_files.values())):
             return False
         return disk.note_used(cached) and cached.record is record

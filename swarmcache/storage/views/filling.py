@@ -103,8 +103,12 @@ class Filler:
         with self._maker.room(self._size_of_tree(cached.record)):
             if cached.record.scope is Scope.EXTRACTION:
                 self._add_extraction(cached)
-            else:
+                return
+            try:
                 self._add_tree(cached)
+            except CopyChanged:
+                cached.last_exact_check = None  # so that the job's next request finds the change
+                raise
 
     def _size_of_tree(self, record: Record) -> Size:
         """The room for a new tree, without its real copies."""
