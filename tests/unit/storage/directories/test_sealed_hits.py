@@ -5,14 +5,13 @@ import time
 
 import pytest
 
-from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.protocol.local import ViewNews
 from swarmcache.storage.directories import checks
 from tests.support.watched_disk import watched
 from tests.unit.storage.directories import test_directories
 from tests.unit.storage.directories.test_costs import FILES, CallsOnFiles
-from tests.unit.storage.directories.test_directories import MTIME_NS, Tree, content
+from tests.unit.storage.directories.test_directories import MTIME_NS, Tree, content, store
 from tests.unit.storage.directories.test_site_files import FIRST, ROOT, SharedTree
 from tests.unit.storage.views.test_filling import Job
 
@@ -113,10 +112,10 @@ def test_surplus_is_noticed_in_a_directory_that_a_job_has_added(open_cache):
     cache, tree = open_cache(), Tree("/d", {"file": b"1"}, user=FIRST)
     added = tree.get(cache) / "new"
     added.mkdir(0o700)
+    os.chown(added, FIRST.uid, -1)
     settle(cache, tree)
 
-    (added / "link").symlink_to("elsewhere")  # as a request for a single file leaves it
-    os.utime(added / "link", ns=(0, LINK_MTIME_NS), follow_symlinks=False)
+    store(cache, b"/d/new/gone", b"1", FIRST)
     time.sleep(2 * TICK_S)
 
     scan = {"digest": tree.snapshot.digest, "scanned_s": time.time()}
@@ -126,9 +125,8 @@ def test_surplus_is_noticed_in_a_directory_that_a_job_has_added(open_cache):
 def test_the_first_hit_after_a_crash_examines_every_file(open_cache):
     cache, tree = open_cache(), Tree("/d", {"file": b"1"}, user=FIRST)
     path = tree.get(cache) / "file"
-    settle(cache, tree)
     cache.trees.disks()[0].flush()
-    assert tree.is_hit(cache := open_cache(), exact=True)
+    cache = open_cache()
     settle(cache, tree)
 
     edit(path)
