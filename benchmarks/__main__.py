@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.cases import (
-    api,
     bucket_rate,
     buckets,
     compare,
     cp_cephfs,
     dilation_error,
     disk_cost,
+    disk_update,
     encryption,
-    hit,
+    features,
     job_start,
     memory,
     mounted_shards,
@@ -36,7 +36,6 @@ from benchmarks.cases import (
     soak,
     tight_cache,
     tracker_scale,
-    update,
     whole_job,
     whole_mounts,
 )
@@ -62,12 +61,11 @@ BENCHMARKS: dict[str, Callable[[Options], list[Figure]]] = {
     "listed_venv": second_job.measure_listed,
     "mounted_shards": mounted_shards.measure,
     "whole_mounts": whole_mounts.measure,
-    "hit": hit.measure,
-    "api": api.measure,
+    "features": features.measure,
     "serial_cost": serial_cost.measure,
     "disk_cost": disk_cost.measure,
     "tight_cache": tight_cache.measure,
-    "update": update.measure,
+    "disk_update": disk_update.measure,
     "prediction": prediction.measure,
     "real_size": real_size.measure,
     "dilation_error": dilation_error.measure,
@@ -90,7 +88,8 @@ FOR_ANY_INSTALLATION = (
     "real_size",
     "disk_cost",
     "tight_cache",
-    "update",
+    "disk_update",
+    "features",
     "round_trips",
     "cp_cephfs",
     "buckets",
@@ -103,7 +102,7 @@ RATE_MIN_MBIT = 25
 CASES = (
     *serial_cost.CASES,
     *disk_cost.CASES,
-    *update.CASES,
+    *features.CASES,
     *prediction.CASES,
     *real_size.CASES,
     *dilation_error.CHECKS,
@@ -256,7 +255,7 @@ def _add_case_options(parser: argparse.ArgumentParser) -> None:
         choices=CASES,
         default=(),
         help="datasets of serial_cost; jobs of whole_job; ways and states of round_trips;"
-        " cases of bucket_rate, buckets, disk_cost, update, prediction, real_size and"
+        " cases of bucket_rate, buckets, disk_cost, features, prediction, real_size and"
         " dilation_error",
     )
 

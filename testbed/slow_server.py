@@ -57,9 +57,7 @@ class SlowServer:
         return host
 
     def _mount(self) -> subprocess.Popen[bytes]:
-        if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS):
-            raise SlowServerUnavailable(f"no mount namespaces: {os.strerror(ctypes.get_errno())}")
-        subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+        unshare_mounts()
         process = subprocess.Popen(self._command, stderr=subprocess.DEVNULL)  # libfuse warns
         deadline_s = time.monotonic() + MOUNT_MAX_S
         while not (self.mount_point / ".counters").exists():
@@ -97,6 +95,13 @@ class SlowServer:
                 json.loads(host.submit((self.mount_point / ".counters").read_text).result())
             )
         return total
+
+
+def unshare_mounts() -> None:
+    """Move this thread to a mount namespace of its own, for good."""
+    if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS):
+        raise SlowServerUnavailable(f"no mount namespaces: {os.strerror(ctypes.get_errno())}")
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
 
 
 def compile_fuse_program(program: Path) -> Path:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from benchmarks.tools.box_cluster import delayed_box, start_swarmcache, wait_for_all
 from benchmarks.tools.datasets import MIB, Dataset
-from benchmarks.tools.local_cluster import children_cpu_s
+from benchmarks.tools.processes import children_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.stopwatch import Stopwatch, Timing
 from benchmarks.tools.used_memory import leave_memory

@@ -16,8 +16,8 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from benchmarks.tools.local_cluster import LocalCluster, children_cpu_s
-from benchmarks.tools.processes import family_cpu_s
+from benchmarks.tools.local_cluster import LocalCluster
+from benchmarks.tools.processes import children_cpu_s, family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from swarmcache.core.run.mounts import BUDGET
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import resource
 import secrets
 import signal
 import subprocess
@@ -85,12 +84,6 @@ def run_job_as(uid: int, command: Sequence[str | Path], socket: Path | None) -> 
     if job.returncode != 0 or "using the original" in job.stderr:
         raise ChildProcessError(job.stderr[-2000:])
     return time.monotonic() - began_s
-
-
-def children_cpu_s() -> float:
-    """The CPU time of the child processes that have ended."""
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
 
 
 class Node:

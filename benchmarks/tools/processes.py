@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
+import resource
 import time
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 # Columns of /proc/PID/stat after the name, and of the first line of /proc/stat; see proc(5).
 _PARENT, _ENDED_CHILDREN_TICKS = 1, slice(13, 15)
 _BUSY_COLUMNS = (1, 2, 3, 6, 7)
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 def descendants(pid: int) -> list[int]:
@@ -37,6 +41,39 @@ def family_cpu_s(pid: int) -> float:
     return total_s
 
 
+def children_cpu_s() -> float:
+    """The CPU time of the child processes that have ended."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def descendants_cpu_s() -> float:
+    """The CPU time of this process's descendants, also those that have ended."""
+    total_s = children_cpu_s()
+    for each in descendants(os.getpid()):
+        with suppress(OSError):
+            total_s += _cpu_s(each)
+    return total_s
+
+
+def descendants_read_bytes() -> int:
+    """What this process's descendants have read by system calls, also those that have ended."""
+    running = descendants(os.getpid())
+    own_bytes = sum(map(_read_bytes, Path("/proc/self/task").iterdir()))
+    return sum(_read_bytes(Path(f"/proc/{each}")) for each in ["self", *running]) - own_bytes
+
+
+@contextmanager
+def adopting_orphans() -> Iterator[None]:
+    """In this block, a process that outlives its parent stays a descendant of this process."""
+    prctl = ctypes.CDLL(None).prctl
+    prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+
 def family_memory_bytes(pid: int) -> int:
     """The proportional set size of a process and its descendants: shared pages count once."""
     total_kib = 0
@@ -56,6 +93,13 @@ def others_cpu_s() -> float:
 def _cpu_s(pid: int) -> float:
     own_s = time.clock_gettime((~pid << 3) | 2)  # the id that clock_getcpuclockid(3) returns
     return own_s + sum(map(int, _status(pid)[_ENDED_CHILDREN_TICKS])) * TICK_S
+
+
+def _read_bytes(task: Path) -> int:
+    try:
+        return int((task / "io").read_text().split()[1])
+    except OSError:  # it has ended
+        return 0
 
 
 def _status(pid: int) -> list[bytes]:

@@ -15,6 +15,7 @@ from testbed import slurm
 from testbed.box import SFTP_PORT, Box, require
 
 ROOT = Path(__file__).resolve().parents[2]
+LONG_TIMEOUT = pytest.mark.timeout(600)
 
 
 def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -33,12 +34,11 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
     ("name", "count"),
     [
         ("encryption", 2),
-        ("hit", 6),
-        ("api", 4),
         ("memory", 3),
         ("tight_cache", 1),
-        ("update --cases update_in_memory", 4),
-        pytest.param("update --cases update_on_hard_disk", 3, marks=pytest.mark.box),
+        pytest.param("features --cases in_memory", 42, marks=[pytest.mark.box, LONG_TIMEOUT]),
+        pytest.param("features --cases main slow_server", 3, marks=pytest.mark.box),
+        pytest.param("disk_update", 3, marks=pytest.mark.box),
         pytest.param("whole_job --cases fits_memory", 15, marks=pytest.mark.box),
         pytest.param("whole_job --cases exceeds_memory", 13, marks=pytest.mark.box),
         pytest.param("whole_job --cases slow_server --no-rsync", 5, marks=pytest.mark.box),

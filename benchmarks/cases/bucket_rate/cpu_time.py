@@ -23,8 +23,7 @@ from benchmarks.cases.bucket_rate.clients import (
 )
 from benchmarks.cases.bucket_rate.data import ONE_OBJECT, SHARDS, SMALL_OBJECTS, Data
 from benchmarks.tools.gil_meter import GilMeter, serial_s
-from benchmarks.tools.local_cluster import children_cpu_s
-from benchmarks.tools.processes import family_cpu_s
+from benchmarks.tools.processes import children_cpu_s, family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread
 from testbed.paced_bucket import UNLIMITED, Objects, PacedBucket
 
