@@ -41,6 +41,7 @@ from swarmcache.errors import CopyFailed
 from swarmcache.filesystem import destinations, patterns, writers
 from swarmcache.filesystem.bulk_reads import BulkReader, Read
 from swarmcache.filesystem.overlapping import list_details, map_steps
+from swarmcache.filesystem.recent import RecentCopies
 from swarmcache.filesystem.source_files import STEP_BYTES, Reader, TimedFile, open_raw
 
 _LOCAL = LocalFileSystem()
@@ -92,6 +93,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.auto_mkdir = auto_mkdir
         self._timeout_s = timeout_s
         self._strict = strict
+        self._recent = RecentCopies()
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -216,26 +218,34 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
         asked = os.fsencode(path)
 
-        def get(_: object) -> Answer:
+        def get(_: object) -> Answer | Reader:
+            if (opened := self._recent.open(path)) is not None:
+                return Reader(opened[0], self, path, opened[1])
             if is_directory(asked):  # ``get`` would cache all of it
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
-            return self.client.get(path, self._timeout_s)
-
-        def open_original(_: object) -> Reader:
-            raw, size_bytes = open_raw(answer.path, "rb", self._timeout_s)
-            return Reader(raw, self, path, size_bytes)
+            return self._recent.get(path, partial(self.client.get, path, self._timeout_s))
 
         try:
             answer = call(get, [asked], self._timeout_s)
         except TimedOut as error:
             (answer,) = originals(self.client.connections, [asked], error)
+        if isinstance(answer, Reader):
+            return answer
+
         if self._strict and answer.usable:  # otherwise ``open`` raises what fsspec expects
             answer.check()
         if answer.cached:
             raw, size_bytes = open_raw(answer.path, "rb", None)
             return Reader(raw, self, path, size_bytes)
+        return self._read_original(path, answer.path)
+
+    def _read_original(self, path: str, original: str) -> Reader:
+        def open_original(_: object) -> Reader:
+            raw, size_bytes = open_raw(original, "rb", self._timeout_s)
+            return Reader(raw, self, path, size_bytes)
+
         # The ``get`` may have used up the timeout, so the open has only a call's time of grace.
-        return call(open_original, [asked], None if self._timeout_s is None else 0.0)
+        return call(open_original, [os.fsencode(path)], None if self._timeout_s is None else 0.0)
 
     def _append(self, path: str, offset: int, local: str) -> None:
         """Publish a spool file by appending its bytes from ``offset`` on to ``path``."""

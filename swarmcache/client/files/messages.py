@@ -5,6 +5,8 @@ Imported on every cache hit: see ``local_socket.py``.
 
 from __future__ import annotations
 
+import time
+
 from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection.local_socket import (
     Connection,
@@ -108,12 +110,26 @@ class Exchange:
 
 
 class LookUp:
-    """A batch of files whose copies are looked up in one request."""
+    """A batch of files whose copies are looked up in one request.
 
-    __slots__ = ("call", "cancellable", "connection", "files", "silent_at_s")
+    ``awaited``: the positions of the files that the daemon may still be fetching. ``advanced_s``:
+    when one last arrived, or all were seen to wait for a slot, by ``time.monotonic``.
+    """
+
+    __slots__ = (
+        "advanced_s",
+        "awaited",
+        "call",
+        "cancellable",
+        "connection",
+        "files",
+        "silent_at_s",
+    )
 
     def __init__(self, files: list[Exchange]) -> None:
         self.files = files
+        self.awaited = set(range(len(files)))
+        self.advanced_s = time.monotonic()
         self.connection: Connection | None = None
         self.call: int | None = None
         self.cancellable = False
@@ -131,11 +147,23 @@ class LookUp:
                 busy = message.get("busy") is True
                 raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
             if message["answer"] != "progress":
+                self.advanced_s = time.monotonic()
                 return Found(message, len(self.files))
+            self._note(message)
             if reports is not None:
                 exchange = self.files[message["index"]]
                 reports.append(Progress(exchange.index, exchange.asked, message))
         return None
+
+    def _note(self, progress: dict[str, Any]) -> None:
+        """Take note of a file that has arrived, or of those that have not."""
+        awaited = progress.get("awaited")
+        if awaited is None:
+            self.awaited.discard(progress["index"])
+        else:
+            self.awaited = set(awaited)
+        if awaited is None or progress.get("waiting_for_slot") is True:
+            self.advanced_s = time.monotonic()
 
 
 class Found:
@@ -143,10 +171,19 @@ class Found:
 
     The sets hold positions in the batch: the files that were ``fetched`` for this request, those
     ``read`` from the file server (``read_bytes`` of each, if known), and those that ``timed_out``,
-    for ``reason``.
+    for ``reason``. ``replied_ns``: see ``protocol/local.py``.
     """
 
-    __slots__ = ("copies", "fetched", "read", "read_bytes", "reason", "reason_code", "timed_out")
+    __slots__ = (
+        "copies",
+        "fetched",
+        "read",
+        "read_bytes",
+        "reason",
+        "reason_code",
+        "replied_ns",
+        "timed_out",
+    )
 
     def __init__(self, fields: dict[str, Any], count: int) -> None:
         """Check the reply for ``count`` files. Raises BadMessage, KeyError, TypeError."""
@@ -158,6 +195,7 @@ class Found:
         places = fields.get("read", ())
         self.read_bytes = dict(zip(places, fields.get("read_bytes", ()), strict=False))
         self.timed_out = set(fields.get("timed_out", ()))
+        self.replied_ns = int(fields.get("replied_ns", 0))
         self.reason = str(fields.get("reason", ""))
         self.reason_code = str(fields.get("reason_code", ReasonCode.OTHER))
 

@@ -180,10 +180,16 @@ class Lookup:
             self._call.add([version.version_id for version in versions.values()])
         user, for_directory = self._connection.user, self._request.tree is not None
         wanted = list(versions.values())
-        paths = self._cache.lookup_many(wanted, user, seen_s, for_directory=for_directory)
+        streamed = self._request.stream
+        for version in wanted if streamed else ():
+            self._cache.stream(version.version_id)
+
+        paths = self._cache.lookup_many(
+            wanted, user, seen_s, streamed=streamed, for_directory=for_directory
+        )
         found = zip(versions, paths, strict=True)
         copies = {index: os.fsencode(path) for index, path in found if path is not None}
-        if not for_directory:
+        if not (for_directory or streamed):
             self._context.jobs.give(self._connection, copies.values())
         return copies
 
@@ -262,7 +268,7 @@ class Lookup:
             lines.append(Progress(size_bytes, *origins, 0, 0, index=index))
         for index, version in unreported.items():
             lines.append(progress_of(self._context.state, version))
-            lines[-1].index = index
+            lines[-1].index, lines[-1].awaited = index, list(unreported)
             break
         self._connection.send(*lines)
 
@@ -337,4 +343,6 @@ class Lookup:
             if answer.timed_out:
                 found.timed_out = sorted(self._timed_out())
                 found.reason, found.reason_code = answer.reason, answer.reason_code
+        if self._request.stream:
+            found.replied_ns = time.time_ns()
         self._connection.finish_from_thread(found)

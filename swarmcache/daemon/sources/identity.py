@@ -15,13 +15,12 @@ from __future__ import annotations
 import logging
 import os
 import re
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path
 
 from blake3 import blake3
 
+from swarmcache.base.devices import device_number, generation_of
 from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, origin_with_identity
 from swarmcache.config import Config
 from swarmcache.daemon.sources.mounts import warn_of_traffic
@@ -108,8 +107,7 @@ class Identities:
         """A name for a local device, which differs when the kernel reuses its number."""
         name = self._devices.get(device)
         if name is None:
-            number = f"{os.major(device)}:{os.minor(device)}"
-            name = self._devices[device] = f":{number}:{_generation(number)}"
+            name = self._devices[device] = f":{device_number(device)}:{generation_of(device)}"
         return name
 
 
@@ -118,19 +116,6 @@ def _is_on_a_server(mount: Mount) -> bool:
     if mount.fs_type in LOCAL_FILE_SYSTEMS or mount.source == _BEEOND:
         return False
     return mount.networked or _NAMES_A_SERVER.match(mount.source) is not None
-
-
-def _generation(device: str) -> int:
-    """A number that changes when the kernel reuses a device number; 0 if sysfs has none.
-
-    Two reproducible images that are mounted in sequence (loop device, squashfuse) can agree in all
-    other attributes.
-    """
-    with suppress(OSError, ValueError):
-        return int(Path(f"/sys/dev/block/{device}/diskseq").read_text())
-    with suppress(OSError):
-        return os.stat(f"/sys/class/bdi/{device}").st_ino
-    return 0
 
 
 @lru_cache(maxsize=1024)

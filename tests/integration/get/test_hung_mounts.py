@@ -214,8 +214,9 @@ async def test_coroutines_on_a_hung_mount_hold_up_none_on_another(node, mount):
 async def test_cancelled_coroutines_leave_the_client_usable(node, mount, hung):
     async with aio.Client(node.socket) as client:
         tasks = [asyncio.create_task(client.get(mount / "file")) for _ in range(aio.THREADS_MAX)]
+        threads = 1 + len(tasks)  # that of their batch, and then their own
         await asyncio.to_thread(
-            wait_until, lambda: len(hung.stuck) == len(tasks), PATIENCE_S, "the calls to hang"
+            wait_until, lambda: len(hung.stuck) == threads, PATIENCE_S, "the calls to hang"
         )
         for task in tasks:
             task.cancel()

@@ -1,0 +1,144 @@
+"""Gathers the ``get`` calls that the tasks of an event loop make at the same time into batches.
+
+A batch begins after all of its calls, so each call's source is checked during that call.
+``small_batches.py`` has the rules by which a call leaves its batch.
+
+Invariant: a batch is cancelled as soon as no call waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+from swarmcache.client.answers import Answer
+from swarmcache.client.calls.threads import Call, Cancelled, note_exit, start_thread
+from swarmcache.client.connection.local_socket import Connections
+from swarmcache.client.files.exchanges import LOOK_UP_FILES, LOOK_UPS_MAX
+from swarmcache.client.request import Request
+from swarmcache.client.small_batches import PATIENCE_S, TIMEOUT_SHARE, Outcomes, SmallBatch
+
+OPEN_FILES_MAX = LOOK_UPS_MAX * LOOK_UP_FILES  # in the running batches, as in one ``get_many``
+THREADS_MAX = 32  # one for each batch of the process, including those that hang
+
+_Waiting = tuple[bytes, "asyncio.Future[Answer | None]"]
+
+_threads: set[_Batch] = set()
+os.register_at_fork(after_in_child=_threads.clear)
+
+
+class Gatherer:
+    """The waiting calls of one event loop. ``on_idle`` is called when none is left."""
+
+    def __init__(self, connections: Connections, on_idle: Callable[[], object]) -> None:
+        self._connections = connections
+        self._on_idle = on_idle
+        self._queue: deque[_Waiting] = deque()
+        self._open_files = 0
+        self._is_scheduled = False
+
+    async def get(self, name: bytes, timeout_s: float | None) -> Answer | None:
+        """The copy of a small file. None if the caller must request the path alone."""
+        outcome: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        self._queue.append((name, outcome))
+        self._schedule()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s and TIMEOUT_SHARE * timeout_s):
+                return await outcome
+        return None
+
+    def _schedule(self) -> None:
+        """Start batches once the other tasks that are ready have made their calls."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_batches)
+
+    def _start_batches(self) -> None:
+        self._is_scheduled = False
+        while self._queue:
+            count = min(len(self._queue), LOOK_UP_FILES)
+            if self._open_files + count > OPEN_FILES_MAX:
+                return
+            taken = (self._queue.popleft() for _ in range(count))
+            calls = [(name, outcome) for name, outcome in taken if not outcome.done()]
+            if calls:
+                self._open_files += len(calls)
+                _Batch(self._connections, calls, self._note_ended).start()
+
+        if not self._open_files:
+            self._on_idle()
+
+    def _note_ended(self, files: int) -> None:
+        self._open_files -= files
+        self._schedule()
+
+
+class _Batch:
+    """Runs a ``SmallBatch`` in a thread, and watches it from the event loop."""
+
+    def __init__(
+        self, connections: Connections, calls: list[_Waiting], on_ended: Callable[[int], None]
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._request = Request(connections, [name for name, _ in calls])
+        self._outcomes = [outcome for _, outcome in calls]
+        self._waiting = len(calls)
+        self._on_ended = on_ended
+        self._call = Call()
+        self._files: SmallBatch | None = None
+        self._timer = self._loop.call_later(PATIENCE_S, self._watch)
+
+    def start(self) -> None:
+        for outcome in self._outcomes:
+            outcome.add_done_callback(self._note_done)
+
+        _threads.add(self)
+        is_worthwhile = len(self._outcomes) > 1 and len(_threads) <= THREADS_MAX
+        if not (is_worthwhile and start_thread(self._work)):
+            _threads.discard(self)
+            self._dissolve()
+
+    def _note_done(self, _: object) -> None:
+        self._waiting -= 1
+        if not self._waiting:
+            self._call.cancel()
+            self._timer.cancel()
+            self._on_ended(len(self._outcomes))
+
+    def _watch(self) -> None:
+        left_s = self._files.advanced_s + PATIENCE_S - time.monotonic() if self._files else 0.0
+        if left_s > 0:
+            self._timer = self._loop.call_later(left_s, self._watch)
+        else:
+            self._dissolve()
+
+    def _dissolve(self) -> None:
+        self._deliver(dict.fromkeys(range(len(self._outcomes))))
+
+    def _deliver(self, outcomes: Outcomes) -> None:
+        for index, answer in outcomes.items():
+            if not self._outcomes[index].done():
+                self._outcomes[index].set_result(answer)
+
+    # --- the batch's thread -----------------------------------------------------------------------
+
+    def _work(self) -> None:
+        with suppress(Cancelled, Exception):  # each call meets its own error when it is alone
+            self._call.run_here(self._fetch)
+        self._post(self._dissolve)
+        note_exit()
+        _threads.discard(self)
+
+    def _fetch(self) -> None:
+        self._files = SmallBatch(self._request)
+        with closing(self._files.outcomes()) as steps:
+            for outcomes in filter(None, steps):
+                self._post(self._deliver, outcomes)
+
+    def _post(self, function: Callable[..., None], *arguments: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(function, *arguments)

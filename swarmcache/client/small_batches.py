@@ -1,0 +1,94 @@
+"""Batches of small files that their callers have requested one by one.
+
+A file costs a tenth as much in a batch. But the batch is only an optimisation: whatever it does not
+answer, its caller requests alone, and that request explains any failure. The daemon replies to a
+batch as a whole, so the files that it need not fetch *leave* a slow one, and all leave one that has
+*stalled*.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator
+
+from swarmcache.client.answers import Answer
+from swarmcache.client.files.exchanges import Exchanges
+from swarmcache.client.files.messages import Exchange, LookUp
+from swarmcache.client.request import Request, SiblingCheck
+
+# The longest that a file waits for the others, unless it needs the same slot of a file server.
+PATIENCE_S = 1.0
+# A caller with a timeout gives a batch this share of it, and keeps the rest for its own request.
+TIMEOUT_SHARE = 0.5
+FILE_MAX_BYTES = 1 << 20  # the first class of ``core/size_classes.py``
+
+Outcomes = dict[int, Answer | None]  # by index; None for a file that has left
+
+
+def has_time_for_batch(timeout_s: float | None) -> bool:
+    """Whether a caller with this timeout can afford a batch that stalls."""
+    return timeout_s is None or TIMEOUT_SHARE * timeout_s >= 2 * PATIENCE_S
+
+
+class SmallBatch(Exchanges):
+    """``Exchanges`` that makes lookups of small files, and no single request.
+
+    ``advanced_s``: when it last made progress, by ``time.monotonic``.
+    """
+
+    def __init__(self, request: Request) -> None:
+        super().__init__(request.connections, request.paths)
+        self.use_full_batches()
+        self.advanced_s = self._began_s = time.monotonic()
+        self._left: list[int] = []
+        # Without paths, because no call can rely on another one to renew its namesakes.
+        self._siblings = SiblingCheck(request.replace(paths=[]))
+
+    def outcomes(self) -> Generator[Outcomes, None, None]:
+        """Yield the outcomes as they become known. The first one for each file counts."""
+        try:
+            while True:
+                has_started = self.start()
+                left, self._left = self._left, []
+                yield dict.fromkeys(left)
+                yield self._take_checked()
+                if has_started:
+                    continue
+                if self.done:
+                    return
+                self.receive(self.poll_timeout_s())
+        finally:
+            self.close()
+
+    def _take_checked(self) -> Outcomes:
+        """Remove the answers so far, and check the siblings of their copies."""
+        answers, self._answers = self._answers, {}
+        checked = zip(answers, self._siblings.run(answers.values()), strict=True)
+        return {index: answer if answer.cached else None for index, answer in checked}
+
+    def _look_up(self, look_up: LookUp) -> None:
+        small = []
+        for exchange in look_up.files:
+            if exchange.source.size_bytes <= FILE_MAX_BYTES:
+                small.append(exchange)
+            else:
+                self._ask(exchange)
+
+        self.advanced_s = time.monotonic()
+        if small:
+            super()._look_up(LookUp(small))
+
+    def _receive_found(self, look_up: LookUp) -> None:
+        super()._receive_found(look_up)
+        self.advanced_s = max(self.advanced_s, look_up.advanced_s)
+        if look_up.connection is not None and time.monotonic() >= self._began_s + PATIENCE_S:
+            files = enumerate(look_up.files)
+            self._left += [each.index for place, each in files if place not in look_up.awaited]
+
+    def _ask(self, exchange: Exchange) -> None:
+        """Let a file leave, in place of a single request."""
+        self._left.append(exchange.index)
+        self._answered.append(exchange.source)
+
+    def _note_fallback(self, asked: bytes, reason_code: str) -> None:
+        """Count nothing, since the file's own request decides on that."""

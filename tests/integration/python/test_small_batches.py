@@ -1,0 +1,313 @@
+"""Small files that are requested one by one share batches, and each call keeps its own outcome."""
+
+import asyncio
+import os
+import threading
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+import swarmcache
+from swarmcache import aio
+from swarmcache.client import gathering, small_batches, stream_batches
+from swarmcache.client.connection.local_socket import Connection
+from swarmcache.filesystem import SwarmcacheFileSystem, recent
+from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from testbed.box import wait_until
+from tests.support.fuse_server import FuseServer
+from tests.support.hung_paths import HungPaths
+from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+
+pytestmark = pytest.mark.slow
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
+        local.start_tracker()
+        yield local.start_daemon()
+
+
+@pytest.fixture
+def client(node):
+    with swarmcache.Client(node.socket) as client:
+        yield client
+
+
+@pytest.fixture
+async def tasks_client(node):
+    async with aio.Client(node.socket) as client:
+        yield client
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """No batch counts as slow, whatever the load."""
+    for module in (gathering, small_batches, stream_batches):
+        monkeypatch.setattr(module, "PATIENCE_S", PATIENCE_S)
+
+
+@pytest.fixture
+def requests(monkeypatch, patient):
+    """Counts the requests for one file, and the lookups."""
+    counts, send = Counter(), Connection.send
+
+    def counting(connection, line, *fds):
+        counts.update(kind for kind in ("get", "look_up") if f'"{kind}"'.encode() in line)
+        send(connection, line, *fds)
+
+    monkeypatch.setattr(Connection, "send", counting)
+    return counts
+
+
+def make_files(directory, count, size_bytes=100):
+    paths = [directory / f"file-{number:03}" for number in range(count)]
+    for path in paths:
+        path.write_bytes(os.urandom(size_bytes))
+    return paths
+
+
+def contents(paths):
+    return [Path(path).read_bytes() for path in paths]
+
+
+def rewrite(path):
+    """Give a file new content with the same size, mode and mtime."""
+    before = path.stat()
+
+    def has_new_ctime():
+        path.chmod(0o644), path.write_bytes(os.urandom(before.st_size)), path.chmod(before.st_mode)
+        os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+        return path.stat().st_ctime_ns > before.st_ctime_ns
+
+    wait_until(has_new_ctime, PATIENCE_S, "a tick of the clock")
+
+
+# --- asyncio -------------------------------------------------------------------------------------
+
+
+async def test_simultaneous_calls_share_lookups(tasks_client, tmp_path, requests):
+    files = make_files(tmp_path, 400)
+
+    copies = await asyncio.gather(*(tasks_client.get(file, strict=True) for file in files))
+
+    assert contents(copies) == contents(files)
+    assert requests == {"look_up": 3}
+    await asyncio.sleep(0.01)
+    assert not tasks_client._gatherers
+
+
+async def test_each_call_has_its_own_answer_or_error(tasks_client, tmp_path, patient):
+    outdated, *files = make_files(tmp_path, 4)
+    await tasks_client.get(outdated)
+    rewrite(outdated)
+    (large := tmp_path / "large").write_bytes(bytes(2 * MIB))
+    (empty := tmp_path / "empty").touch()
+    (directory := tmp_path / "directory").mkdir()
+    files += [outdated, large, empty, files[0]]
+
+    calls = [tasks_client.get(path, strict=True) for path in (tmp_path / "no", directory, *files)]
+    error, of_directory, *copies = await asyncio.gather(*calls, return_exceptions=True)
+
+    assert isinstance(error, swarmcache.SourceUnreadable)
+    assert of_directory.cached and of_directory.endswith("directory")
+    assert contents(copies) == contents(files)
+
+
+async def test_a_cancelled_call_leaves_the_others_their_batch(tasks_client, tmp_path, requests):
+    files = make_files(tmp_path, 4)
+    first, *others = (asyncio.create_task(tasks_client.get(file)) for file in files)
+    for _ in range(2):  # until the batch has begun
+        await asyncio.sleep(0)
+
+    first.cancel()
+
+    assert contents(await asyncio.gather(*others)) == contents(files[1:])
+    assert first.cancelled() and requests == {"look_up": 1}
+
+
+async def test_a_file_whose_open_hangs_holds_up_no_other(tasks_client, tmp_path, monkeypatch):
+    stuck, *files = make_files(tmp_path, 5)
+    hung = HungPaths(stuck, monkeypatch.setattr)
+    try:
+        late, *others = (asyncio.create_task(tasks_client.get(file)) for file in (stuck, *files))
+        copies = await asyncio.wait_for(asyncio.gather(*others), PATIENCE_S)
+        assert all(copy.cached for copy in copies) and not late.done()
+    finally:
+        hung.answering.set()
+
+    assert (await late).cached
+
+
+@pytest.mark.parametrize("is_dissolved", [False, True])
+async def test_a_call_does_not_rely_on_another_for_the_index_of_its_file(
+    tasks_client, tmp_path, monkeypatch, patient, is_dissolved
+):
+    index, *files = (tmp_path / name for name in ("s1.bam.bai", "s1.bam", "other"))
+    index.write_bytes(b"old")
+    copy_of_index = Path(await tasks_client.get(index))
+    for path in (index, *files):
+        path.write_bytes(b"the new one")
+    if is_dissolved:  # after the daemon has fetched the files
+        monkeypatch.setattr(small_batches.SiblingCheck, "run", fails_in_a_batch())
+
+    abandoned, *calls = (asyncio.create_task(tasks_client.get(path)) for path in (index, *files))
+    for _ in range(2):
+        await asyncio.sleep(0)
+    abandoned.cancel()
+    await asyncio.gather(*calls)
+
+    assert contents([copy_of_index]) == [b"the new one"]
+
+
+def fails_in_a_batch():
+    run = small_batches.SiblingCheck.run
+
+    def failing(check, answers):
+        if answers and not check._request.paths:
+            raise OSError
+        return run(check, answers)
+
+    return failing
+
+
+@pytest.fixture
+def hung_read(tmp_path):
+    """Files on a server that does not answer the read of the last one until the event is set."""
+    answering = threading.Event()
+    with FuseServer(tmp_path / "nfs", f"{tmp_path.name}:/export") as server:
+        files = [server.put(f"file-{number}", os.urandom(100)) for number in range(6)]
+        last = server.files[files[-1].name].number
+        server.on_read = lambda read: read.inode == last and answering.wait()
+        try:
+            yield files, answering
+        finally:
+            answering.set()
+
+
+@pytest.mark.box
+async def test_a_file_whose_read_hangs_holds_up_no_other(tasks_client, hung_read):
+    files, answering = hung_read
+
+    *others, late = (asyncio.create_task(tasks_client.get(file)) for file in files)
+    copies = await asyncio.wait_for(asyncio.gather(*others), PATIENCE_S)
+
+    assert all(copy.cached for copy in copies) and not late.done()
+    answering.set()
+    assert (await late).cached
+
+
+# --- iter_files ----------------------------------------------------------------------------------
+
+
+@pytest.mark.box
+def test_an_iterator_does_not_wait_for_the_read_of_a_later_file(client, hung_read):
+    files, answering = hung_read
+
+    with client.iter_files(files, timeout_s=PATIENCE_S, strict=True) as copies:
+        assert contents(next(copies) for _ in files[:-1]) == contents(files[:-1])
+        answering.set()
+        assert contents(copies) == contents(files[-1:])
+
+
+def test_an_iterator_requests_small_files_in_batches(client, tmp_path, requests):
+    files = make_files(tmp_path, 3 * stream_batches.BATCH_FILES_MAX)
+
+    assert contents(client.iter_files(files, strict=True)) == contents(files)
+    assert requests == {"look_up": 3}
+
+
+def test_an_iterator_keeps_the_order_of_any_mixture(client, tmp_path):
+    files = make_files(tmp_path, 12)
+    files[3].write_bytes(bytes(MIB))
+    files[6].write_bytes(b"")
+    files[9].unlink(), files[9].symlink_to(files[0])
+    files += [files[1], tmp_path / "missing", files[2], files[4]]
+
+    copies = list(map(Path, client.iter_files(files)))
+
+    assert [copy.name for copy in copies] == [file.name for file in files]
+    assert [copy for copy in copies if copy in files] == [tmp_path / "missing"]
+
+
+def test_an_iterator_looks_no_further_ahead_than_its_places(client, tmp_path, requests):
+    files = make_files(tmp_path, 40, stream_batches.FILE_MAX_BYTES)
+
+    with client.iter_files(files, ahead=1) as copies:
+        next(copies)
+
+    assert requests == {"look_up": 2}
+
+
+def test_an_iterator_takes_only_ahead_names_from_a_generator(client, tmp_path):
+    names = iter(make_files(tmp_path, 10))
+
+    with client.iter_files(names, ahead=2) as copies:
+        next(copies)
+
+    assert len(list(names)) == 7
+
+
+@pytest.mark.parametrize("change", ["source", "copy", "removal"])
+def test_a_file_of_a_batch_is_checked_when_it_is_reached(client, tmp_path, patient, change):
+    files = make_files(tmp_path, 3)
+    with client.iter_files(files, strict=True) as copies:
+        copy = Path(next(copies)).with_name(files[1].name)
+        for _ in range(2):  # until the clock of the file system has passed the batch's reply
+            rewrite(files[0])
+
+        copy.unlink() if change == "removal" else rewrite(copy if change == "copy" else files[1])
+
+        assert contents(copies) == contents(files[1:])
+
+
+def test_small_files_of_several_times_the_cache_are_all_cached(tmp_path):
+    files = make_files(tmp_path, 100, 200_000)
+    limit = f"[cache]\nmax_usage = {UNCOUNTED_MAX_BYTES + 6 * MIB}\nmin_free = 0\n"
+    with LocalDaemons(tmp_path) as local:
+        local.start_tracker()
+        with swarmcache.Client(local.start_daemon("a", limit).socket) as client:
+            assert contents(client.iter_files(files, strict=True)) == contents(files)
+
+
+# --- fsspec --------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def fs(node, monkeypatch):
+    monkeypatch.setattr(recent, "KEPT_S", 3600.0)
+    made = SwarmcacheFileSystem(str(node.socket), strict=True, skip_instance_cache=True)
+    yield made
+    made.client.close()
+
+
+def test_the_ranges_of_one_file_share_an_answer(fs, tmp_path, requests, monkeypatch):
+    (file,) = make_files(tmp_path, 1)
+
+    ranges = [fs.cat_file(file, start, start + 1) for start in range(100)]
+
+    assert b"".join(ranges) == file.read_bytes()
+    assert requests["get"] < 5
+    monkeypatch.setattr(recent, "KEPT_S", 0.0)
+    requests.clear()
+    assert fs.cat_file(file) and requests == {"get": 1}
+
+
+@pytest.mark.parametrize("change", ["source", "link", "copy", "removal"])
+def test_each_range_notices_a_change(fs, tmp_path, change):
+    file, other = make_files(tmp_path, 2)
+    (link := tmp_path / "link").symlink_to(file)
+    for _ in range(3):
+        with fs.open(link) as opened:
+            copy = Path(opened.name).resolve()
+
+    if change == "link":
+        link.unlink(), link.symlink_to(other)
+    elif change == "removal":
+        copy.unlink()
+    else:
+        rewrite(copy if change == "copy" else file)
+
+    assert fs.cat_file(link, 0, 100) == link.read_bytes()
