@@ -29,10 +29,10 @@ from swarmcache.core.node.events import (
     ManifestLoaded,
     PublishFailed,
     RefuseReplica,
-    ReplicaAdded,
     ReplicaDropped,
     ReplicaNotAdded,
     ReplicaOffered,
+    ReplicasAdded,
     ReplicasLost,
     RequestGone,
     ReserveSpace,
@@ -201,11 +201,13 @@ class DiskWork:
         replica.active = False
         replica.last_used_s = self._engine.now_s
         node.pending_io[version_id] -= 1
-        self._settle(node, replica, FilePublished(version_id))
+        self._settle(node, version_id, FilePublished(version_id))
 
-    def _settle(self, node: Node, replica: Replica, event: FilePublished | ReplicaAdded) -> None:
+    def _settle(
+        self, node: Node, version_id: VersionId, event: FilePublished | ReplicasAdded
+    ) -> None:
         """Notify the state machine of a published replica, and start its fsync."""
-        incarnation, version_id = node.incarnation, event.version_id
+        incarnation, replica = node.incarnation, node.disk.replicas[version_id]
         self._runtime.dispatch(node, event)
         if node.disk.replicas.get(version_id) is replica:
             replica.settled = True
@@ -253,7 +255,7 @@ class DiskWork:
             self._runtime.soon(node, ReplicaNotAdded(version_id, str(error)), version_id=version_id)
             return
         node.pending_io[version_id] -= 1
-        self._settle(node, disk.replicas[version_id], ReplicaAdded(version_id))
+        self._settle(node, version_id, ReplicasAdded([version_id]))
 
     def _store(self, node: Node, version: FileVersion) -> None:
         """Publish a whole file in place of any partial one, evicting for it. Raises NoSpace."""

@@ -121,6 +121,12 @@ def _thread_size_bytes() -> int:
     return stack_bytes + _ARENA_BYTES
 
 
+def _switches() -> tuple[int, int]:
+    """How often this thread has blocked, and how often it was preempted."""
+    usage = resource.getrusage(resource.RUSAGE_THREAD)
+    return usage.ru_nvcsw, usage.ru_nivcsw
+
+
 class _Loop:
     """The items and outcomes that the threads of one loop share."""
 
@@ -145,6 +151,7 @@ class _Loop:
     def work_until_slow(self) -> None:
         """Make calls until this thread has spent most of its time waiting."""
         began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+        began_waits, began_preemptions = _switches()
         slow_at_s = began_s + WAIT_MIN_S
         while self._waiting:
             self._call_next()
@@ -153,8 +160,16 @@ class _Loop:
 
             computed_s = time.thread_time() - began_cpu_s
             slow_at_s = began_s + computed_s + max(WAIT_RATIO * computed_s, WAIT_MIN_S)
-            if time.perf_counter() >= slow_at_s:
+            if time.perf_counter() < slow_at_s:
+                continue
+
+            waits, preemptions = _switches()
+            if waits - began_waits >= preemptions - began_preemptions:
                 return
+            # It has waited for a core, as beside a busy job, which more threads would make worse.
+            began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+            began_waits, began_preemptions = waits, preemptions
+            slow_at_s = began_s + WAIT_MIN_S
 
     def _call_next(self) -> None:
         try:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -125,6 +125,25 @@ def decide(
     incomplete = set(map(parent_of, late | unfinished))
     data = {path: file for path, file in files.items() if _is_data(file)}
     return Verdict(removed, unfinished, waiting - unfinished, saves | runs, incomplete, runs, data)
+
+
+def is_calm(
+    files: Iterable[File], directories: Mapping[bytes, Directory], late: Set[bytes]
+) -> bool:
+    """Whether ``decide`` leaves nothing out and awaits no save, also with further unchanged files.
+
+    That holds if the job has only logged, rewritten markers, and added to existing directories.
+    """
+    new = {path for path, each in directories.items() if each.is_new}
+    if any(each.is_removed for each in directories.values()) or not new.isdisjoint(_above(late)):
+        return False
+
+    def is_harmless(file: File) -> bool:
+        if file.change is Change.REWRITTEN:
+            return file.may_be_marker and not file.suggests_checkpoint
+        return file.change in (Change.NONE, Change.LOGGED)
+
+    return all(is_harmless(file) and not file.is_missed for file in files)
 
 
 def await_growing(verdict: Verdict, growing: Set[bytes], withheld: Set[bytes]) -> Verdict | None:

@@ -17,9 +17,10 @@ from swarmcache.client.bundles import NoBundle, read_if_bundle
 from swarmcache.client.calls.threads import TimedOut, stream
 from swarmcache.client.cp.deferred_signals import await_publications
 from swarmcache.client.cp.file_list import ListCopy
+from swarmcache.client.cp.gathered_progress import GatheredProgress, Report
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
 from swarmcache.client.cp.tree.copy import TreeCopy
-from swarmcache.client.cp.tree.listing import Entry
+from swarmcache.client.cp.tree.entries import Entry
 from swarmcache.client.cp.tree.named import named_entries
 from swarmcache.client.cp.tree.unfinished import is_unfinished_copy, names_content
 from swarmcache.client.daemon_client import Client
@@ -45,17 +46,19 @@ def copy_files(
     register: bool = True,
     timeout_s: float | None = None,
     on_progress: Callable[[CopyProgress], None] | None = None,
+    progress_pause_s: float = 0.0,
     on_target: Callable[[bytes], None] | None = None,
 ) -> Iterator[CopyOutcome]:
     """Copy files and yield the outcome of each, in order.
 
     ``destination`` is a file, or a directory that receives the sources under their own names. A
     bundle's members are copied into a directory; ``bundle`` says whether the sources are bundles,
-    and with None the suffix decides. ``recursive``: copy directories, with an outcome for each file
-    and each failure; a destination that is an unfinished copy of the only source is completed.
-    ``update``: skip a file whose destination is newer, or has its age and size. ``register``: make
-    the copies replicas. ``timeout_s`` covers the whole call. ``on_target`` gets the path that each
-    source will have, in another thread.
+    and with None the suffix decides. ``recursive``: copy directories, with an outcome for each
+    failure and each file that is copied or compared; a destination that is an unfinished copy of
+    the only source is completed. ``update``: skip a file whose destination is newer, or has its age
+    and size. ``register``: make the copies replicas. ``timeout_s`` covers the whole call.
+    ``on_progress`` is called in bursts, ``progress_pause_s`` apart. ``on_target`` gets the path
+    that each source will have, in another thread.
 
     Raises UsageError for invalid arguments. All other failures are outcomes.
     """
@@ -65,7 +68,7 @@ def copy_files(
     copy = partial(
         _copy_all, run, named, destination, on_target, bundle=bundle, recursive=recursive
     )
-    yield from _as_call(run, copy, [*named, destination], timeout_s, on_progress)
+    yield from _as_call(run, copy, [*named, destination], timeout_s, on_progress, progress_pause_s)
 
 
 def copy_pairs(
@@ -87,16 +90,25 @@ def _as_call(
     paths: list[bytes],
     timeout_s: float | None,
     on_progress: Callable[[CopyProgress], None] | None,
+    progress_pause_s: float = 0.0,
 ) -> Iterator[CopyOutcome]:
     """Run ``copy`` in another thread, so that a timeout or a signal ends it on a hung mount."""
 
-    def outcomes(report: Callable[[CopyProgress], None] | None) -> Iterator[CopyOutcome]:
-        run.on_progress = report or run.on_progress
+    def outcomes(report: Report | None) -> Iterator[CopyOutcome]:
+        if report:
+            run.on_progress = GatheredProgress(report, progress_pause_s).add
         with closing(run):
             yield from copy()
 
+    def show(group: list[CopyProgress]) -> None:
+        assert on_progress is not None
+        for progress in group:
+            on_progress(progress)
+
     try:
-        yield from stream(outcomes, paths, timeout_s, on_progress, cleanup_s=CLEANUP_S)
+        yield from stream(
+            outcomes, paths, timeout_s, show if on_progress else None, cleanup_s=CLEANUP_S
+        )
     except TimedOut as error:
         yield from run.abandoned(f"not done within {timeout_s:g} s: {error}")
     except BaseException:  # as from a signal handler

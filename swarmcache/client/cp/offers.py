@@ -49,7 +49,7 @@ class Offers:
             return offer.is_kept
 
         try:
-            self._send(batch)
+            self.send(batch)
         finally:
             with self._changed:
                 self._sent = []
@@ -70,7 +70,8 @@ class Offers:
             self._sent = [offer, *(self._waiting.popleft() for _ in range(others))]
             return self._sent
 
-    def _send(self, batch: list[Offer]) -> None:
+    def send(self, batch: list[Offer]) -> None:
+        """Make up to ``OFFERS_MAX`` offers in one request, and set their ``is_kept``."""
         check_cancelled()
         if self._is_refused:
             return
@@ -82,7 +83,8 @@ class Offers:
             for kept in reply_stream.ask(
                 self._connections, request, decode_offer_answer, REPLY_MAX_BYTES, fds, timeout_s
             ):
+                indexes = set(kept.indexes)
                 for index, offer in enumerate(batch):
-                    offer.is_kept = index in kept.indexes
+                    offer.is_kept = index in indexes
         except (DaemonUnavailable, DaemonRefused, BadMessage):
             self._is_refused = True  # the single offers report the cause

@@ -98,6 +98,9 @@ class Position:
     def wait_for(self, step: Step) -> None:
         """Block until all earlier items have passed a step. Raises Cancelled."""
         sequencer = self._order.steps[step]
+        if sequencer.count >= self.index:
+            return
+
         wakeup = sequencer.waiters[self.index] = Wakeup()
         try:
             while sequencer.count < self.index:
@@ -144,14 +147,17 @@ class OrderedWrites(Generic[Item, Result]):
         self._function = function
         self._items = items
         self._order = _Order()
-        self._arrivals: SimpleQueue[tuple[int, Result] | None] = SimpleQueue()  # None is the end
+        self._has_more: SimpleQueue[bool] = SimpleQueue()  # wakes the thread that yields
         self._unyielded: dict[int, Result] = {}  # by index
         self._yielded_count = 0
         self._ended = threading.Event()
         self._error: BaseException | None = None
 
     def results(self) -> Generator[Result, None, None]:
-        """Yield the results in order, each as soon as it and those before it are known."""
+        """Yield the results in order, each as soon as it and those before it are known.
+
+        An empty result waits for the next other one, which spares two switches between threads.
+        """
         if _can_overlap(self._items):
             yield from self._overlapped()
 
@@ -178,9 +184,9 @@ class OrderedWrites(Generic[Item, Result]):
             raise self._error
 
     def _receive(self) -> Generator[Result, None, None]:
-        while arrival := self._arrivals.get():
-            index, result = arrival
-            self._unyielded[index] = result
+        has_more = True
+        while has_more:
+            has_more = self._has_more.get()
             while self._yielded_count in self._unyielded:
                 yield self._unyielded.pop(self._yielded_count)
                 self._yielded_count += 1
@@ -188,8 +194,17 @@ class OrderedWrites(Generic[Item, Result]):
     def _run_all(self) -> None:
         """Run the loop. It has its own thread, so that the results need not wait for its end."""
 
+        last_filled = -1  # the highest index of a result that is not empty
+        lock = threading.Lock()
+
         def run(index: int) -> None:
-            self._arrivals.put((index, self._run(index)))
+            nonlocal last_filled
+            result = self._run(index)
+            with lock:
+                self._unyielded[index] = result
+                last_filled = max(last_filled, index if result else -1)
+                if index <= last_filled:
+                    self._has_more.put(True)
 
         try:
             side_by_side(run, range(len(self._items)))
@@ -197,7 +212,7 @@ class OrderedWrites(Generic[Item, Result]):
             self._error = error
         note_exit()
         self._ended.set()
-        self._arrivals.put(None)
+        self._has_more.put(False)
 
     def _run(self, index: int) -> Result:
         position = Position(self._order, index, is_last=index == len(self._items) - 1)
@@ -221,9 +236,11 @@ def for_each(function: Callable[[Item], Result], items: Sequence[Item]) -> list[
 
 def _can_overlap(items: Sequence[object]) -> bool:
     """Whether there are several items, and enough threads and free descriptors."""
-    if len(items) <= 1 or not can_have_helpers():
-        return False
+    return len(items) > 1 and can_have_helpers() and has_spare_descriptors()
 
+
+def has_spare_descriptors() -> bool:
+    """Whether ``SPARE_DESCRIPTORS_MIN`` more files can be opened."""
     try:
         used = len(os.listdir("/proc/self/fd"))
     except OSError:  # no /proc, or no descriptor

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import os
 import stat
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
+from swarmcache.client.calls.threads import side_by_side
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.client.cp.offers import Offer
+from swarmcache.client.cp.pipeline import has_spare_descriptors
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import open_source
@@ -23,7 +28,13 @@ from swarmcache.errors import (
     DaemonUnavailable,
     SourceUnreadable,
 )
-from swarmcache.protocol.local import OfferReplica, decode_cache_answer, encode_request
+from swarmcache.protocol.local import (
+    OFFERS_MAX,
+    OFFERS_MAX_BYTES,
+    OfferReplica,
+    decode_cache_answer,
+    encode_request,
+)
 
 _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHANGED = "the source has changed since"
@@ -51,53 +62,118 @@ class Written:
     is_backdated: bool = False
 
 
+class _Open(NamedTuple):
+    """A copy and its source, both open."""
+
+    written: Written
+    file_fd: int
+    source_fd: int
+
+    def as_offer(self) -> Offer:
+        written = self.written
+        assert written.digest is not None
+        return Offer(written.digest, written.status.st_mtime_ns, self.file_fd, self.source_fd)
+
+
 def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in its outcome."""
-    outcome, digest = written.outcome, written.digest
-    assert digest is not None
-    if outcome.size_bytes > TINY_FILE_MAX_BYTES:
-        run.release_slot()  # building a replica is slow and needs no slot
-    if run.fault or os.fstat(source_fd).st_size != outcome.size_bytes:
-        outcome.not_registered = run.fault or _CHANGED
-        return
+    file = _Open(written, file_fd, source_fd)
+    if _may_offer(run, file) and not (_is_tiny(written) and run.offers.make(file.as_offer())):
+        _offer_singly(run, file)
 
-    if 0 < outcome.size_bytes <= TINY_FILE_MAX_BYTES:
-        if run.offers.make(Offer(digest, written.status.st_mtime_ns, file_fd, source_fd)):
-            return
+
+def in_batches(files: Sequence[Written]) -> Iterator[list[Written]]:
+    """Split files into the batches of ``offer_published``. A large file is alone in its batch."""
+    count_max = OFFERS_MAX if has_spare_descriptors() else 1
+    batch: list[Written] = []
+    batch_bytes = 0
+    for file in files:
+        size_bytes = file.outcome.size_bytes if _is_tiny(file) else OFFERS_MAX_BYTES + 1
+        if batch and (len(batch) == count_max or batch_bytes + size_bytes > OFFERS_MAX_BYTES):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(file)
+        batch_bytes += size_bytes
+    if batch:
+        yield batch
+
+
+def offer_published(run: Run, batch: Sequence[Written]) -> None:
+    """Open published copies and their sources again, and offer them."""
+    fds: list[int] = []
+    try:
+        wanted = [file for file in batch if file.digest and file.outcome.size_bytes]
+        opened = filter(None, side_by_side(partial(_open_again, fds), wanted))
+        files = [file for file in opened if _may_offer(run, file)]
+
+        offers = {file: file.as_offer() for file in files if _is_tiny(file.written)}
+        if offers:
+            run.offers.send(list(offers.values()))
+        rest = [file for file in files if not (file in offers and offers[file].is_kept)]
+        side_by_side(partial(_offer_singly, run), rest)
+    finally:
+        side_by_side(_close, fds)
+
+
+def _is_tiny(written: Written) -> bool:
+    return written.outcome.size_bytes <= TINY_FILE_MAX_BYTES
+
+
+def _may_offer(run: Run, file: _Open) -> bool:
+    """Whether a file needs a replica, and can have one. If it cannot, its outcome says why."""
+    outcome = file.written.outcome
+    if run.fault or os.fstat(file.source_fd).st_size != outcome.size_bytes:
+        outcome.not_registered = run.fault or _CHANGED
+        return False
+    return outcome.size_bytes > 0
+
+
+def _offer_singly(run: Run, file: _Open) -> None:
+    """Offer a large file, or one that was not kept in a batch."""
+    written = file.written
+    assert written.digest is not None
+    if not _is_tiny(written):
+        run.release_slot()  # building a replica is slow and needs no slot
+    else:
         with suppress(OSError):  # the daemon reports it
-            if _has_changed(file_fd, written.status):
-                outcome.not_registered = _COPY_CHANGED
+            if _has_changed(file.file_fd, written.status):
+                written.outcome.not_registered = _COPY_CHANGED
                 return
 
     try:
         answers = reply_stream.ask(
             run.client.connections,
-            encode_request(OfferReplica(digest)),
+            encode_request(OfferReplica(written.digest)),
             decode_cache_answer,
             REPLY_MAX_BYTES,
-            (file_fd, source_fd),
+            (file.file_fd, file.source_fd),
             timeout_s=max(0.0, run.end_s - now_s()),
         )
         for _ in answers:
             pass
     except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
-        outcome.not_registered = str(error)
+        written.outcome.not_registered = str(error)
 
 
-def offer_published(run: Run, written: Written) -> None:
-    """Open a published copy and its source again, and offer it."""
+def _open_again(fds: list[int], written: Written) -> _Open | None:
+    """Open a copy and its source, or record why not. ``fds`` gets all that must be closed."""
     outcome = written.outcome
     try:
-        with ExitStack() as stack:
-            source = open_source(outcome.source)
-            stack.callback(source.close)
-            if _has_changed(source.fd, written.source_status):
-                raise CopyFailed(_CHANGED)
-            offer(run, written, _reopen(stack, written), source.fd)
+        source_fd = open_source(outcome.source, real=True).fd  # its real path is not needed
+        fds.append(source_fd)
+        if _has_changed(source_fd, written.source_status):
+            raise CopyFailed(_CHANGED)
+        return _Open(written, _reopen(fds, written), source_fd)
     except (SourceUnreadable, CopyFailed) as error:
         outcome.not_registered = str(error)
     except OSError as error:
         outcome.not_registered = f"cannot open the copy again: {reason_of(error)}"
+    return None
+
+
+def _close(fd: int) -> None:
+    with suppress(OSError):  # nothing was written through it
+        open_files.close(fd)
 
 
 def _has_changed(fd: int, status: os.stat_result) -> bool:
@@ -105,12 +181,12 @@ def _has_changed(fd: int, status: os.stat_result) -> bool:
     return (found.st_size, found.st_mtime_ns) != (status.st_size, status.st_mtime_ns)
 
 
-def _reopen(stack: ExitStack, written: Written) -> int:
+def _reopen(fds: list[int], written: Written) -> int:
     """Open the copy for writing, which the daemon demands as proof. Raises OSError, CopyFailed."""
 
     def checked(flags: int) -> int:
         fd = os.open(written.path, flags | _OPEN)
-        stack.callback(open_files.close, open_files.track(fd))
+        fds.append(open_files.track(fd))
         if _has_changed(fd, written.status):
             raise CopyFailed(_COPY_CHANGED)
         os.set_blocking(fd, True)

@@ -106,6 +106,11 @@ def is_rewritten(before: os.stat_result, after: os.stat_result) -> bool:
     return after.st_size == before.st_size and after.st_mtime_ns != before.st_mtime_ns
 
 
+def has_changed(before: os.stat_result, after: os.stat_result) -> bool:
+    """Whether ``change_of`` finds any change."""
+    return before.st_size != after.st_size or is_rewritten(before, after)
+
+
 def change_of(path: bytes, before: os.stat_result, after: os.stat_result | None) -> Change:
     """How a file or link has changed. ``after`` is None if it is gone."""
     if after is None:

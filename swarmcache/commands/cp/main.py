@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
+PROGRESS_PAUSE_S = 0.05  # less than between two frames of the bar
 
 
 def prepare_cp(
@@ -56,6 +57,7 @@ def prepare_cp(
         update=update,
         register=register,
         timeout_s=timeout,
+        progress_pause_s=PROGRESS_PAUSE_S,
     )
 
     def run() -> int:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from swarmcache.base.ids import VersionId
+from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import FileVersion, SmallFile, chunk_digests
 from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.core.node.events import AddReplica, ReplicaOffered
@@ -28,9 +28,10 @@ from swarmcache.daemon.credentials import side_by_side_as
 from swarmcache.daemon.handlers.write import READ_MAX_S, written_version
 from swarmcache.daemon.local.ipc import LocalConnection
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.errors import LocalError, NoThread, SwarmcacheError
+from swarmcache.daemon.transfers.replica_copy import is_replica
+from swarmcache.errors import NoThread, SwarmcacheError
 from swarmcache.fs.user_tree import User
-from swarmcache.protocol.local import End, Kept, OfferReplicas
+from swarmcache.protocol.local import OFFERS_MAX_BYTES, End, Kept, OfferReplicas
 
 log = logging.getLogger(__name__)
 
@@ -65,10 +66,12 @@ class ReplicaBatches:
         self._running[user.uid] += 1
         try:
             files = await self._read_in_time(connection, request, fds)
-            stored = await self._add(files, user)
+            present = await self._context.on_all_disks(self._present_among, files, user)
+            indexes = {file.index for file in present}
+            stored = await self._add([file for file in files if file.index not in indexes], user)
         finally:
             self._running[user.uid] -= 1
-        return [Kept([file.index for file in stored]), End()]
+        return [Kept(sorted(file.index for file in present + stored)), End()]
 
     async def _read_in_time(
         self, connection: LocalConnection, request: OfferReplicas, fds: list[int]
@@ -90,15 +93,21 @@ class ReplicaBatches:
     ) -> list[_File]:
         client = connection.credentials
 
-        def read(index: int) -> _File | None:
-            file_fd, copy_fd = fds[2 * index : 2 * index + 2]
+        def examine(index: int) -> FileVersion | None:
+            try:
+                return written_version(
+                    self._context.examiner, client, *fds[2 * index : 2 * index + 2]
+                )
+            except (SwarmcacheError, OSError) as error:
+                log.debug("cannot examine an offered file: %s", error)
+                return None
+
+        def read(item: tuple[int, FileVersion]) -> _File | None:
+            index, version = item
             digest, mtime_ns = request.files[index]
             try:
-                version = written_version(self._context.examiner, client, file_fd, copy_fd)
-                if not 0 < version.size_bytes <= TINY_FILE_MAX_BYTES:
-                    return None
-                data = os.pread(copy_fd, version.size_bytes, 0)
-            except (SwarmcacheError, OSError) as error:
+                data = os.pread(fds[2 * index + 1], version.size_bytes, 0)
+            except OSError as error:
                 log.debug("cannot read an offered file: %s", error)
                 return None
 
@@ -107,25 +116,33 @@ class ReplicaBatches:
             return _File(index, version, data) if is_as_written and is_intact else None
 
         try:
-            return list(filter(None, side_by_side_as(client, read, range(len(request.files)))))
+            versions = side_by_side_as(client, examine, range(len(request.files)))
+            return list(filter(None, side_by_side_as(client, read, _fitting(versions))))
         finally:
             connection.close_files_here(fds)
+
+    def _present_among(self, files: Sequence[_File], user: User) -> list[_File]:
+        """The files of which the user has a replica with this content. Raises LocalError."""
+        cache = self._context.cache
+        new = {version.version_id for version in cache.new_among([file.version for file in files])}
+        known = [file for file in files if file.version.version_id not in new]
+        paths = cache.lookup_many([file.version for file in known], user) if known else []
+        return [
+            file
+            for file, path in zip(known, paths, strict=True)
+            if path
+            and is_replica(cache, file.version.version_id, Digest(blake3(file.data).digest()))
+        ]
 
     async def _add(self, files: Sequence[_File], user: User) -> list[_File]:
         """Store the files that the state machine agrees to, and return them. Raises LocalError."""
         agreed = [file for file in files if await self._may_add(file.version.version_id)]
         stored: set[VersionId] = set()
-
-        async def require_stored(version_id: VersionId) -> None:
-            if version_id not in stored:
-                raise LocalError("it was left out of its batch")
-
         try:
-            await self._context.on_all_disks(self._store, agreed, user, stored)
+            if agreed:
+                await self._context.on_all_disks(self._store, agreed, user, stored)
         finally:
-            for file in agreed:
-                version_id = file.version.version_id
-                self._transfers.add_replica(version_id, require_stored(version_id))
+            self._transfers.replicas_added([file.version.version_id for file in agreed], stored)
         return [file for file in agreed if file.version.version_id in stored]
 
     async def _may_add(self, version_id: VersionId) -> bool:
@@ -154,6 +171,17 @@ class ReplicaBatches:
                 stack.enter_context(closing(batch))
             for batch in batches:
                 stored.update(batch.install(hashed, [user]))
+
+
+def _fitting(versions: Sequence[FileVersion | None]) -> list[tuple[int, FileVersion]]:
+    """The tiny files, each with its index, as far as they fit into ``OFFERS_MAX_BYTES``."""
+    fitting, total_bytes = [], 0
+    for index, version in enumerate(versions):
+        if version and 0 < version.size_bytes <= TINY_FILE_MAX_BYTES:
+            total_bytes += version.size_bytes
+            if total_bytes <= OFFERS_MAX_BYTES:
+                fitting.append((index, version))
+    return fitting
 
 
 def _hashed(file: _File, chunk_size_bytes: int) -> SmallFile:

@@ -3,6 +3,7 @@
 import asyncio
 import mmap
 import os
+import shutil
 import stat
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +16,8 @@ import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.file import FileCopy
+from swarmcache.client.cp.target import TAKEN
+from swarmcache.client.cp.tree import copy as tree_copy
 from swarmcache.client.cp.tree import listing
 from swarmcache.client.cp.tree.unfinished import is_unfinished_copy
 from swarmcache.client.cp.updates import NEWER, earlier_mtime_ns, is_up_to_date
@@ -86,7 +89,88 @@ def test_an_unchanged_tree_needs_no_slot(out, synced, opened, monkeypatch):
     outcomes = cp(f"{out}/.", synced, update=True)
 
     assert [each for each in outcomes if each.error or each.notes or each.not_registered] == []
-    assert (len(outcomes), opened) == (5, set())
+    assert opened == set()
+
+
+def after_finding_targets(monkeypatch, action):
+    find_targets = tree_copy.find_targets
+    monkeypatch.setattr(tree_copy, "find_targets", lambda tops: (find_targets(tops), action())[0])
+
+
+def test_files_that_are_up_to_date_get_no_entry_beside_a_job_that_logs(out, synced, monkeypatch):
+    append(out / "train.log", b"two\n")
+    examined, examine = set(), listing._examine
+
+    def record(modes, entry):
+        examined.add(os.path.basename(entry.paths.source))
+        return examine(modes, entry)
+
+    def go_on():
+        append(out / "train.log", b"three\n")
+        (out / "late").touch()
+
+    monkeypatch.setattr(listing, "_examine", record)
+    outcomes = cp(f"{out}/.", synced, update=True, on_progress=once_at(b"train.log", go_on))
+
+    assert [(each.source, each.error) for each in outcomes] == [(b"%s/./train.log" % out, "")]
+    assert examined == {b".", b"step1", b"shards", b"best", b"train.log", b"late"}
+
+
+@pytest.mark.parametrize("moment", ["before their turn", "after their turn"])
+def test_a_save_over_shards_that_were_up_to_date_arrives_whole_or_not_at_all(
+    out, tmp_path, monkeypatch, pauses, moment
+):
+    shards = [out / f"model-{number}.pt" for number in range(3)]
+    for shard in shards:
+        put(shard, "1" * 5000, 1000)
+    cp(out, results := tmp_path / "results")
+    put(shards[0], "2" * 5000, 2000)
+
+    def finish_save(*_):
+        for shard in shards[1:]:
+            shard.write_text("2" * 5000)
+            os.utime(shard, (0, 2000))
+
+    if moment == "before their turn":
+        cp(f"{out}/.", results, update=True, on_progress=once_at(b"model-0.pt", finish_save))
+    else:
+        monkeypatch.setattr(tree_copy, "wait_for_writers", finish_save)
+        cp(f"{out}/.", results, update=True)
+
+    versions = {(results / shard.name).read_text()[0] for shard in shards}
+    assert versions == {"2" if moment == "before their turn" else "1"}
+
+
+def test_a_directory_that_vanishes_at_the_destination_is_copied_whole(out, synced, monkeypatch):
+    after_finding_targets(monkeypatch, lambda: shutil.rmtree(synced / "step1"))
+
+    assert errors(cp(f"{out}/.", synced, update=True)) == {}
+    assert visible(synced) == visible(out)
+
+
+def test_a_file_that_is_up_to_date_keeps_its_destination_from_another_source(out, synced, tmp_path):
+    put(tmp_path / "other/train.log", "newer", 2000)
+
+    outcomes = cp(f"{out}/.", f"{tmp_path}/other/.", synced, update=True)
+
+    assert errors(outcomes) == {"train.log": TAKEN}
+    assert (synced / "train.log").read_text() == "one\n"
+
+
+def test_the_names_of_files_that_are_up_to_date_still_tell_a_run(tmp_path, monkeypatch):
+    put(tmp_path / "bert_epoch3/last.ckpt", "weights", 1000)
+    cp(tmp_path / "bert_epoch3", tmp_path / "results")
+    listings, list_consistently = [], tree_copy.list_consistently
+
+    def record(*arguments):
+        listings.append(list_consistently(*arguments))
+        return listings[-1]
+
+    monkeypatch.setattr(tree_copy, "list_consistently", record)
+    cp(f"{tmp_path}/bert_epoch3/.", tmp_path / "results", update=True)
+
+    ((top,),) = listings
+    assert (top.is_checkpoint, top.may_be_checkpoint) == (False, True)
 
 
 def by_command(*options):

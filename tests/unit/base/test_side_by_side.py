@@ -1,4 +1,5 @@
 import _thread
+import itertools
 import resource
 import threading
 import time
@@ -36,6 +37,15 @@ def test_calls_that_do_not_wait_start_no_thread(monkeypatch):
     monkeypatch.setattr(_thread, "start_new_thread", lambda *_: pytest.fail("a thread"))
 
     assert parallel_map(abs, range(10_000)) == list(range(10_000))
+
+
+def test_calls_that_wait_only_for_a_core_start_no_thread(monkeypatch):
+    seconds, preemptions = itertools.count(), itertools.count()
+    monkeypatch.setattr(time, "perf_counter", lambda: next(seconds))
+    monkeypatch.setattr(loops, "_switches", lambda: (0, next(preemptions)))
+    monkeypatch.setattr(_thread, "start_new_thread", lambda *_: pytest.fail("a thread"))
+
+    assert parallel_map(abs, range(100)) == list(range(100))
 
 
 def test_the_earliest_error_is_raised_when_no_call_is_running():

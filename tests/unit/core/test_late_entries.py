@@ -1,6 +1,8 @@
 """What one pass of ``cp -r`` publishes beside a running job."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from swarmcache.core.finished_results import parents
 from swarmcache.core.late_entries import (
@@ -10,6 +12,7 @@ from swarmcache.core.late_entries import (
     Verdict,
     await_growing,
     decide,
+    is_calm,
     may_copy,
 )
 
@@ -301,3 +304,44 @@ def test_growing_files_are_awaited_only_if_all_are_directly_in_such_runs():
     assert await_growing(verdict, {b"/a/x"}, {b"/a/x", b"/done"}) == verdict._replace(
         unfinished={b"/u", b"/a/x"}, waiting={b"/w", b"/done"}, saves={b"/a", b"/a/x"}
     )
+
+
+FOLDERS = [b"/d", b"/d/a", b"/d/a/b"]
+PATHS = st.sampled_from([folder + name for folder in FOLDERS for name in (b"/0.pt", b"/1.pt")])
+FLAGS = {name: st.booleans() for name in ("may_be_marker", "suggests_checkpoint", "is_fresh")}
+RARELY = st.sampled_from([False, False, False, True])
+# Only a late or grown file makes a directory ``is_saving``.
+DIRECTORIES = st.builds(Directory, st.booleans(), RARELY, *[st.booleans()] * 5, st.just(False))
+
+
+@given(
+    files=st.dictionaries(
+        PATHS,
+        st.builds(File, st.integers(0, 3), st.sampled_from(Change), is_missed=RARELY, **FLAGS),
+        max_size=2,
+    ),
+    unchanged=st.dictionaries(PATHS, st.builds(data, at=st.integers(0, 3), **FLAGS)),
+    directories=st.fixed_dictionaries(dict.fromkeys(FOLDERS, DIRECTORIES)),
+    late=st.sets(st.sampled_from([folder + b"/late" for folder in FOLDERS]), max_size=1),
+)
+def test_a_calm_pass_publishes_all_whatever_else_is_unchanged(files, unchanged, directories, late):
+    verdict = decide(unchanged | files, directories, late)
+
+    assert not (is_calm(files.values(), directories, late) and (verdict.left_out or verdict.saves))
+
+
+@pytest.mark.parametrize(
+    ("file", "directory", "late", "expected"),
+    [
+        (data(LOGGED), Directory(is_new=False), {b"/d/late"}, True),
+        (marker(REWRITTEN), Directory(), set(), True),
+        (data(), Directory(), {b"/d/late"}, False),
+        (data(), GONE, set(), False),
+        (data(REWRITTEN), Directory(), set(), False),
+        (data(GROWN), Directory(), set(), False),
+        (marker(REWRITTEN, suggests_checkpoint=True), Directory(), set(), False),
+        (marker(REWRITTEN, is_missed=True), Directory(), set(), False),
+    ],
+)
+def test_which_passes_are_calm(file, directory, late, expected):
+    assert is_calm([file], {b"/d": directory}, late) == expected

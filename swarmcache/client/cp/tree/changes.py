@@ -25,11 +25,12 @@ from swarmcache.client.cp.source_changes import (
     change_of,
     is_log,
     outwait_pause,
-    wait_for_writers,
 )
 from swarmcache.client.cp.temp_files import remove_staging
+from swarmcache.client.cp.tree.entries import Entry, Paths
 from swarmcache.client.cp.tree.ledger import GROWING, Directory, Leaf, Ledger, withheld_outcome
-from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
+from swarmcache.client.cp.tree.listing import list_entries
+from swarmcache.client.cp.tree.settled import Settled, changed_among
 from swarmcache.client.files.source import lexists
 from swarmcache.core import finished_results, late_entries
 from swarmcache.core.late_entries import Change, Verdict, outermost
@@ -37,19 +38,39 @@ from swarmcache.core.late_entries import Change, Verdict, outermost
 OVERWRITTEN = "it was overwritten during the copy"
 
 
-def check_sources(
-    ledger: Ledger, tops: list[Entry], listed: Set[bytes], modes: Modes
-) -> Generator[CopyOutcome, None, Verdict]:
-    """List the sources again, yield the failures that this shows, and return what to leave out."""
-    wait_for_writers((file.outcome.source, file.source_status) for file in ledger.written())
-    present = {entry.paths: entry for entry in list_entries(tops, modes) if not entry.is_gone}
+def list_present(tops: list[Entry], modes: Modes, settled: Settled) -> dict[Paths, Entry]:
+    """List the sources again, but for the settled files."""
+    return {each.paths: each for each in list_entries(tops, modes, settled) if not each.is_gone}
 
+
+def is_calm(ledger: Ledger, present: Mapping[Paths, Entry], settled: Settled) -> bool:
+    """Whether the pass publishes all that it has staged, so that the settled files do not count."""
+    if ledger.growing or any(changed_among({key: each.statuses for key, each in settled.items()})):
+        return False
+
+    files = (
+        leaf.facts._replace(change=_change_since(leaf, _present_status(leaf, present)))
+        for leaf in ledger.leaves.values()
+    )
+    directories = {
+        path: late_entries.Directory(
+            is_new=each.unit is not None, is_removed=each.entry.paths not in present
+        )
+        for path, each in ledger.directories.items()
+    }
+    late = {paths.real_target for paths in present}.difference(ledger.leaves, directories)
+    return late_entries.is_calm(files, directories, late)
+
+
+def check_sources(
+    ledger: Ledger, present: Mapping[Paths, Entry], listed: Set[bytes]
+) -> Generator[CopyOutcome, None, Verdict]:
+    """Yield the failures that a later listing shows, and return what to leave out."""
     files = {}
     overwritten = []
     for path, leaf in ledger.leaves.items():
-        status = present[leaf.entry.paths].status if leaf.entry.paths in present else None
-        read = leaf.written.source_status if leaf.written else leaf.status
-        change = _change_since(read, leaf, status)
+        status, read = _present_status(leaf, present), leaf.read_status
+        change = _change_since(leaf, status)
 
         if leaf.written and status:
             is_in_place = change is Change.REWRITTEN and status.st_ino == read.st_ino
@@ -77,9 +98,14 @@ def check_sources(
     return verdict
 
 
-def _change_since(read: os.stat_result, leaf: Leaf, present: os.stat_result | None) -> Change:
+def _present_status(leaf: Leaf, present: Mapping[Paths, Entry]) -> os.stat_result | None:
+    entry = present.get(leaf.entry.paths)
+    return entry.status if entry else None
+
+
+def _change_since(leaf: Leaf, present: os.stat_result | None) -> Change:
     """``change_of``, which knows from a capture whether a longer file has been rewritten."""
-    change = change_of(leaf.source, read, present)
+    change = change_of(leaf.source, leaf.read_status, present)
     capture = leaf.entry.capture
     if capture is None or present is None:
         return change

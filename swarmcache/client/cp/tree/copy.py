@@ -11,21 +11,24 @@ from dataclasses import replace
 from swarmcache.base.clock import now_s
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.cp.deferred_signals import deferred_signals
-from swarmcache.client.cp.pipeline import OrderedWrites, Position
-from swarmcache.client.cp.replica import Written, offer_published
+from swarmcache.client.cp.replica import Written, in_batches, offer_published
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run
-from swarmcache.client.cp.source_changes import change_of, outwait_pause
+from swarmcache.client.cp.source_changes import change_of, outwait_pause, wait_for_writers
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.tree.changes import (
     check_sources,
+    is_calm,
     leave_out,
+    list_present,
     wait_for_saves,
     withhold_unfinished,
 )
+from swarmcache.client.cp.tree.entries import Entry
 from swarmcache.client.cp.tree.ledger import Ledger
-from swarmcache.client.cp.tree.listing import Entry, find_targets, list_consistently
+from swarmcache.client.cp.tree.listing import find_targets, list_consistently
 from swarmcache.client.cp.tree.named import renew_links
 from swarmcache.client.cp.tree.publishing import close_directories, publish, seal
+from swarmcache.client.cp.tree.settled import Settled
 from swarmcache.client.cp.tree.stager import Stager
 from swarmcache.client.cp.tree.unfinished import mark_unfinished, unmark
 from swarmcache.core.copy_passes import Fate, Passes
@@ -61,12 +64,13 @@ class TreeCopy:
         self._targets: dict[bytes, os.stat_result] = {}  # for --update, as found at the start
         self._delivered: dict[bytes, os.stat_result] = {}  # the versions of the sources
         self._published: dict[bytes, Written] = {}
+        self._settled: Settled = {}  # until the first pass takes them
         self._staging = Staging()
         self._publishing = False
         self._unregistered: deque[Written] | None = None  # once the publication has ended
 
     def copy(self) -> Iterator[CopyOutcome]:
-        """Yield an outcome for each file and each failure."""
+        """Yield an outcome for each failure, and for each file but the settled ones."""
         run = self._run
         ledger = self._ledger
         show_progress = run.on_progress
@@ -80,7 +84,7 @@ class TreeCopy:
 
         tops = self._tops
         if run.update:  # before the listing, which a slow file server must not draw out
-            self._targets = find_targets(tops)
+            self._targets, self._settled = find_targets(tops)
 
         yield from self._pass(tops)
         while self._passes.goes_on and self._await_saves():
@@ -98,10 +102,12 @@ class TreeCopy:
         if self._staging.notes:
             yield CopyOutcome(ledger.pairs[0][0], ledger.destination, notes=self._staging.notes)
 
-        with closing(OrderedWrites(self._register, published).results()) as outcomes:
-            for outcome in outcomes:
+        for batch in in_batches(published):
+            if run.register:
+                offer_published(run, batch)
+            for file in batch:
                 self._unregistered.popleft()
-                yield outcome
+                yield file.outcome
 
     def _pass(self, tops: list[Entry]) -> Iterator[CopyOutcome]:
         """Copy and publish what has not arrived yet. Yields the failures."""
@@ -150,25 +156,36 @@ class TreeCopy:
     def _stage(self, tops: list[Entry]) -> Generator[CopyOutcome, None, None]:
         """List and stage the sources, and take out what must not be published yet."""
         ledger, passes = self._ledger, self._passes
-        entries = list_consistently(tops, self._targets, self._run.modes)
-        listed = {
-            entry.paths.real_target: entry
-            for entry in entries
-            if not (entry.is_gone or entry.skip_note)
-        }
-        self._entries.update(listed)
-        passes.begin(listed.keys())
+        modes = self._run.modes
+        settled, self._settled = self._settled, {}
+        listed: dict[bytes, Entry] = {}
+
+        def add_to_listing(entries: list[Entry]) -> None:
+            for entry in entries:
+                if not (entry.is_gone or entry.skip_note):
+                    listed[entry.paths.real_target] = self._entries[entry.paths.real_target] = entry
+
+        entries = list_consistently(tops, self._targets, modes, settled)
+        add_to_listing(entries)
+        passes.begin(listed.keys())  # a view, which gains the settled files that get an entry
 
         stager = Stager(
             self._run, ledger, self._staging, passes.from_start, passes.owed, self._targets
         )
-        yield from stager.stage([entry for entry in entries if not self._has_arrived(entry)])
+        missing = [entry for entry in entries if not self._has_arrived(entry)]
+        yield from stager.stage(missing, settled, add_to_listing)
 
         late = (listed[path] for path in listed.keys() - passes.from_start)
         if any(entry.is_fresh and entry.suggests_checkpoint for entry in late):
             outwait_pause(self._run.end_s - now_s())  # a short pass could fit between two writes
 
-        verdict = yield from check_sources(ledger, tops, listed.keys(), self._run.modes)
+        wait_for_writers((file.outcome.source, file.source_status) for file in ledger.written())
+        present = list_present(tops, modes, settled)
+        if settled and not is_calm(ledger, present, settled):
+            stager.record_settled(settled, add_to_listing)
+            present = list_present(tops, modes, {})
+
+        verdict = yield from check_sources(ledger, present, listed.keys())
         passes.judge(verdict)
         if not passes.goes_on:
             self._run.close()
@@ -189,7 +206,7 @@ class TreeCopy:
         for path, leaf in ledger.leaves.items():
             if leaf.unit.published:
                 self._targets.pop(path, None)
-                self._delivered[path] = leaf.written.source_status if leaf.written else leaf.status
+                self._delivered[path] = leaf.read_status
                 if leaf.written:
                     self._published[path] = leaf.written
 
@@ -219,12 +236,6 @@ class TreeCopy:
                 yield CopyOutcome(source, target, error=message)
             else:
                 yield CopyOutcome(source, target, notes=[message])
-
-    def _register(self, file: Written, position: Position) -> CopyOutcome:
-        if self._run.register and file.digest:
-            position.admit(file.outcome.size_bytes)
-            offer_published(self._run, file)
-        return file.outcome
 
     def _abandoned(self, reason: str) -> list[CopyOutcome]:
         """The remaining outcomes if the copy is stuck now. Called in the caller's thread."""

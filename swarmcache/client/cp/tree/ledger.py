@@ -16,7 +16,7 @@ from swarmcache.client.cp.publication import publication_key
 from swarmcache.client.cp.replica import Written
 from swarmcache.client.cp.run import CopyOutcome
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
-from swarmcache.client.cp.tree.listing import Entry
+from swarmcache.client.cp.tree.entries import Entry
 from swarmcache.core.late_entries import File, is_awaited, is_within
 
 GROWING = "it is still being written, and is not a log"
@@ -80,6 +80,11 @@ class Leaf:
     facts: File  # for the decisions about it
     staged: bytes = b""  # where its copy is, if it has one
     written: Written | None = None
+
+    @property
+    def read_status(self) -> os.stat_result:
+        """That of the source when it was read, or else when it was listed."""
+        return self.written.source_status if self.written else self.status
 
     def miss(self) -> None:
         """Record that the job has changed the source before it had a usable copy."""

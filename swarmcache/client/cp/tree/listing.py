@@ -7,14 +7,14 @@ import heapq
 import os
 import stat
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain
-from typing import NamedTuple
+from itertools import chain, filterfalse
+from types import MappingProxyType
 
 from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection.local_socket import reason_of
-from swarmcache.client.cp.captures import Capture, can_capture, capture
+from swarmcache.client.cp.captures import can_capture, capture
 from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of, names_checkpoint
 from swarmcache.client.cp.link_targets import (
     SECOND_NAME,
@@ -26,92 +26,69 @@ from swarmcache.client.cp.link_targets import (
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.source_changes import is_fresh
+from swarmcache.client.cp.tree.entries import Entry, Paths
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, cache_entries, is_cache_dir
+from swarmcache.client.cp.tree.settled import Settled, SettledFiles, examine_targets, find_settled
 from swarmcache.client.cp.updates import is_up_to_date, status_of
 from swarmcache.client.files.transient import is_transient
+from swarmcache.core.late_entries import outermost
 
 _DANGLES = (errno.ELOOP, errno.ENOTDIR)  # besides ENOENT
 CAPTURES_MAX = 1024  # the newest, in 4 MiB at most; another that changes costs a further pass
+_NONE_SETTLED: Mapping[Paths, SettledFiles] = MappingProxyType({})
+
+# Gets a directory and the names of its files and links, and returns those that get an entry.
+Selection = Callable[[Paths, list[bytes]], Iterable[bytes]]
 
 
-class Paths(NamedTuple):
-    """A source and its target, as the user would name them and as real paths."""
+def find_targets(tops: list[Entry]) -> tuple[dict[bytes, os.stat_result], Settled]:
+    """The status of each existing target of a file, by its real path, and the settled files."""
+    files: dict[Paths, list[bytes]] = {}
 
-    source: bytes
-    target: bytes
-    real_source: bytes
-    real_target: bytes
+    def collect(directory: Paths, names: list[bytes]) -> list[bytes]:
+        files[directory] = names
+        return []
 
-    def below(self, name: bytes) -> Paths:
-        """The paths of an entry of this directory."""
-        return Paths(
-            os.path.join(self.source, name),
-            os.path.join(self.target, name),
-            os.path.join(self.real_source, name),
-            os.path.join(self.real_target, name),
-        )
-
-
-class Entry(NamedTuple):
-    """A listed source. Without a ``parent``, the user has named it.
-
-    ``error``: why it has no ``status``, or why the content of this directory is not listed.
-    ``skip_note``: why it needs no copy. It then has no status and no content either.
-    """
-
-    paths: Paths
-    parent: Paths | None
-    is_directory: bool
-    suggests_checkpoint: bool = False  # by the names from those that the user gave down to its own
-    is_checkpoint: bool = False  # a directory that is a single one, by its name
-    may_be_checkpoint: bool = False  # a directory with such a name, which is taken for a run
-    status: os.stat_result | None = None
-    error: str = ""
-    skip_note: str = ""
-    is_gone: bool = False
-    is_fresh: bool = False
-    capture: Capture | None = None
-    stored_file: bytes = b""  # for a link that is copied as the cached file that it leads to
-    real_top: bytes = b""  # the named source above it
-
-    # For a link that the user has named; see ``named.py``.
-    is_named_link: bool = False
-    replaces_link: bool = False  # its target is a link too, which must not be written through
-    link_text: bytes = b""  # it stays a link, with this text
-    link_end: bytes = b""  # the real source whose copy that text leads to
-    unedited: frozenset[bytes] = frozenset()  # real paths below it that are not listed
-
-    @property
-    def follows_source(self) -> bool:
-        return bool(self.stored_file) or (self.parent is None and not self.link_text)
-
-    @property
-    def follows_target(self) -> bool:
-        return self.parent is None and not self.replaces_link
-
-
-def find_targets(tops: list[Entry]) -> dict[bytes, os.stat_result]:
-    """The status of each existing target of the files among some entries, by its real path."""
-
-    def examine(entry: Entry) -> os.stat_result | None:
+    def examine(top: Entry) -> os.stat_result | None:
         check_cancelled()
-        return status_of(entry.paths.target, follow=entry.follows_target)
+        return status_of(top.paths.target, follow=top.follows_target)
 
-    walked = chain.from_iterable(for_each(lambda top: list(_walk(top)), tops))
-    files = [entry for entry in walked if not entry.is_directory]
-    found = zip(files, side_by_side(examine, files), strict=True)
-    return {entry.paths.real_target: status for entry, status in found if status}
+    for_each(lambda top: list(_walk(top, collect)), tops)
+    named = [top for top in tops if not top.is_directory]
+    found = zip(named, side_by_side(examine, named), strict=True)
+    targets = {top.paths.real_target: status for top, status in found if status}
+
+    by_directory = examine_targets(files)
+    for directory, statuses in by_directory.items():
+        prefix = os.path.join(directory.real_target, b"")
+        targets.update({prefix + name: status for name, status in statuses.items()})
+
+    # Two sources for one target are an error, which only the ledger finds.
+    are_apart = len(outermost({top.paths.real_target for top in tops})) == len(tops)
+    return targets, find_settled(by_directory) if are_apart else {}
+
+
+def entry_of_settled(directory: Entry, name: bytes, status: os.stat_result) -> Entry:
+    """The entry that a file would have had in its directory's listing."""
+    return Entry(
+        directory.paths.below(name),
+        directory.paths,
+        is_directory=False,
+        suggests_checkpoint=directory.suggests_checkpoint or names_checkpoint(name),
+        status=status,
+        real_top=directory.real_top or directory.paths.real_source,
+    )
 
 
 def list_consistently(
-    tops: list[Entry], targets: Mapping[bytes, os.stat_result], modes: Modes
+    tops: list[Entry], targets: Mapping[bytes, os.stat_result], modes: Modes, settled: Settled
 ) -> list[Entry]:
     """A listing that has all that was written before any of its files, and captures small ones.
 
     A walk takes time, so it can see a marker and overlook its data. A second walk adds that data.
     A file that is up to date among the ``targets`` is not opened.
     """
-    first = {entry.paths: entry for entry in list_entries(tops, modes)}
+    first = {entry.paths: entry for entry in list_entries(tops, modes, settled)}
     statuses = {paths: entry.status for paths, entry in first.items() if entry.status}
 
     small = (
@@ -126,34 +103,56 @@ def list_consistently(
             statuses[paths] = captured.status
             first[paths] = first[paths]._replace(status=captured.status, capture=captured)
 
-    last_change_ns = max((status.st_ctime_ns for status in statuses.values()), default=0)
-    for entry in list_entries(tops, modes, known=first):
+    versions = chain(statuses.values(), *(files.statuses.values() for files in settled.values()))
+    last_change_ns = max((status.st_ctime_ns for status in versions), default=0)
+    for entry in list_entries(tops, modes, settled, known=first):
         is_earlier = entry.status is None or entry.status.st_ctime_ns <= last_change_ns
         if is_earlier or entry.is_directory:
             first[entry.paths] = entry
     return list(first.values())
 
 
-def list_entries(tops: list[Entry], modes: Modes, known: Container[Paths] = ()) -> list[Entry]:
-    """Some entries and all below them but the ``known``, with each directory before its content."""
-    walked = chain.from_iterable(for_each(lambda top: _interpret_names(list(_walk(top))), tops))
-    unknown = (entry for entry in walked if entry.paths not in known)
+def list_entries(
+    tops: list[Entry],
+    modes: Modes,
+    settled: Mapping[Paths, SettledFiles] = _NONE_SETTLED,
+    known: Container[Paths] = (),
+) -> list[Entry]:
+    """Some entries and all below them, with each directory before its content.
+
+    It leaves out the ``settled`` and the ``known``.
+    """
+
+    def unsettled(directory: Paths, names: list[bytes]) -> Iterable[bytes]:
+        return set(names).difference(settled[directory].statuses) if directory in settled else names
+
+    def walk(top: Entry) -> list[Entry]:
+        return _interpret_names(list(_walk(top, unsettled)), settled, known)
+
+    unknown = chain.from_iterable(for_each(walk, tops))
     entries = side_by_side(partial(_examine, modes), unknown)
     return [entry for entry in entries if entry.parent is None or not entry.is_gone]
 
 
-def _interpret_names(walked: list[Entry]) -> list[Entry]:
-    """Add what the names say about checkpoints to the entries of one walk."""
+def _interpret_names(
+    walked: list[Entry], settled: Mapping[Paths, SettledFiles], known: Container[Paths]
+) -> list[Entry]:
+    """Add what the names say about checkpoints to the entries of one walk that are not known."""
+    if all(entry.paths in known for entry in walked):
+        return []
+
     contents: defaultdict[Paths | None, Contents] = defaultdict(Contents)
     for entry in reversed(walked):
-        contents[entry.parent].add_name(os.path.basename(entry.paths.real_source))
+        contents[entry.parent].add_name(_name_of(entry.paths.real_source))
         if entry.is_directory:
+            if entry.paths in settled:
+                contents[entry.paths].add_all(settled[entry.paths].contents)
             contents[entry.parent].add_all(contents[entry.paths])
 
     suggestive: set[Paths] = set()  # directories
     result = []
     for entry in walked:
-        names = set(map(os.path.basename, (entry.paths.real_source, entry.paths.real_target)))
+        names = {_name_of(entry.paths.real_source), _name_of(entry.paths.real_target)}
         if entry.is_directory:
             meaning = meaning_of(names, contents[entry.paths], is_named=entry.parent is None)
         elif any(map(names_checkpoint, names)):
@@ -165,13 +164,20 @@ def _interpret_names(walked: list[Entry]) -> list[Entry]:
         if suggests and entry.is_directory:
             suggestive.add(entry.paths)
 
-        interpreted = entry._replace(
-            suggests_checkpoint=suggests,
-            is_checkpoint=meaning is Meaning.ONE_CHECKPOINT,
-            may_be_checkpoint=meaning is Meaning.RUN,
-        )
-        result.append(interpreted)
+        if entry.paths in known:
+            continue
+        if suggests or meaning is Meaning.RUN or entry.parent is None:  # a top may have the flags
+            entry = entry._replace(  # noqa: PLW2901
+                suggests_checkpoint=suggests,
+                is_checkpoint=meaning is Meaning.ONE_CHECKPOINT,
+                may_be_checkpoint=meaning is Meaning.RUN,
+            )
+        result.append(entry)
     return result
+
+
+def _name_of(path: bytes) -> bytes:
+    return path.rpartition(b"/")[2]
 
 
 def _examine(modes: Modes, entry: Entry) -> Entry:
@@ -239,49 +245,54 @@ def _is_gone(path: bytes) -> bool:
     return False
 
 
-def _walk(top: Entry) -> Iterator[Entry]:
+def _walk(top: Entry, select: Selection) -> Iterator[Entry]:
     """Yield an entry and all below it, depth first and in the order of the names."""
     if top.error or top.skip_note or not top.is_directory:
         yield top
         return
 
+    real_top = top.paths.real_source
     waiting = [top]
     while waiting:
+        check_cancelled()
         directory = waiting.pop()
+        paths = directory.paths
         try:
-            names = _sorted_entries(directory.paths.source)
+            file_names, directory_names = _names_in(paths.source)
         except OSError as error:
             yield directory._replace(error=reason_of(error))
             continue
 
-        directory_names = [name for name, is_subdirectory in names if is_subdirectory]
-        of_cache = cache_entries(directory.paths.real_source, directory_names)
-        if is_cache_dir(len(names), of_cache):
+        of_cache = cache_entries(paths.real_source, directory_names)
+        if is_cache_dir(len(file_names) + len(directory_names), of_cache):
             yield directory._replace(skip_note=LEFT_OUT)
             continue
         yield directory
 
+        for name in sorted(select(paths, _to_copy(file_names, paths, top))):
+            yield Entry(paths.below(name), paths, is_directory=False, real_top=real_top)
+
         subdirectories = []
-        for name, is_subdirectory in names:
-            check_cancelled()
-            if is_transient(name):
-                continue
-
-            paths = directory.paths.below(name)
-            entry = Entry(paths, directory.paths, is_subdirectory, real_top=top.paths.real_source)
-            if entry.paths.real_source in top.unedited:
-                continue
-
+        for name in sorted(_to_copy(directory_names, paths, top)):
+            entry = Entry(paths.below(name), paths, is_directory=True, real_top=real_top)
             if name in of_cache:
                 yield entry._replace(skip_note=LEFT_OUT)
-            elif is_subdirectory:
-                subdirectories.append(entry)
             else:
-                yield entry
+                subdirectories.append(entry)
         waiting += reversed(subdirectories)
 
 
-def _sorted_entries(directory: bytes) -> list[tuple[bytes, bool]]:
-    """The names in a directory, each with whether it is a real directory. Raises OSError."""
+def _to_copy(names: list[bytes], directory: Paths, top: Entry) -> list[bytes]:
+    if top.unedited:
+        names = [name for name in names if directory.below(name).real_source not in top.unedited]
+    return list(filterfalse(is_transient, names))
+
+
+def _names_in(directory: bytes) -> tuple[list[bytes], list[bytes]]:
+    """The names of the files and links in a directory, and of its directories. Raises OSError."""
+    files: list[bytes] = []
+    directories: list[bytes] = []
     with os.scandir(directory) as listing:
-        return sorted((entry.name, entry.is_dir(follow_symlinks=False)) for entry in listing)
+        for entry in listing:
+            (directories if entry.is_dir(follow_symlinks=False) else files).append(entry.name)
+    return files, directories

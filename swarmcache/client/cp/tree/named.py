@@ -25,7 +25,8 @@ from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.pipeline import for_each
 from swarmcache.client.cp.run import Run
 from swarmcache.client.cp.target import real_place
-from swarmcache.client.cp.tree.listing import Entry, Paths, list_entries
+from swarmcache.client.cp.tree.entries import Entry, Paths
+from swarmcache.client.cp.tree.listing import list_entries
 from swarmcache.client.cp.tree.own_cache import LEFT_OUT, is_cache
 from swarmcache.client.cp.updates import NEWER, status_of, stays_for_link
 from swarmcache.client.files.source import is_directory, lexists, real_path_of

@@ -9,7 +9,8 @@ write ends first.
 
 With ``--update``, a file that is up to date is not staged, but still takes part in the validation.
 Its source is examined again in its turn, so a log that has grown since the listing is copied after
-all. Otherwise a marker could arrive without the log lines that the job wrote before it.
+all. Otherwise a marker could arrive without the log lines that the job wrote before it. The turn of
+a settled file (``settled.py``) comes after the listed ones of its size.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import closing, suppress
 from functools import partial
 
@@ -47,8 +48,10 @@ from swarmcache.client.cp.source_changes import (
 )
 from swarmcache.client.cp.staging import Staging
 from swarmcache.client.cp.target import TAKEN
+from swarmcache.client.cp.tree.entries import Entry, Paths
 from swarmcache.client.cp.tree.ledger import Directory, Leaf, Ledger, Unit
-from swarmcache.client.cp.tree.listing import Entry, Paths
+from swarmcache.client.cp.tree.listing import entry_of_settled
+from swarmcache.client.cp.tree.settled import Settled, changed_among
 from swarmcache.client.cp.updates import is_up_to_date, notes_on_skip, status_of
 from swarmcache.client.files.source import is_directory, lexists
 from swarmcache.core.finished_results import parents
@@ -88,23 +91,69 @@ class Stager:
         self._cancelled: list[bytes] = []  # the real targets of leaves
         self._linked: set[bytes] = set()  # likewise, of the links whose targets stay
 
-    def stage(self, entries: list[Entry]) -> Iterator[CopyOutcome]:
-        """Stage a listing: first what is owed, before it changes again, and then small files."""
+    def stage(
+        self, entries: list[Entry], settled: Settled, on_listed: Callable[[list[Entry]], None]
+    ) -> Iterator[CopyOutcome]:
+        """Stage a listing: first what is owed, before it changes again, and then small files.
+
+        ``settled`` loses the files that need an entry after all, and ``on_listed`` gets those.
+        """
         above_owed = {directory for path in self._owed for directory in parents(path)}
 
         def rank(entry: Entry) -> tuple[bool, bool]:
             path = entry.paths.real_target
             is_urgent = path in above_owed or is_within(path, self._owed)
-            size_bytes = entry.status.st_size if entry.status and not entry.is_directory else 0
-            return not is_urgent, size_bytes > MARKER_MAX_BYTES
+            return not is_urgent, _is_large(None if entry.is_directory else entry.status)
 
+        entries = sorted(entries, key=rank)
+        if settled:  # only in a first pass, where nothing is owed
+            for is_large in (False, True):
+                yield from self._stage_all([each for each in entries if rank(each)[1] == is_large])
+                unsettled = self._take_unsettled(settled, is_large=is_large)
+                on_listed(unsettled)
+                yield from self._stage_all(unsettled)
+        else:
+            yield from self._stage_all(entries)
+        self._ledger.forget(self._linked)
+
+    def _stage_all(self, entries: list[Entry]) -> Iterator[CopyOutcome]:
         def stage(entry: Entry, position: Position) -> list[CopyOutcome]:
             return list(self._stage_entry(entry, position))
 
-        with closing(OrderedWrites(stage, sorted(entries, key=rank)).results()) as results:
+        with closing(OrderedWrites(stage, entries).results()) as results:
             for failures in results:
                 yield from failures
-        self._ledger.forget(self._linked)
+
+    def _take_unsettled(self, settled: Settled, *, is_large: bool) -> list[Entry]:
+        """Take the small or large files that have changed, or whose directory is new after all."""
+        kept, unsettled = {}, []
+        for paths in filter(self._entered.__contains__, settled):
+            statuses = settled[paths].statuses.items()
+            due = {name: status for name, status in statuses if _is_large(status) == is_large}
+            if self._entered[paths].unit is None:
+                kept[paths] = due
+            else:
+                unsettled += [(paths, name) for name in due]
+
+        unsettled += changed_among(kept)
+        return [
+            entry_of_settled(self._entered[paths].entry, name, settled[paths].statuses.pop(name))
+            for paths, name in sorted(unsettled)
+        ]
+
+    def record_settled(self, settled: Settled, on_listed: Callable[[list[Entry]], None]) -> None:
+        """Enter the files that were still settled in their turn in the ledger, as skipped."""
+        for paths in filter(self._entered.__contains__, settled):
+            parent = self._entered[paths]
+            statuses = settled[paths].statuses
+            entries = [entry_of_settled(parent.entry, *file) for file in statuses.items()]
+            on_listed(entries)
+
+            for entry, status in zip(entries, statuses.values(), strict=True):
+                self._ledger.listed[entry.paths.source] = status
+                leaf = self._add_leaf(entry, status, parent)
+                leaf.written = _record_of_skip(leaf, self._targets[entry.paths.real_target])
+                leaf.unit.files.append(leaf.written)
 
     def _stage_entry(self, entry: Entry, position: Position) -> Iterator[CopyOutcome]:
         position.wait_for(Step.ADMITTED)
@@ -399,6 +448,10 @@ class Stager:
         """Count a link as copied although it is not, such as one to its own target."""
         self._linked.add(leaf.entry.paths.real_target)
         return CopyOutcome(leaf.source, leaf.target, notes=[note])
+
+
+def _is_large(status: os.stat_result | None) -> bool:
+    return status is not None and status.st_size > MARKER_MAX_BYTES
 
 
 def _has_moved_on(leaf: Leaf, copy: FileCopy) -> bool:

@@ -10,9 +10,10 @@ import pytest
 
 from swarmcache.base.clock import now_s
 from swarmcache.client.calls import threads
-from swarmcache.client.cp import copy, file, pipeline, writeback
+from swarmcache.client.cp import copy, file, pipeline, replica, writeback
+from swarmcache.client.cp.gathered_progress import GatheredProgress
 from swarmcache.client.cp.offers import Offers
-from swarmcache.client.cp.run import Run
+from swarmcache.client.cp.run import CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
@@ -72,7 +73,8 @@ def meeting(monkeypatch, owner, name):
 
 @pytest.mark.parametrize("form", ["list", "new directory", "existing directory"])
 def test_all_small_files_are_written_verified_and_offered_at_once(files, remote, monkeypatch, form):
-    steps = [(os, "pwrite"), (os, "posix_fadvise"), (Offers, "make")]
+    offering = (Offers, "make") if form == "list" else (replica, "_reopen")
+    steps = [(os, "pwrite"), (os, "posix_fadvise"), offering]
     calls = [meeting(monkeypatch, *step) for step in steps]
     sources = [files[0].parent] if form == "new directory" else files
 
@@ -89,6 +91,20 @@ def test_a_repeated_copy_compares_all_files_at_once(files, remote, monkeypatch, 
 
     assert errors(cp(files, remote, recursive=recursive)) == {}
     assert len(calls) == COUNT
+
+
+def test_gathered_progress_keeps_the_last_state_of_each_file_and_never_delays_a_wait():
+    groups = []
+    gathered = GatheredProgress(groups.append, pause_s=3600)
+    first, second = CopyProgress(0, b"a", 9, 1), CopyProgress(1, b"b", 9, 9)
+    waiting = CopyProgress(2, b"c", 9, 0, waiting_for="nfs")
+
+    gathered.add(first)
+    first.done_bytes = 9
+    for progress in (first, second, waiting):
+        gathered.add(progress)
+
+    assert groups == [[CopyProgress(0, b"a", 9, 1)], [first, second, waiting]]
 
 
 def test_a_file_in_a_new_directory_is_not_looked_up_and_is_synced_once(files, remote, monkeypatch):

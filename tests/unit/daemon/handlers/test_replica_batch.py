@@ -19,6 +19,8 @@ from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace
 from swarmcache.protocol.local import (
     LINE_MAX_BYTES,
+    OFFERS_MAX,
+    OFFERS_MAX_BYTES,
     OfferReplicas,
     decode_offer_answer,
     decode_request,
@@ -120,6 +122,64 @@ def test_the_results_of_one_cp_share_requests_and_serve_a_peer(clients, tmp_path
     fetched = peer.get_many(results, strict=True)
     assert all(answer.from_peers_bytes for answer in fetched)
     assert [Path(each).read_text() for each in fetched] == [each.read_text() for each in sources]
+
+
+def test_no_more_than_a_batchs_bytes_are_read():
+    version, _ = a_file(TINY_FILE_MAX_BYTES)
+
+    fitting = replica_batch._fitting([version] * OFFERS_MAX)
+
+    assert len(fitting) * TINY_FILE_MAX_BYTES == OFFERS_MAX_BYTES
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """The types of the requests that are sent."""
+    types, ask = [], reply_stream.ask
+
+    def record(connections, request, *args, **options):
+        types.append(type(decode_request(request)))
+        return ask(connections, request, *args, **options)
+
+    monkeypatch.setattr(reply_stream, "ask", record)
+    return types
+
+
+def cp_tree(client, top):
+    source, target = bytes(top / "local") + b"/.", bytes(top / "server")
+    outcomes = copy_files(client, [source], target, recursive=True)
+    assert {(each.error, each.not_registered) for each in outcomes} == {("", "")}
+
+
+def test_a_tree_and_its_repetition_are_offered_in_full_batches(clients, tmp_path, requests):
+    sources = make_files(tmp_path / "local", OFFERS_MAX + 1)
+    (tmp_path / "local/empty").touch()
+
+    for _ in range(2):
+        cp_tree(clients[0], tmp_path)
+
+    assert requests == [OfferReplicas] * 4
+    results = [tmp_path / "server" / source.name for source in sources]
+    assert all(answer.hit for answer in clients[0].get_many(results))
+
+
+def test_a_replica_of_the_same_version_with_other_content_is_not_kept(clients, tmp_path):
+    (file,), (source,) = make_files(tmp_path / "server", 1), make_files(tmp_path / "local", 1)
+    clients[0].get(file, strict=True)
+    source.write_text("result 1")
+
+    with file.open("r+b") as opened, source.open("rb") as local:
+        request = OfferReplicas([(blake3(b"result 1").digest(), file.stat().st_mtime_ns)])
+        fds = [opened.fileno(), local.fileno()]
+        (kept,) = reply_stream.ask(
+            clients[0].connections,
+            encode_request(request),
+            decode_offer_answer,
+            LINE_MAX_BYTES,
+            fds,
+        )
+
+    assert kept.indexes == []
 
 
 @pytest.mark.parametrize("limit", ["of the user", "of a job's disk"])
