@@ -446,7 +446,7 @@ BUGS = (
     PlantedBug(
         "a replica from cp is not announced",
         "core.node.disk_events:DiskEvents._handle_added",
-        "self._session.send(control.Replicas([version_id]), effects)",
+        "self._session.send(control.Replicas(version_ids), effects)",
         "pass",
     ),
     PlantedBug(
