@@ -107,6 +107,23 @@ class FileVersion:
         return _number(self.origin_fields.ctime)
 
     @property
+    def changed_ns(self) -> int:
+        """When the source got this state, as far as its times tell."""
+        return self.ctime_ns or self.mtime_ns
+
+    def succeeds(self, other: FileVersion) -> bool:
+        """Whether this is a later state of the same source.
+
+        The source's times decide, not the order in which a node has seen the two. So of two
+        versions at most one succeeds the other, even if a client sees an old state again.
+        """
+        if (self.path, self.home) != (other.path, other.home):
+            return False
+        if self.ctime_ns is None or other.ctime_ns is None:
+            return self.mtime_ns > other.mtime_ns
+        return self.ctime_ns > other.ctime_ns
+
+    @property
     def untouched(self) -> bool:
         """Whether the last change to the source was the write that set its mtime."""
         return self.ctime_ns == self.mtime_ns
@@ -139,7 +156,7 @@ class FileVersion:
         by_our_clock = bool(self.home) and not self.home.startswith((MOUNTED_BY, NODE_LOCAL))
         apart_ns = 0 if by_our_clock else CLOCKS_APART_NS_MAX
         wait_ns = 0
-        for time_ns in (self.mtime_ns, self.ctime_ns or self.mtime_ns):
+        for time_ns in (self.mtime_ns, self.changed_ns):
             step_ns = time_step_ns(time_ns)
             left_ns = time_ns + step_ns + apart_ns - now_ns
             if 0 < left_ns <= step_ns + 2 * apart_ns:  # otherwise long ago, or in the future

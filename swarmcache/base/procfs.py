@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
 # After the address, rights, offset and device of a mapping: its inode and path.
-_MAPPED = re.compile(rb":[0-9a-f]+ ([1-9][0-9]*) +(.*)")
+_MAPPED = re.compile(rb" ([0-9a-f]+):([0-9a-f]+) ([1-9][0-9]*) +(.*)")
 # In the status of a thread that is not running: its two counts of context switches.
 _AT_REST = re.compile(rb"(?s)\nState:\t[^R].*\n(voluntary_ctxt_switches:\t[1-9]\d*\n[^\n]*)")
 
@@ -81,14 +81,15 @@ def is_open_for_writing(fd: int, process: str) -> bool:
     return bool(os.lstat(f"{process}/fd/{fd}").st_mode & stat.S_IWUSR)
 
 
-def mapped_files(process: str) -> Iterator[tuple[int, bytes]]:
-    """The inodes and paths of the files that a process maps. Raises OSError."""
+def mapped_files(process: str) -> Iterator[tuple[tuple[int, int], bytes]]:
+    """The device and inode, and the path, of the files that a process maps. Raises OSError."""
     with open(f"{process}/maps", "rb") as file:
         found = set(_MAPPED.findall(file.read()))
-    for inode, path in found:
-        yield int(inode), path
+    for major, minor, inode, path in found:
+        file_id = os.makedev(int(major, 16), int(minor, 16)), int(inode)
+        yield file_id, path
         if b"\\012" in path:  # a newline is escaped, but a backslash is not
-            yield int(inode), path.replace(b"\\012", b"\n")
+            yield file_id, path.replace(b"\\012", b"\n")
 
 
 def rest_mark(process: str) -> list[bytes] | None:

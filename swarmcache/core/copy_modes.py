@@ -147,11 +147,12 @@ class CopyModes:
     """The attributes of the copies in the cache of ``daemon``.
 
     Jobs share a cache's files, so those lack write permission. In the cache of a single job they
-    are ``editable``, and keep it.
+    are ``editable``, and keep it. If the cache ``is_kept``, a job may have left either kind.
     """
 
     daemon: Account
     editable: bool = False
+    is_kept: bool = False
 
     def owner_for(self, rights: Rights, reader: Account) -> int:
         """The user who must own a file to use it; ``NO_ID`` if it can stay the daemon's."""
@@ -176,7 +177,8 @@ class CopyModes:
 
     def may_be_of_copy(self, st_mode: int, executable: bool) -> bool:
         """Whether a regular file with this mode may be a copy, if only by an earlier release."""
-        forbidden = ~_OF_FILES if self.editable else ~_OF_FILES | _WRITE_BY_ALL
+        may_be_writable = self.editable or self.is_kept
+        forbidden = ~_OF_FILES if may_be_writable else ~_OF_FILES | _WRITE_BY_ALL
         mode = st_mode ^ stat.S_IFREG  # leaves just the permission bits only for a regular file
         owners = stat.S_IRUSR | (stat.S_IXUSR if executable else 0)
         return not mode & forbidden and mode & (stat.S_IRUSR | stat.S_IXUSR) == owners

@@ -118,6 +118,7 @@ class Context:
     note_prefetch: Callable[[bytes], None] = lambda _path: None
     started_s: float = field(default_factory=now_s)
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    fetcher_hit_bytes: int = 0  # the part of the cache hits that the fetchers of ``run`` have had
     _hits_lock: threading.Lock = field(default_factory=threading.Lock)
     outcomes: Outcomes = field(init=False)
     packs: PackMemory = field(init=False)
@@ -138,6 +139,8 @@ class Context:
             return
         with self._hits_lock:
             self.state.session.count_hits(count, size_bytes)
+            if connection.is_for_run:
+                self.fetcher_hit_bytes += size_bytes
 
     async def on_disk(self, function: Callable[..., Result], *args: object) -> Result:
         """Call a function in a disk thread."""

@@ -15,6 +15,8 @@ class JobOptions(NamedTuple):
     ``editable``: copies keep the write permission of their originals. ``meeting_place``: where jobs
     that share a swarm find their tracker. ``start_s``: when the oldest job of the cache began,
     since the epoch; by default, now. ``durability``: whether the cache must survive a power cut.
+    ``is_kept``: it outlasts its jobs. ``only_inspects``: no job runs, and the daemon serves one
+    command, without a tracker and without background work.
     """
 
     keeps_used: bool = False
@@ -22,3 +24,5 @@ class JobOptions(NamedTuple):
     meeting_place: MeetingPlace | None = None
     start_s: float | None = None
     durability: Durability = Durability.LASTING
+    is_kept: bool = False
+    only_inspects: bool = False

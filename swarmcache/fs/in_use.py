@@ -20,7 +20,7 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.base.procfs import mount_id_of, read_mountinfo
@@ -80,7 +80,8 @@ class UseCheck:
                 status = os.stat(name, dir_fd=directory_fd, follow_symlinks=False)
                 files[name] = (status.st_dev, status.st_ino)
         scan = scan_processes({self.file_system}, identify=True)
-        return set(names) - {name for name, file in files.items() if _is_seen(file, scan)}
+        seen = _seen_among(files.values(), scan, {self.file_system})
+        return set(names) - {name for name, file in files.items() if file in seen}
 
 
 def may_be_written(name: str | bytes, directory_fd: int | None = None) -> bool:
@@ -125,7 +126,7 @@ class OpenFiles:
             scan, began_s = self._seen, self._began_s
 
         older_files = (file for file in created_s if created_s[file] <= began_s)
-        return {file for file in older_files if _is_seen(file, scan)}
+        return _seen_among(older_files, scan, self._file_systems)
 
     def _scan(self) -> None:
         began_s = time.time()
@@ -133,13 +134,26 @@ class OpenFiles:
         self._began_s, self._seen_s = began_s, time.monotonic()
 
 
-def _is_seen(file: FileId, scan: Scan) -> bool:
-    """Whether a scan found the file open or mapped.
+def _seen_among(files: Iterable[FileId], scan: Scan, file_systems: Set[FileSystem]) -> set[FileId]:
+    """Those of some files of these file systems that a scan has found open or mapped.
 
-    Mappings are compared by inode alone, because Btrfs reports another device there than in
-    ``stat``. A false match only spares a file.
+    On Btrfs, a mapping has the device of the file system instead of that in ``stat``. On an overlay
+    it may have that of a hidden layer, so there its inode alone counts.
     """
-    return file in scan.opened or file[1] in scan.mapped
+    mounts = (mount for mount in read_mountinfo() if mount.device in file_systems)
+    has_overlay = any(mount.fs_type == b"overlay" for mount in mounts)
+    inodes = {
+        inode
+        for device, inode in scan.mapped
+        if has_overlay or _as_file_system(device) in file_systems
+    }
+    return {
+        file for file in files if file in scan.opened or file in scan.mapped or file[1] in inodes
+    }
+
+
+def _as_file_system(device: int) -> FileSystem:
+    return b"%d:%d" % (os.major(device), os.minor(device))
 
 
 def _leased(stack: ExitStack, name: str, directory_fd: int) -> bool:
@@ -178,5 +192,4 @@ def file_system_of(fd: int) -> FileSystem:
     try:
         return mounts[mount_id_of(fd)]
     except KeyError:  # lazily unmounted; st_dev is the same on most file systems
-        device = os.fstat(fd).st_dev
-        return b"%d:%d" % (os.major(device), os.minor(device))
+        return _as_file_system(os.fstat(fd).st_dev)

@@ -48,7 +48,7 @@ class Scan:
 
     mounts: set[Mount] = field(default_factory=set)
     opened: set[FileId] = field(default_factory=set)
-    mapped: set[int] = field(default_factory=set)  # inodes, on any file system
+    mapped: set[FileId] = field(default_factory=set)  # on any file system
     paths: set[bytes] = field(default_factory=set)  # open, mapped, root and working directories
     words: set[bytes] = field(default_factory=set)  # arguments and environment variables
 
@@ -63,7 +63,7 @@ class _Files:
     mark: list[bytes] | None
     read_s: float
     paths: set[bytes]
-    mapped: set[int]
+    mapped: set[FileId]
 
 
 _at_rest: dict[str, _Files] = {}  # by process
@@ -134,8 +134,8 @@ def _files_of(process: str, *, descriptors: bool) -> _Files:
         if descriptors:
             files.paths.update(path for _, path in procfs.descriptors_of(process))
             whole = True
-    for inode, path in procfs.mapped_files(process):
-        files.mapped.add(inode)
+    for file_id, path in procfs.mapped_files(process):
+        files.mapped.add(file_id)
         files.paths.add(path)
     if mark is not None and whole:
         _at_rest[process] = files

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NotRequired, TypedDict
 
-from swarmcache.protocol.status import Cluster, Member, Node
+from swarmcache.protocol.status import Cluster, Directory, Member, Node
 
 
 class PathKeys(TypedDict):
@@ -32,6 +32,7 @@ class CachedFile(PathKeys):
     replicas_elsewhere: int | None  # the number of other nodes that have it; null if unknown
     files: NotRequired[int]  # for a directory, the number of its files
     unpacked: NotRequired[bool]  # true for an unpacked archive, whose ``path`` is the archive's
+    outdated: NotRequired[bool]  # true if the node knows that the original has changed since
     cached_by: NotRequired[list[str]]  # only for root: the first few users who are charged for it
 
 
@@ -135,10 +136,11 @@ class Diagnosis(TypedDict):
 class Status(TypedDict):
     """The state of this node and of the cluster."""
 
-    node: Node | None  # this node's daemon; null on a head node without one
+    node: Node | None  # this node's daemon; null on a host without one
     cluster: Cluster | None  # the tracker's view; null if the tracker does not answer
     reason: str  # why ``cluster`` is null; otherwise empty
     members: list[Member] | None  # all nodes as gossip knows them; null without gossip or daemon
+    kept_cache: NotRequired[Directory]  # on a host without a daemon: what ``--keep-cache`` has left
 
 
 class Update(TypedDict):

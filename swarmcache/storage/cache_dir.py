@@ -152,14 +152,21 @@ class CacheDir:
             self._resources = stack.pop_all()
 
     def dedicate_to_job(
-        self, *, keeps_used: bool, editable: bool, start_s: float | None = None
+        self,
+        *,
+        keeps_used: bool,
+        editable: bool,
+        start_s: float | None = None,
+        is_kept: bool = False,
     ) -> None:
         """Apply the options of a job's own daemon (``JobOptions``), before the first request.
 
         ``keeps_used``: do not evict what was used since ``start_s``, which is now by default.
-        ``editable``: copies keep the write permission of their originals.
+        ``editable``: copies keep the write permission of their originals. ``is_kept``: the cache
+        outlasts the job.
         """
-        self._objects.modes = replace(self._objects.modes, editable=editable)
+        self._objects.modes = replace(self._objects.modes, editable=editable, is_kept=is_kept)
+        self.evictor.hooks.is_kept = is_kept
         self.editor.is_for_run = True
         start_s = time.time() if start_s is None else start_s
         self.evictor.hooks.job_start_s = start_s if keeps_used else None
@@ -355,6 +362,7 @@ class CacheDir:
         with self.store.lock:
             if self.store.checked(version_id) is None:
                 return self.registry.packs.find(version_id) is not None
+            self.index.outdated.clear(version_id)
             return self._uses.note_used(version_id, time.time())
 
     def replicas(self) -> Iterator[VersionId]:
@@ -702,11 +710,12 @@ class CacheDir:
         """Evict until the limits hold again, as far as possible. Slow. Raises LocalError.
 
         Needed when other programs fill the disk, jobs write into copies or the limits were lowered.
-        Also removes the idle ``SpareReplicas``.
+        Also removes the idle ``SpareReplicas``, and superseded copies.
         """
         if not self.index.complete:
             return  # until then all used space counts as cached
         self._remove_idle_spares()
+        self.evictor.remove_superseded()
         self.evictor.recount(even_quiet=False)
         excess_bytes = self.account.excess_bytes()
         if excess_bytes:

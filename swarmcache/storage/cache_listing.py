@@ -97,7 +97,8 @@ class CacheListing:
                 return
             name = user.name
         for page in self._index.entries(below, name=name, uid=user.uid if user else None):
-            yield [self._current(entry) for entry in page]
+            outdated = self._index.outdated.among([entry.replica.version_id for entry in page])
+            yield [self._current(entry, outdated) for entry in page]
 
     def source_path(self, path: bytes) -> bytes:
         """The path without ``<cache.dir>/<user>``. One outside the cache stays as it is."""
@@ -112,13 +113,14 @@ class CacheListing:
             return None
         return path[len(above) :].partition(b"/")[0].decode(errors="replace")
 
-    def _current(self, entry: Entry) -> Entry:
-        """The entry with its root and its latest time of use."""
+    def _current(self, entry: Entry, outdated: set[VersionId]) -> Entry:
+        """The entry with its root, its mark and its latest time of use."""
         replica = entry.replica
         last_used_s = self._last_used_s(replica.version_id)
         if last_used_s > replica.last_used_s:
             replica = dataclasses.replace(replica, last_used_s=last_used_s)
-        return dataclasses.replace(entry, replica=replica, root=self._root)
+        is_outdated = replica.version_id in outdated
+        return dataclasses.replace(entry, replica=replica, root=self._root, outdated=is_outdated)
 
     def survey(self, wanted: Callable[[bytes], bool]) -> Iterator[list[Surveyed]]:
         """All replicas whose source path is ``wanted``, in pages, some of which may be empty."""

@@ -35,4 +35,5 @@ class EvictionHooks:
     # In the cache of one job: when it began. This replaces ``min_age``: what the job has used stays
     # until it ends, and what earlier jobs have left may go at once.
     job_start_s: float | None = None
+    is_kept: bool = False  # the cache is a job's, but outlasts it
     evictions: EvictionLog = field(default_factory=EvictionLog)

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from swarmcache.client.files.source import Source
     from swarmcache.client.request import Request
 
+_COUNT_MAX = 1 << 62  # of the local protocol; FUSE may report any ctime
+
 
 def get_extracted(request: Request, limit_bytes: int | None, variant: Variant = SHARED) -> Answer:
     """Return the directory with one archive's content. Raises SourceUnreadable, NotCached."""
@@ -64,7 +66,11 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
     def attempt(source: Source) -> Answer:
         name = variant.name(source)
         line = request_line(
-            "open_private", name=name, size_bytes=source.size_bytes, source=source.real_path
+            "open_private",
+            name=name,
+            size_bytes=source.size_bytes,
+            source=source.real_path,
+            changed_ns=min(max(0, source.changed_ns), _COUNT_MAX),
         )
         connection, _ = request.connections.send(line)
         try:
@@ -88,7 +94,9 @@ def _find_or_extract(request: Request, limit_bytes: int | None, variant: Variant
         try:
             source = open_source(asked)
             try:
-                return attempt(source)
+                answer = attempt(source)
+                answer.source_bytes = source.size_bytes
+                return answer
             finally:
                 source.close()
         except SourceUnreadable as error:

@@ -172,11 +172,13 @@ class Found:
     The sets hold positions in the batch: the files that were ``fetched`` for this request, those
     ``read`` from the file server (``read_bytes`` of each, if known), and those that ``timed_out``,
     for ``reason``. ``replied_ns``: see ``protocol/local.py``.
+    for ``reason``. Those that have ``joined`` another request's download count as no transfer.
     """
 
     __slots__ = (
         "copies",
         "fetched",
+        "joined",
         "read",
         "read_bytes",
         "reason",
@@ -191,6 +193,7 @@ class Found:
         if len(self.copies) != count:
             raise BadMessage(f"{len(self.copies)} copies of {count} files")
         self.fetched = set(fields.get("fetched", ()))
+        self.joined = set(fields.get("joined", ()))
         self.read = set(fields.get("read", ()))
         places = fields.get("read", ())
         self.read_bytes = dict(zip(places, fields.get("read_bytes", ()), strict=False))

@@ -17,6 +17,7 @@ from swarmcache.client.calls.names import is_hub_name
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.cache.table import FileTable
+from swarmcache.commands.kept_cache import client_of_cache
 from swarmcache.commands.options import (
     ConfigOption,
     JsonOption,
@@ -104,8 +105,10 @@ def ls(
     shows whether a process has it open; an "unverified" copy is hashed again before its next use.
 
     Root sees all files and, under "cached by", the users who asked for them. Other users see only
-    their own. A copy whose original has changed or was deleted stays listed until it is evicted or
-    removed.
+    their own. A copy is marked "outdated" once a request has found its original changed or deleted.
+    It is removed when a later version is on the node, and no job, pin or other user has it.
+
+    Where no daemon runs, it lists the cache that "run --keep-cache" has left on this node.
 
     Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr.
 
@@ -116,9 +119,15 @@ def ls(
     Exit code 1: nothing is cached at a PATH.
     """
 
-    client = Client(socket, config_file)
-    request = Ls(real_paths(paths), directories)
-    raise typer.Exit(show_files(client, request, sort=sort.value, reverse=reverse, as_json=as_json))
+    replies, request = _Replies(), Ls(real_paths(paths), directories)
+    with ExitStack() as stack:
+        client = stack.enter_context(client_of_cache(socket, config_file))
+        files: Iterable[CachedFile] = replies.files(_ask(client, request))
+        if sort is not SortBy.none:
+            files = sorted(files, key=SORT_KEYS[sort.value], reverse=reverse)
+            stack.close()  # a pager must not keep jobs from a kept cache
+        _print_files(files, as_json=as_json)
+    raise typer.Exit(replies.code)
 
 
 @app.command()
@@ -141,12 +150,16 @@ def rm(
     Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
     only when that job ends. --force overrides both.
 
+    Where no daemon runs, it removes from the cache that "run --keep-cache" has left on this node.
+
     A download is ended and its space is freed, unless a client still waits for it.
 
     Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
     named on stderr, and the others were removed.
     """
-    _run(Rm(real_paths(paths), force), socket, config_file, as_json=as_json)
+    request = Rm(real_paths(paths), force)
+    with client_of_cache(socket, config_file) as client:
+        raise typer.Exit(run_request(client, request, as_json=as_json))
 
 
 @app.command()
@@ -217,12 +230,7 @@ def _run(
     raise typer.Exit(run_request(Client(socket, config_file), request, as_json=as_json))
 
 
-def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json: bool) -> int:
-    """List cached files on stdout and return the exit code."""
-    replies = _Replies()
-    files = replies.files(_ask(client, request))
-    if sort != "none":
-        files = iter(sorted(files, key=SORT_KEYS[sort], reverse=reverse))
+def _print_files(files: Iterable[CachedFile], *, as_json: bool) -> None:
     with printing(), ExitStack() as stack:
         if as_json:
             array = stack.enter_context(JsonArray())
@@ -235,7 +243,6 @@ def show_files(client: Client, request: Ls, *, sort: str, reverse: bool, as_json
                     table = FileTable(file, screen.width if screen.is_terminal else None)
                     print(table.heading())
                 print(table.row(file))
-    return replies.code
 
 
 def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
@@ -321,6 +328,8 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
         fields["files"] = file.files
     if file.unpacked:
         fields["unpacked"] = True
+    if file.outdated:
+        fields["outdated"] = True
     if file.cached_by is not None:
         fields["cached_by"] = file.cached_by
     return fields

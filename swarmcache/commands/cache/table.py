@@ -43,6 +43,7 @@ class FileTable:
     def row(self, file: CachedFile) -> str:
         """The line of one file. ``-`` means no pins, or an unknown replica count."""
         cells, path, kind = _cells(file), shown_path(file.path), _kind_text(file)
+        kind += " (outdated)" if file.outdated else ""
         if file.pinned_by and "pinned by" not in self._formats and file.verified:
             cells["state"] = "pinned"
         start = self._aligned(cells)

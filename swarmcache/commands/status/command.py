@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -93,15 +94,18 @@ def status(
     cluster's secret file. With --json, the keys "node" and "members" are then null, since they come
     from a daemon.
 
+    On any other host without a daemon, it shows the cache that "run --keep-cache" has left there,
+    unless a socket is named.
+
     --watch repeats the output: in place on a terminal, and appended in a pipe or file. With --json
     it prints one object per line, with the Unix time as "time_s". It continues while the daemon or
     the tracker is down.
 
-    Exit code 1: this node's daemon does not answer. With --tracker, or on a head node without a
-    daemon, the exit code is also 1 if the tracker does not answer.
+    Exit code 1: this node's daemon does not answer, and no kept cache is shown. With --tracker, or
+    on a head node without a daemon, the exit code is also 1 if the tracker does not answer.
     """
-    view = View(socket, config_file, tracker, everything)
-    if watch or interval is not None:
+    view = View(socket, config_file, tracker, everything, watch or interval is not None)
+    if view.repeats:
         _repeat(view.update_json if as_json else view.update_text, _interval_s(interval))
     elif as_json:
         _print_json(view.query())
@@ -118,21 +122,40 @@ class View:
     config_file: Path | None
     statistics: bool
     everything: bool
+    repeats: bool = False
 
     def query(self) -> dict[str, Any]:
         """Return what ``--json`` prints. Raises RemoteError."""
         try:
             answer = Client(self.socket, self.config_file).status()
         except DaemonUnavailable as error:
-            from swarmcache.commands.status.head_node import ask_tracker_instead
-
-            _, cluster = ask_tracker_instead(error, self.socket, self.config_file)
-            answer = {"cluster": cluster, "reason": ""}
+            answer = self._without_daemon(error)
         if not self.statistics:
-            return {key: answer.get(key) for key in ("node", "cluster", "reason", "members")}
+            kept = {key: answer[key] for key in answer.keys() & {"kept_cache"}}
+            return {key: answer.get(key) for key in ("node", "cluster", "reason", "members")} | kept
         if answer.get("cluster") is None:
             raise PeerUnavailable(f"cannot query the tracker: {answer.get('reason')}")
         return dict(answer["cluster"]["statistics"])
+
+    def _without_daemon(self, no_daemon: DaemonUnavailable) -> dict[str, Any]:
+        """The status of this host's tracker, or else of its kept cache. Raises RemoteError."""
+        from swarmcache.commands.kept_cache import client_of_kept_cache, kept_cache_instead
+        from swarmcache.commands.status.head_node import ask_tracker_instead
+
+        try:
+            _, cluster = ask_tracker_instead(no_daemon, self.socket, self.config_file)
+        except DaemonUnavailable as error:
+            if error is not no_daemon:  # this is a head node, or the settings are faulty
+                raise
+            # Scripts check a named daemon this way, and a watch would keep jobs from the cache.
+            if os.environ.get("SWARMCACHE_SOCKET") or self.statistics or self.repeats:
+                raise
+            if (kept := kept_cache_instead(no_daemon, self.socket, self.config_file)) is None:
+                raise
+            with client_of_kept_cache(kept) as client:
+                (directory,) = client.status()["node"]["directories"]
+            return {"reason": "no daemon runs here", "kept_cache": directory | {"path": str(kept)}}
+        return {"cluster": cluster, "reason": ""}
 
     def lines(self, answer: dict[str, Any], screen: Screen) -> list[Line]:
         limits = Limits(screen.width, TERMINAL_ROWS_MAX if screen.is_terminal else None)

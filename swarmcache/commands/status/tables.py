@@ -45,6 +45,11 @@ class Limits:
 
 def status_lines(status: Fields, limits: Limits) -> Iterator[Line]:
     """The whole status: summaries and warnings first, and the long table of nodes last."""
+    if kept := status.get("kept_cache"):
+        yield from limits.text(f"No daemon runs here. Jobs with --keep-cache use {kept['path']}")
+        yield from limits.text(f"Cache: {_disk_text(kept, [kept])}")
+        return
+
     node, cluster = status.get("node"), status.get("cluster")
     if node is None:
         yield from limits.text("This host runs the tracker and no daemon.")

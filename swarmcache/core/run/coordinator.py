@@ -21,6 +21,7 @@ from swarmcache.core.run import events, handover, protection
 from swarmcache.core.run.events import Effect, EndLauncher, Send, Tell
 from swarmcache.core.run.lifetime import HEARTBEAT_S
 from swarmcache.core.run.observers import Observers
+from swarmcache.core.run.origins import totals_of_job
 from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.core.run.problems import READ_ONLY, Problems, choices, isolated, summary
 from swarmcache.core.run.release_rounds import ReleaseRounds
@@ -90,7 +91,7 @@ class _Node(Struct):
     reached: dict[str, bool] = field(default_factory=dict)
     chosen: messages.Chosen | None = None
     totals: messages.Totals | None = None
-    repeated_bytes: int = 0
+    origins: messages.Origins = field(default_factory=messages.Origins)
     saving: messages.Leaving = field(default_factory=messages.Leaving)
     inputs: handover.NodeInputs = field(default_factory=handover.NodeInputs)
 
@@ -518,11 +519,10 @@ class Coordinator:
                 self._failed(node, message.text)
             case messages.Problem():
                 self._problems.add(node.name, message.text, message.kind)
-            case messages.Repeated():
-                node.repeated_bytes = message.size_bytes
+            case messages.Origins():
+                node.origins = message
             case messages.Totals():
-                message.cache_bytes = _cache_bytes(node, message)
-                node.totals = message
+                node.totals = totals_of_job(message, node.origins)
             case messages.Exited() if node.launched or not launcher.has_fallback:
                 why = node.output if node.launched else f"{_NO_AGENT} ({node.output})"
                 self._exited(node, why)
@@ -557,17 +557,3 @@ def _note_places(inputs: handover.NodeInputs, message: messages.Report) -> None:
             inputs.placed.add(message.index)
         case messages.Protected():
             inputs.protection = message
-
-
-def _cache_bytes(node: _Node, totals: messages.Totals) -> int:
-    """What a node's job has got from the cache, given the totals that have just arrived.
-
-    A daemon that several jobs share also counts the other jobs' hits. In that case the agent has
-    already sent the size of this job's inputs, and the result is that size minus the bytes that
-    were transferred.
-    """
-    if node.totals is None:
-        return max(0, totals.cache_bytes - node.repeated_bytes)
-
-    transferred_bytes = totals.file_server_bytes + totals.peers_bytes
-    return max(0, node.totals.cache_bytes - transferred_bytes)

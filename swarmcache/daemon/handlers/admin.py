@@ -9,7 +9,7 @@ node sends the next page only after the client has read the previous one.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import TypeAlias
 
@@ -52,7 +52,10 @@ Page: TypeAlias = list[Surveyed] | Forgotten
 class AdminHandler:
     """Handles the local request and serves the ``admin`` RPC."""
 
-    def __init__(self, context: Context, transfers: FileTransfers) -> None:
+    def __init__(
+        self, context: Context, transfers: FileTransfers, on_forgotten: Callable[[], None]
+    ) -> None:
+        self._on_forgotten = on_forgotten
         self._transfers = transfers
         self._context = context
         context.rpc.serve("admin", decode_from_admin, self._serve)
@@ -108,6 +111,8 @@ class AdminHandler:
         )
         while (page := await self._context.on_disk(next, pages, None)) is not None:
             yield page
+        if isinstance(query, ForgetReplicas):
+            self._on_forgotten()
 
 
 def _message(page: Page) -> ReplicasSurveyed | ReplicasForgotten:

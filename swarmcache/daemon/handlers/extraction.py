@@ -86,7 +86,8 @@ class ExtractionHandler:
     ) -> ExtractionAt:
         """Create the directory and its session, which ends if the client disconnects."""
         arguments = (connection.user, request.name, request.size_bytes, 1, request.source or b"")
-        build = await self._reserve(connection, self._extractions.begin, *arguments)
+        changed_ns = request.changed_ns
+        build = await self._reserve(connection, self._extractions.begin, *arguments, changed_ns)
         session = _Session(connection, key, build, request.size_bytes)
         self._sessions[connection] = self._awaited[key] = session
         if connection.is_open:

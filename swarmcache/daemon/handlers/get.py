@@ -460,6 +460,9 @@ class WaitingGet:
             if self._call is not None:
                 self._call.add([version.version_id])  # after a reread, it is another version
             self._context.directory_downloads.count(version.path, *origins)
+            if self._connection.is_for_run:  # for all jobs but one, the file comes from the cache
+                origins = (0, 0) if transfer.is_reported else origins
+                transfer.is_reported = True
             self._end(Cached(os.fsencode(path), False, *origins, held, self._replaces))
 
     def _find_copy(self) -> str | None:

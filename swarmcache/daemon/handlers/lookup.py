@@ -76,6 +76,7 @@ class Lookup:
         self._files = ClientFile(-1, lambda _: self._close(), connection.credentials)
         self._hits: dict[int, bytes] = {}  # the paths of the copies that were already there
         self._hit_bytes = 0
+        self._joined: set[VersionId] = set()  # see ``Found.joined``
         self._missing: dict[int, FileVersion] = {}  # the files of the batches
         self._held: list[VersionId] = []
         self._lent = LentFiles(connection.user, self._files, {})
@@ -235,6 +236,8 @@ class Lookup:
         self._held = list(self._lent.fds)
         for version_id in self._held:
             self._cache.hold(version_id)
+        if connection.is_for_run:
+            self._joined = set(filter(context.state.batched_files.awaited, self._held))
 
         connection.on_closed[self] = self._stop_waiting
         wait_s = self._request.wait_s
@@ -339,6 +342,8 @@ class Lookup:
         read_bytes = [self._lent.arrived[version.version_id] for version in read]
         if read_bytes != [version.size_bytes for version in read]:
             found.read_bytes = read_bytes
+        of_others = self._joined - self._lent.arrived.keys()
+        found.joined = [index for index in fetched if self._missing[index].version_id in of_others]
         for answer in self._answers:
             if answer.timed_out:
                 found.timed_out = sorted(self._timed_out())

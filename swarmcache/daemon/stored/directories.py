@@ -160,6 +160,7 @@ class StoredDirectory:
             replicas_elsewhere=None,
             cached_by=[record.user.name] if with_users else None,
             unpacked=record.scope is Scope.EXTRACTION,
+            outdated=record.outdated,
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)

@@ -189,6 +189,7 @@ class FilePage:
                 cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
                 if with_users
                 else None,
+                outdated=entry.outdated,
             )
             for number, entry in enumerate(entries)
         ]

@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
 
+from swarmcache.base.clock import now_s
 from swarmcache.base.ids import VersionId
 from swarmcache.core.node.events import DiskMeasured, DownloadEvicted, ReplicasLost, WriteFailed
 from swarmcache.daemon.context import Context
@@ -64,14 +65,18 @@ class Maintenance:
         )
         self._watch = DiskWatch(cache, self._disk_restored)
         self._unreadable: set[VersionId] = set()  # being verified after a read error
-        self._sweep_due = asyncio.Event()  # the last sweep for aliases may have missed a disk
+        self._sweep_due = asyncio.Event()  # the last sweep for aliases may have missed some
         self.shortages = Shortages(context)
         self.directories = cache.directories()  # as last measured
         self.is_full = False  # as last measured for the gossip
         cache.ask_about_jobs(context.jobs.asker, context.jobs.has_process)
         cache.ask_before_evicting(ReplicasElsewhere(context.pending, context.spawn).counts)
 
-    def start(self) -> None:
+    def start(self, *, expires: bool = True) -> None:
+        """Begin the periodic tasks.
+
+        ``expires`` is false for a job's daemon, whose job has yet to ask for its old copies.
+        """
         spawn, loop = self._context.spawn, self._context.loop
 
         def on_lost(reason: str, partials: list[Partial]) -> None:
@@ -94,7 +99,7 @@ class Maintenance:
         spawn(self._sweep_aliases())
         spawn(self.shortages.watch())
         spawn(release_when_due(self._context))
-        if (max_age_s := self._context.config.cache.max_age_s) is not None:
+        if expires and (max_age_s := self._context.config.cache.max_age_s) is not None:
             spawn(self._expire(min(PASS_S, max_age_s / 4)))
         self._scrubber.start()
 
@@ -102,6 +107,23 @@ class Maintenance:
         """Blocks until the scrub thread has ended."""
         self._watch.close()
         self._scrubber.stop()
+
+    async def complete_indexes(self) -> None:
+        """Rebuild a lost index now, for a daemon that does not ``start``. Raises LocalError."""
+        if not all(disk.index.complete for disk in self._cache.all_directories):
+            await self._context.on_all_disks(list, self._cache.list_objects())
+
+    async def tidy_up(self, duration_max_s: float) -> None:
+        """Remove superseded and expired copies, a slice at a time until the time is over."""
+        end_s = now_s() + duration_max_s
+        remove_trash = functools.partial(self._cache.trees.remove_trash, TRASH_ENTRIES)
+        for remove_some in (self._cache.keep_limits, self._cache.drop_unused, remove_trash):
+            while await self._attempt(remove_some, "cannot remove old copies") and now_s() < end_s:
+                pass
+
+    def sweep_soon(self) -> None:
+        """Have the links removed that have outlived their copies."""
+        self._sweep_due.set()
 
     def _report_evictions(self, version_ids: Sequence[VersionId]) -> Future[None]:
         """Tell the state machine, from a thread, of replicas that are about to be evicted.
@@ -186,7 +208,7 @@ class Maintenance:
             await asyncio.sleep(WATCH_JOBS_S)
 
     async def _sweep_aliases(self) -> None:
-        """Remove dangling aliases at the start, every ``PASS_S``, and when a disk is restored."""
+        """Remove needless links at the start, every ``PASS_S``, and when that is due."""
         while True:
             self._sweep_due.clear()
             await self._sweep_once()

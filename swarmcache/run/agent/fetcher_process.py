@@ -37,7 +37,7 @@ class FetcherProcess:
 
     ``on_copy`` gets each complete copy, and ``on_cache`` each reported cache directory. ``done``
     means that ``Ready`` has been sent; the fetcher may bring further copies after that.
-    ``repeated_bytes`` counts the cache hits on copies that the job had got already.
+    ``origins`` is its latest report of that kind.
 
     Call ``launch``, ``start``, and ``advance`` regularly and when one of ``fds`` is readable.
 
@@ -46,7 +46,7 @@ class FetcherProcess:
 
     def __init__(self, on_copy: Callable[[Copy], None], on_cache: Callable[[bytes], None]) -> None:
         self._on_copy, self._on_cache = on_copy, on_cache
-        self.size_bytes = self.repeated_bytes = 0
+        self.origins = messages.Origins()
         self.started = self.done = self._ended = self._job_started = False
         self._pid: int | None = None
         self._output_fd = -1
@@ -142,15 +142,14 @@ class FetcherProcess:
                 self._output = line.decode(errors="replace").strip()
             elif isinstance(report, messages.Cached):
                 self.copies.append(Copy(self._inputs[report.index], report.path, report.since_ns))
-                self.size_bytes += report.size_bytes
                 self._on_copy(self.copies[-1])
             elif isinstance(report, messages.TookView):
                 self.views.hold(report.view)
             elif isinstance(report, messages.Placed):
                 self.placed.add(report.index)
                 self._send(report)
-            elif isinstance(report, messages.Repeated):
-                self.repeated_bytes += report.size_bytes
+            elif isinstance(report, messages.Origins):
+                self.origins = report
             elif isinstance(report, messages.Storing):
                 self._on_cache(report.directory)
             elif isinstance(report, Ready):

@@ -68,12 +68,11 @@ class Reporter:
             send_problem(f"warning: {warning}")
 
         since_ns = time.time_ns()
-        sizes = {answer.copy_path: 0, os.fsencode(answer): answer.size_bytes}
-        for path, size_bytes in sizes.items():
+        for path in (answer.copy_path, os.fsencode(answer)):
             if path and (job_input, path) not in self._announced:
                 self._announced.add((job_input, path))
                 self.copies.setdefault(path, job_input)
-                send(messages.Cached(job_input.index, path, since_ns, size_bytes))
+                send(messages.Cached(job_input.index, path, since_ns))
 
     def announce_caches(self) -> None:
         """Report all cache directories, which a container needs for the copies that come later."""

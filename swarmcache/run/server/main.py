@@ -40,6 +40,8 @@ from swarmcache.storage.meeting_place import MeetingPlace
 from swarmcache.tracker import Tracker
 
 _TRACKER_WAIT_MAX_S = 15.0
+# What a job spends at its end on the old copies of a kept cache. The next job does the rest.
+_TIDY_UP_MAX_S = 1.0
 # Enough to see that nodes read the same files, and few enough for one line of srun.
 _FILES_SAMPLED_MAX = 32
 _LOOPBACK = Networks.only(Interface("", "127.0.0.1"))
@@ -182,7 +184,13 @@ async def _start(
 ) -> Daemon:
     """Start the daemon. ``given`` has the keys of the settings that the user has set."""
     keeps_used = "cache.min_age" not in given
-    job = JobOptions(keeps_used, plan.editable, place, durability=directories.durability)
+    job = JobOptions(
+        keeps_used,
+        plan.editable,
+        place,
+        durability=directories.durability,
+        is_kept=directories.kept,
+    )
     if directories.shared is not None:
         job = job._replace(start_s=min(directories.shared.starts_s(), default=0.0))
     daemon = Daemon(config, lifecycle.cluster_keyring(config), job=job)
@@ -218,7 +226,7 @@ async def _serve(
         messages.Totals(
             file_server_bytes=status["read_bytes"],
             peers_bytes=sum(status["received_bytes"].values()),
-            cache_bytes=status["hit_bytes"],
+            cache_bytes=daemon.command_hit_bytes,
             uploaded_bytes=status["uploaded_bytes"],
             files=sorted(_sample_of_files(daemon) - earlier_files),
         )
@@ -227,9 +235,13 @@ async def _serve(
         await daemon.shared.leave()
 
     # Only a cache that is kept, or that has another member, needs an orderly stop.
-    if directories.kept or (directories.shared and directories.shared.starts_s()[1:]):
+    has_other_members = bool(directories.shared and directories.shared.starts_s()[1:])
+    if directories.kept or has_other_members:
         with suppress(TimeoutError):
-            await asyncio.wait_for(daemon.stop(), lifecycle.END_S)
+            async with asyncio.timeout(lifecycle.END_S):
+                if not has_other_members:  # one of them may be about to ask for an old copy
+                    await daemon.tidy_up(_TIDY_UP_MAX_S)
+                await daemon.stop()
     os._exit(0)
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from swarmcache.base.locations import find_config_file
+from swarmcache.base.path_expansion import expand_path
 from swarmcache.errors import ConfigError
 
 
@@ -20,6 +21,12 @@ def run_setting(name: str, environ: Mapping[str, str]) -> Any:
     from swarmcache.config.loading import load_setting  # it costs each task memory
 
     return load_setting(("run", name), environ)
+
+
+def cache_base_setting(environ: Mapping[str, str]) -> str:
+    """Return the expanded ``run.cache_dir``, or empty. Raises ConfigError, ValueError."""
+    setting = run_setting("cache_dir", environ)
+    return os.path.join("/", expand_path(setting, environ, os.geteuid())) if setting else ""
 
 
 def is_turned_on(name: str, environ: Mapping[str, str]) -> bool:

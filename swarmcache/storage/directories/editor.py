@@ -14,7 +14,7 @@ import itertools
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 
 from swarmcache.base import clock
@@ -160,13 +160,20 @@ class TreeEditor:
                 self._rescue(files, path)
 
     def keep_for_job(self, files: UserFiles, path: bytes) -> None:
-        """Rescue an entry, whatever the records say of it."""
-        name = _free_rescued_path(files, path)
+        """Rescue an entry, whatever the records say of it.
+
+        That changes its ctime. So its atime takes the former one, which tells a job whether the
+        entry is from before its start.
+        """
+        name, former = _free_rescued_path(files, path), files.status(path)
         try:
             with files.new_hard_link(path) as scratch:
                 files.rename(scratch, name)
         except PermissionError:  # only root may link the file of another user
             files.move(path, name)
+
+        if former is not None:
+            _note_last_change(files, name, former.st_ctime_ns)
 
     def rescue_hidden_edit(
         self, files: UserFiles, path: bytes, entry: Entry, content: Callable[[], bytes]
@@ -194,7 +201,8 @@ class TreeEditor:
             self.files(user) as files,
             files.new_link_to(fd) as scratch,
         ):
-            files.rename(scratch, _free_rescued_path(files, path))
+            files.rename(scratch, name := _free_rescued_path(files, path))
+            _note_last_change(files, name, os.fstat(fd).st_ctime_ns)
 
     # --- links to replicas; the caller has the lock of the replicas -------------------------------
 
@@ -321,8 +329,24 @@ class TreeEditor:
         """Rename a scratch file to a path, in place of anything but a directory."""
         with self._replicas.lock:
             self._rescue(files, path)
+            former = files.status(path)
+            version_id = self.replica_at(path, former)
             with self._removing_twins(files, [path]), self._unlinking(files, [path]):
                 files.rename(scratch, path)
+            if version_id and former:
+                self._note_replaced(version_id, former, files.status(path))
+
+    def _note_replaced(
+        self, version_id: VersionId, former: os.stat_result, new: os.stat_result | None
+    ) -> None:
+        """Correct the mark of a replica if a file of a directory has taken its path."""
+        if new is None or not stat.S_ISREG(new.st_mode):
+            return
+        marks = self._replicas.index.outdated
+        if new.st_mtime_ns > former.st_mtime_ns:
+            marks.mark([version_id], superseded=True)
+        elif (new.st_size, new.st_mtime_ns) == (former.st_size, former.st_mtime_ns):
+            marks.clear(version_id)  # it may be the same version, as in a writable copy
 
     def link_to_original(
         self, files: UserFiles, record: Record, path: bytes, source: bytes
@@ -455,6 +479,16 @@ class TreeEditor:
         self.erase(files, top, lambda path: not kept.isdisjoint(with_ancestors(path)))
         for directory in with_ancestors(top):
             files.rmdir(directory)
+
+
+def _note_last_change(files: UserFiles, rescued: bytes, changed_ns: int) -> None:
+    """Store a time as the atime of a rescued entry, if that is a regular file of the user's."""
+    if (status := files.status(rescued)) is None or not stat.S_ISREG(status.st_mode):
+        return
+    with suppress(OSError), files.opened(rescued) as fd:  # the time only chooses a message
+        status = os.fstat(fd)
+        if status.st_uid == files.user.uid:
+            os.utime(fd, ns=(changed_ns, status.st_mtime_ns))
 
 
 def _free_rescued_path(files: UserFiles, path: bytes) -> bytes:

@@ -19,7 +19,7 @@ import stat
 import time
 import zlib
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from copy import copy
 from weakref import WeakKeyDictionary
@@ -67,18 +67,35 @@ class Extractions:
                             continue
                         self._checked_s[cached] = began_s
                     if disk.note_used(cached):
+                        _set_outdated(disk, cached, is_outdated=False)
                         return disk.copy_path(cached.record)
         return None
 
     def begin(
-        self, user: User, name: bytes, size_bytes: int, inodes: int, source: bytes = b""
+        self,
+        user: User,
+        name: bytes,
+        size_bytes: int,
+        inodes: int,
+        source: bytes = b"",
+        changed_ns: int = 0,
     ) -> ExtractionBuild:
-        """Reserve the room for a new directory that the user fills. Raises NoSpace."""
+        """Reserve the room for a new directory that the user fills. Raises NoSpace.
+
+        ``changed_ns``: when the ``source`` got the state that is unpacked.
+        """
         _check_name(name)
+
+        def is_earlier(record: Record) -> bool:
+            is_of_source = (record.user, record.source) == (user, source)
+            return is_of_source and record.source_changed_ns < changed_ns
+
+        outdate_extractions(self._store.disks(), is_earlier)
         suffix = b"-" + secrets.token_hex(16).encode()
         stem = _VERSION.sub(b"", name)[: NAME_MAX_BYTES - len(suffix)]
         root = EXTRACTIONS_ROOT + b"/" + stem + suffix
         blank = Record(user, root, Scope.EXTRACTION, source=source, archive=name)
+        blank.source_changed_ns = changed_ns
 
         refusal: NoSpace | None = None
         for may_evict in (False, True):
@@ -218,6 +235,20 @@ class ExtractionBuild:
         self._ended = True
         self._allowance.close()
         self._disk.release(self._cached)
+
+
+def outdate_extractions(disks: Iterable[Registry], is_outdated: Callable[[Record], bool]) -> None:
+    """Mark those of the extractions with a known source that ``is_outdated``. Does not block."""
+    for disk in disks:
+        for cached in disk.all():
+            if cached.record.source and is_outdated(cached.record):
+                _set_outdated(disk, cached, is_outdated=True)
+
+
+def _set_outdated(disk: Registry, cached: CachedDirectory, *, is_outdated: bool) -> None:
+    with disk.lock:
+        cached.saved &= cached.record.outdated == is_outdated
+        cached.record.outdated = is_outdated
 
 
 def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:

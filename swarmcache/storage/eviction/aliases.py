@@ -1,9 +1,10 @@
-"""Removes the aliases whose copies are gone, and the directories that this leaves empty.
+"""Removes the links that have outlived their copies, and the directories that this leaves empty.
 
 Clients create aliases (``client/files/link_names.py``), so the index does not know them. An alias
-is a symbolic link with swarmcache's mark, whose text is a path in the same user's directory. Links
-without the mark, links to originals, and what belongs to the copy of a directory or to a job's view
-all stay.
+is a symbolic link with swarmcache's mark, whose text is a path in the same user's directory. It
+goes once it dangles. The links to originals that have replaced outdated copies go once their
+directory has nothing else. Links without the mark, and what belongs to the copy of a directory, to
+a job's claim or to its view all stay.
 """
 
 from __future__ import annotations
@@ -74,6 +75,9 @@ class _Sweep:
                     if self._remove_if_dangling(link):
                         self._remove_empty_parents(link)
                 yield
+
+            if links:  # it leaves the directory alone if that has more than links to originals
+                self._tree.remove_empty_parents(self._user, links[0])
 
     def _list(self, directory: bytes) -> tuple[list[bytes], list[bytes]]:
         """The paths of the directories, and of the symbolic links, in a directory."""

@@ -1,9 +1,9 @@
 """Eviction in one cache directory: removes the victims that ``victims.Search`` finds.
 
-All victims are chosen and checked for use first; nothing is removed unless they free enough. They
-are then removed a few at a time: opens are blocked by a kernel lease, the daemon stops serving
-them, the tracker is notified, and the files are deleted. The store's lock is held for one file at a
-time.
+Outdated copies go first (``outdated.py``). All other victims are chosen and checked for use before
+one is removed, and none is unless they free enough. They are then removed a few at a time: opens
+are blocked by a kernel lease, the daemon stops serving them, the tracker is notified, and the files
+are deleted. The store's lock is held for one file at a time.
 
 The small files of a directory go to the trash. What is there counts as freed when victims are
 chosen, and just enough of it is removed afterwards.
@@ -27,7 +27,7 @@ import threading
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 from swarmcache.base.batches import batches
@@ -46,6 +46,7 @@ from swarmcache.storage.directories.ghost_keys import ghost_keys
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.eviction.idle_partials import IdlePartials
+from swarmcache.storage.eviction.outdated import OutdatedCopies
 from swarmcache.storage.eviction.victims import Kept, Search
 from swarmcache.storage.eviction_hooks import EvictionHooks
 from swarmcache.storage.index.rows import Replica
@@ -87,6 +88,7 @@ class Evictor:
         self._registry = registry
         self.directories = DirectoryEviction(registry)
         self._partials = IdlePartials(store)
+        self._outdated = OutdatedCopies(registry)
         self._additions = Additions(registry)
         self._index = store.index
         self._uses = store.uses
@@ -114,14 +116,15 @@ class Evictor:
     def admit_unrequested(self, *versions: FileVersion) -> None:
         """Check that files which a job has written may be cached. Raises NoSpace, LocalError.
 
-        A job's cache may fill the disk. Such files leave half of that to the job's own output, and
-        may be evicted until the job asks for them.
+        Such files may be evicted until the job asks for them. A cache that ends with its job may
+        fill the disk, so there they leave half of that to the job's own output.
         """
         if self.hooks.job_start_s is None:
             return
 
         size_bytes = sum(version.size_bytes for version in versions)
-        if self._account.room_bytes() - size_bytes < self._account.usage_max_bytes() // 2:
+        left_bytes = self._account.room_bytes() - size_bytes
+        if not self.hooks.is_kept and left_bytes < self._account.usage_max_bytes() // 2:
             raise NoSpace("the rest of the disk is left to the job")
         for version in versions:
             self.hooks.streamed[version.version_id] = time.monotonic()
@@ -242,23 +245,73 @@ class Evictor:
     ) -> None:
         """Evict copies that amount to ``wanted``.
 
-        ``outdated`` replicas may go even within ``min_age_s``, but only as a last resort, since a
-        job may be about to open one. So may streamed ones that are no longer held. Packs that were
-        unpacked go first, whatever their age. For a user's ``demand``, the copies of users above
-        the share go next. Slow. Raises NoSpace, which says what protects the rest, or LocalError
-        if the disk fails.
+        The outdated copies that nothing uses go first. Packs that were unpacked follow, whatever
+        their age, and the old ones among ``outdated``, the other versions of the demanded file. For
+        a user's ``demand``, the copies of users above the share go next.
+
+        Young ``outdated`` replicas go only as a last resort, since a job may be about to open one.
+        So do streamed ones that are no longer held. Slow. Raises NoSpace, which says what protects
+        the rest, or LocalError if the disk fails.
         """
         goal = _Goal(measure, demand, for_space=True)
         for version_id in outdated:
             self.hooks.evictions.outdated(version_id)
         with self._pass_lock:
+            wanted -= self._evict_outdated(wanted, goal)
             packs = self._spare_packs(wanted, measure)
+            former = [key for key in outdated if wanted > 0 and not self.is_protected(key)]
             try:
-                wanted -= self._evict_at_any_age(packs, wanted, goal)
+                wanted -= self._evict_at_any_age([*packs, *former], wanted, goal)
                 self._make_room(wanted, goal)
             except NoSpace:
                 if not self._last_resort([*outdated, *packs], wanted, goal):
                     raise
+
+    def remove_superseded(self) -> None:
+        """Remove the superseded replicas and outdated extractions that nothing uses.
+
+        What goes to the trash stays there. Slow. Raises LocalError.
+        """
+        for page in self._index.outdated.unlinked_pages(superseded=True):
+            with self._pass_lock:  # per page, so that a download that needs space can get in
+                self._evict_outdated_replicas(page, _Goal())
+        if extractions := self._outdated.unreachable_extractions():
+            with self._pass_lock:
+                self._evict_outdated_extractions(extractions, _Goal())
+
+    def _evict_outdated(self, wanted: int, goal: _Goal) -> int:
+        """Evict outdated copies that nothing uses, and return the amount freed outside the trash.
+
+        Replicas that are not superseded go only as far as ``wanted`` requires.
+        """
+        marks, freed = self._index.outdated, 0
+        for page in marks.unlinked_pages(superseded=True):
+            freed += self._evict_outdated_replicas(page, goal)
+            if freed >= wanted:
+                return freed
+
+        freed += self._evict_outdated_extractions(self._outdated.unreachable_extractions(), goal)
+        for page in marks.unlinked_pages(superseded=False):
+            if freed + self._registry.trash.amount(goal.measure, goal.limited) >= wanted:
+                break
+            freed += self._evict_outdated_replicas(page, goal)
+        return freed
+
+    def _evict_outdated_replicas(self, version_ids: Sequence[VersionId], goal: _Goal) -> int:
+        """Evict those of a few outdated replicas that nothing uses; returns the amount freed."""
+        going = self._outdated.unreachable_replicas(list(self._not_kept(version_ids, goal)))
+        self._outdated.mark_unpacked(going)
+        return _amount(self._evict(going, math.inf, leaves_links=False, if_outdated=True), goal)
+
+    def _evict_outdated_extractions(self, directory_ids: list[DirectoryId], goal: _Goal) -> int:
+        """Evict those that are not in use, and return the amount freed outside the trash."""
+        trash, newest_s, freed = self._registry.trash, self._outdated.newest_s(), 0
+        in_trash = trash.amount(goal.measure, goal.limited)
+        for key in set(directory_ids) - self._registry.in_use(directory_ids):
+            cached = self._registry.get(key)
+            if cached and cached.record.outdated and goal.limited in ("", cached.record.user.name):
+                freed += self._evict_directory(key, newest_s, replace(goal, for_space=False))
+        return max(0, freed + in_trash - trash.amount(goal.measure, goal.limited))
 
     def _spare_packs(self, wanted: int, measure: Measure) -> list[VersionId]:
         """The ids of just enough unpacked packs to free ``wanted``, or else of all."""
@@ -280,6 +333,7 @@ class Evictor:
         """
         goal = _Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
         with self._pass_lock:
+            wanted_bytes -= self._evict_outdated(wanted_bytes, goal)
             try:
                 self._make_room(wanted_bytes, goal)
             except NoSpace:
@@ -397,7 +451,11 @@ class Evictor:
         dropped = examined = 0
         expired = (copy for copy in search.directories() if copy.last_used_s <= since_s)
         old = [DirectoryId(copy.copy_id) for copy in expired]
-        dropped += len(self.take_directories_away(old, since_s, leaves_links=True))
+        # Emptying the trash of a kept cache must not delay the end of its job.
+        gone = self.take_directories_away(
+            old, since_s, leaves_links=True, leaves_trash=self.hooks.is_kept
+        )
+        dropped += len(gone)
         for partial in self._partials.oldest_first():
             if partial.last_used_s <= since_s:
                 dropped += self._partials.evict(partial.version_id) is not None
@@ -445,6 +503,7 @@ class Evictor:
         *,
         even_pinned: bool = False,
         leaves_links: bool = False,
+        leaves_trash: bool = False,
     ) -> list[DirectoryId]:
         """``take_away`` for cached directories; returns the ids of those that went."""
         idle = self.directories.without_used(directory_ids)
@@ -455,7 +514,8 @@ class Evictor:
                 for key in idle
                 if self._evict_directory(key, newest_s, goal, even_pinned=even_pinned)
             ]
-        self._registry.trash.empty()
+        if not leaves_trash:
+            self._registry.trash.empty()
         return gone
 
     def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool:
@@ -658,8 +718,12 @@ class Evictor:
         *,
         even_pinned: bool = False,
         leaves_links: bool,
+        if_outdated: bool = False,
     ) -> list[Replica]:
-        """Remove and return those of a few replicas that are still not in use."""
+        """Remove and return those of a few replicas that are still not in use.
+
+        ``if_outdated``: and that no request has taken up again.
+        """
         leaving: list[VersionId] = []
         removed: list[Replica] = []
         unserved: list[tuple[User, bytes]] = []
@@ -672,6 +736,9 @@ class Evictor:
                     if version_id in unused and self._uses.leave(version_id, newest_s)
                 ]
                 protected = self._index.wanted(leaving, newest_s, pins=not even_pinned)
+                if if_outdated:
+                    with self._store.lock:  # waits for a lookup that is making a link
+                        protected |= set(leaving) - self._index.outdated.unlinked_among(leaving)
                 going = [version_id for version_id in leaving if version_id not in protected]
 
                 # A pack that a copy can still assemble is not lost to the peers.

@@ -21,17 +21,20 @@ from typing import Any
 
 from blake3 import blake3
 
+from swarmcache.base.batches import batches
 from swarmcache.base.ids import NO_VERSION, VersionId
 from swarmcache.fs.disk_calls import Stamp
 from swarmcache.fs.durability import Durability
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.index.database import Database
+from swarmcache.storage.index.outdated_marks import OutdatedMarks
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
 from swarmcache.storage.index.steady_clock import ClockReading
 
 PAGE_ROWS = 1000  # per query of a full listing, so that no reader blocks a checkpoint
 # Rows per page of a listing with links and pins, at 6 us each: a lookup waits at most 2 ms.
 LISTED_ROWS = 256
+KEYS_MAX = 512  # per query: before 3.32, SQLite allows 999 parameters
 USER_PAGE_ROWS = 64  # of one user's copies: an eviction may read a page for each user
 
 _COLUMNS = (
@@ -76,6 +79,7 @@ class CacheIndex:
             stack.callback(database.close)
             # Whether every object on the disk has a row.
             self.complete = bool(self._rows("SELECT complete FROM total")[0][0])
+            self.outdated = OutdatedMarks(database)
             stack.pop_all()
 
     def close(self) -> None:
@@ -87,22 +91,26 @@ class CacheIndex:
         return self._replica(rows[0]) if rows else None
 
     def find_all(self, version_ids: Sequence[VersionId]) -> dict[VersionId, Replica]:
-        """The rows of a few version ids, where they exist."""
-        marks = ", ".join("?" * len(version_ids))
-        query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id IN ({marks})"  # noqa: S608
-        return {row[0]: self._replica(row) for row in self._rows(query, *version_ids)}
+        """The rows of these version ids, where they exist."""
+        query = f"SELECT {_COLUMNS} FROM replica r WHERE version_id IN ({{}})"  # noqa: S608
+        return {row[0]: self._replica(row) for row in self._rows_among(query, version_ids)}
+
+    def _rows_among(
+        self, query: str, keys: Sequence[bytes], *parameters: object
+    ) -> Iterator[tuple[Any, ...]]:
+        """The rows of a query whose ``{}`` stands for any number of keys, before ``parameters``."""
+        for batch in batches(keys, KEYS_MAX):
+            yield from self._rows(query.format(", ".join("?" * len(batch))), *batch, *parameters)
 
     def listed_among(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
-        """Those of a few version ids that have a row, trusted or not."""
-        marks = ", ".join("?" * len(version_ids))
-        query = f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608
-        return {version_id for (version_id,) in self._rows(query, *version_ids)}
+        """Those of the version ids that have a row, trusted or not."""
+        query = "SELECT version_id FROM replica WHERE version_id IN ({})"
+        return {version_id for (version_id,) in self._rows_among(query, version_ids)}
 
     def known_paths(self, paths: Sequence[bytes]) -> set[bytes]:
-        """Those of a few source paths that have a replica of any version."""
-        marks = ", ".join("?" * len(paths))
-        query = f"SELECT path FROM replica WHERE path IN ({marks})"  # noqa: S608 (marks)
-        return {path for (path,) in self._rows(query, *paths)}
+        """Those of the source paths that have a replica of any version."""
+        query = "SELECT path FROM replica WHERE path IN ({})"
+        return {path for (path,) in self._rows_among(query, paths)}
 
     def find_for(self, version_id: VersionId, user: User) -> tuple[Replica, bool] | None:
         """The replica, and whether the user has a link to it."""
@@ -120,12 +128,12 @@ class CacheIndex:
         Batched, because each query costs 8 us whatever it finds.
         """
         query = (
-            "SELECT r.version_id, r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode"  # noqa: S608
+            "SELECT r.version_id, r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode"
             " FROM replica r JOIN link l ON l.version_id = r.version_id"
-            f" WHERE r.version_id IN ({','.join('?' * len(version_ids))})"
+            " WHERE r.version_id IN ({})"
             " AND l.uid = ? AND l.name = ? AND (r.trust = 2 OR r.trust = 1 AND r.boot_id = ?)"
         )
-        rows = self._rows(query, *version_ids, user.uid, user.name, self._run_id)
+        rows = self._rows_among(query, version_ids, user.uid, user.name, self._run_id)
         return {version_id: Stamp(*stamp) for version_id, *stamp in rows}
 
     def links(self, version_id: VersionId) -> list[User]:
@@ -316,14 +324,9 @@ class CacheIndex:
     def charged(self, version_ids: Sequence[VersionId]) -> dict[VersionId, tuple[str, ...]]:
         """The users who are charged for each of these replicas, where there are any."""
         found: dict[VersionId, tuple[str, ...]] = {}
-        for start in range(0, len(version_ids), LISTED_ROWS):
-            batch = version_ids[start : start + LISTED_ROWS]
-            query = (
-                "SELECT DISTINCT version_id, name FROM charged"  # noqa: S608 (marks)
-                f" WHERE version_id IN ({', '.join('?' * len(batch))})"
-            )
-            for version_id, name in self._rows(query, *batch):
-                found[version_id] = (*found.get(version_id, ()), name)
+        query = "SELECT DISTINCT version_id, name FROM charged WHERE version_id IN ({})"
+        for version_id, name in self._rows_among(query, version_ids):
+            found[version_id] = (*found.get(version_id, ()), name)
         return found
 
     def used_between(self, user: str, after_s: float, newest_s: float) -> tuple[int, int, int]:
@@ -344,15 +347,14 @@ class CacheIndex:
     def wanted(
         self, version_ids: Sequence[VersionId], newest_s: float, *, pins: bool = True
     ) -> set[VersionId]:
-        """The replicas among a few that eviction must spare.
+        """The replicas among these that eviction must spare.
 
         They were used after ``newest_s`` or, with ``pins``, are pinned.
         """
-        marks = ", ".join("?" * len(version_ids))
-        rows = self._rows(
-            f"SELECT version_id FROM replica WHERE version_id IN ({marks})"  # noqa: S608 (marks)
+        rows = self._rows_among(
+            "SELECT version_id FROM replica WHERE version_id IN ({})"
             " AND (last_used_s > ? OR ? AND version_id IN (SELECT version_id FROM pin))",
-            *version_ids,
+            version_ids,
             newest_s,
             pins,
         )

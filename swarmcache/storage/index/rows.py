@@ -60,13 +60,15 @@ class Replica:
 class Entry:
     """One replica in a listing, with the users who have links and the uids that pinned it.
 
-    At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory.
+    At most ``USERS_MAX`` of each are listed. ``CacheListing`` sets ``root``, the cache directory,
+    and ``outdated``.
     """
 
     replica: Replica
     links: tuple[User, ...]
     pinned_by: tuple[int, ...]
     root: bytes = b""
+    outdated: bool = False
 
     @property
     def copies(self) -> list[bytes]:

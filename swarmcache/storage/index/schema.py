@@ -83,6 +83,23 @@ CREATE TRIGGER IF NOT EXISTS adopted_removed AFTER DELETE ON replica BEGIN
 END;
 """
 
+# See ``outdated_marks.py``.
+_OUTDATED_TABLE = """
+BEGIN;
+CREATE TABLE IF NOT EXISTS outdated (
+    version_id BLOB PRIMARY KEY,
+    superseded INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS outdated_by_kind ON outdated (superseded, version_id);
+CREATE TRIGGER IF NOT EXISTS outdated_removed AFTER DELETE ON replica BEGIN
+    DELETE FROM outdated WHERE version_id = OLD.version_id;
+END;
+CREATE TRIGGER IF NOT EXISTS outdated_linked AFTER INSERT ON link BEGIN
+    DELETE FROM outdated WHERE version_id = NEW.version_id;
+END;
+COMMIT;
+"""
+
 
 class Unusable(Exception):
     """The index file cannot be used; the text completes "the index is ..."."""
@@ -118,4 +135,6 @@ def _to_schema_3(connection: sqlite3.Connection) -> None:
     connection.execute("DROP INDEX IF EXISTS replica_by_trust")
 
     with suppress(sqlite3.OperationalError):  # a daemon must start on a full disk, to make room
+        connection.executescript(_OUTDATED_TABLE)
         connection.execute("PRAGMA user_version = 3")
+    connection.rollback()  # of a script that has failed midway

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.index.rows import Replica, Trust
 from swarmcache.storage.replicas.replica_store import ReplicaStore
@@ -49,6 +50,7 @@ class UserLinks:
             if former and not self._index.links(other.version_id):
                 self._outdated(other, former[0])
             self._settle(other)
+        self._supersede_earlier(replica)
 
     @contextmanager
     def unlinking(
@@ -99,6 +101,19 @@ class UserLinks:
             self._index.doubt(other.version_id)
         return others
 
+    def _supersede_earlier(self, replica: Replica) -> None:
+        """Mark the earlier versions of a replica's source, also those that users still have."""
+        others = self._index.versions_of(replica.path).keys() - {replica.version_id}
+        if others:
+            others -= self._index.outdated.superseded_at(replica.path)
+        stored = self._objects.manifest(replica.version_id) if others else None
+        if stored is None or is_of_a_directory(successor := stored[0]):
+            return
+
+        manifests = filter(None, map(self._objects.manifest, others))
+        earlier = [other.version_id for other, _ in manifests if successor.succeeds(other)]
+        self._index.outdated.mark(earlier, superseded=True)
+
     def _settle(self, replica: Replica, linked: Sequence[User] = ()) -> None:
         """Record the ctime after a change of links. Raises LocalError if more than that changed."""
         stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
@@ -106,7 +121,7 @@ class UserLinks:
         self._index.settle(replica.version_id, stamp, trust, linked)
 
     def _outdated(self, replica: Replica, last_user: User) -> None:
-        """Make a superseded replica evictable as soon as no process has it open.
+        """Mark a replica as outdated, and make it evictable as soon as no process has it open.
 
         All its users now have another version, so no job is about to open it. Until then it
         belongs to its last user.
@@ -115,4 +130,5 @@ class UserLinks:
         self._objects.set_read(replica.version_id, old_s)
         self._store.uses.forget(replica.version_id)
         self._index.retire(replica.version_id, last_user, old_s)
+        self._index.outdated.mark([replica.version_id], superseded=False)
         self._store.hooks.evictions.outdated(replica.version_id)

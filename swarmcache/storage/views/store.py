@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from swarmcache.base.views import HANDOVER_S, LOCK_SUFFIX, view_of
+from swarmcache.base.views import HANDOVER_S, LOCK_SUFFIX
 from swarmcache.fs.process_scan import scan_processes
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import copies_for
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.lifetime.open_paths import paths_in_use
 from swarmcache.storage.views.filling import Filler, Findings, Order
-from swarmcache.storage.views.view import View
+from swarmcache.storage.views.view import View, tops_of_views
 
 _LOCK_FILE_MAX_BYTES = 4096
 # No event tells of a job's writes. So each view is measured again, in up to 3 % of the time.
@@ -83,10 +83,8 @@ class Views:
                     view.lock.release()
 
     def _tops_of(self, user: User) -> list[bytes]:
-        """A user's views, also those with the hidden name that releases up to 0.14.0 gave them."""
         with self._disk.visiting(user, "list the views of jobs") as files:
-            paths = {b"/" + name: b"/" + name.removeprefix(b".") for name in files.names(b"")}
-        return [path for path, unhidden in paths.items() if view_of(unhidden) == unhidden]
+            return tops_of_views(files)
 
     def _remove_if_unused(self, view: View, newest_s: float) -> None:
         with (

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from swarmcache.base.ids import DirectoryId, VersionId
-from swarmcache.base.views import behind_view
+from swarmcache.base.views import behind_view, view_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Scope
@@ -147,6 +147,12 @@ class View:
 
         names = 1 if stat.S_ISDIR(status.st_mode) else status.st_nlink or 1
         return Size(512 * status.st_blocks // names, 1)
+
+
+def tops_of_views(files: UserFiles) -> list[bytes]:
+    """A user's views, also those with the hidden name that releases up to 0.14.0 gave them."""
+    paths = {b"/" + name: b"/" + name.removeprefix(b".") for name in files.names(b"")}
+    return [path for path, unhidden in paths.items() if view_of(unhidden) == unhidden]
 
 
 def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[str, int]]:

@@ -68,6 +68,7 @@ def on_head(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str])
         config.write_text(
             f'[cluster]\ntracker = "{tracker}"\nsecret_file = "{secret}"\n'
             f'[daemon]\nsocket = "{tmp_path}/daemon.sock"\n'
+            f'[run]\ncache_dir = "{tmp_path}"\n'  # so that no kept cache is found
         )
         capfd.readouterr()
         return run([*arguments, f"--config={config}"]), *capfd.readouterr()

@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import signal
 import subprocess
 from contextlib import ExitStack, suppress
@@ -185,3 +186,31 @@ def test_a_late_directory_that_stays_the_original_hides_no_write_beside_a_file(s
 
     assert job.ask("cat $(dirname $F)/log") == "early, late"
     job.end()
+
+
+def test_each_job_reports_the_origins_of_its_own_inputs(start):
+    first = start("--prefetch=model")
+    second = start("--prefetch=model", "--prefetch=set")
+
+    assert "got 5 B from the file server, 0 B from peers and 5 B from the cache" in second.end()
+    assert "got 5 B from the file server, 0 B from peers and 0 B from the cache" in first.end()
+
+
+def test_a_job_that_finds_the_kept_cache_taken_is_told_of_share(start):
+    first = start("--keep-cache")
+
+    assert "the same --share NAME" in start("--keep-cache", "--share=other").end()
+    first.end()
+
+
+@pytest.mark.parametrize("count", [1, 16])
+def test_of_the_jobs_that_wait_for_a_download_only_one_reports_it(start, tmp_path, count):
+    for number in range(count):
+        (tmp_path / f"part{number}").write_bytes(os.urandom((64 << 20) // count))
+    host = start()
+    jobs = [start(*(f"--prefetch=part{n}" for n in range(count)), wait=False) for _ in range(3)]
+
+    reports = [re.search(r"got (\S+) \w+ from the file server, (\S+)", job.end()) for job in jobs]
+    host.end()
+
+    assert [sum(float(report[place]) for report in reports) for place in (1, 2)] == [64, 0]

@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 import pytest
 
+from swarmcache.base.procfs import MountInfo
 from swarmcache.fs import in_use
 from swarmcache.fs.in_use import OpenFiles, UseCheck, file_system_of
 from swarmcache.fs.process_scan import FileSystem
@@ -201,6 +202,22 @@ def test_files_open_or_mapped_in_other_processes_are_listed(
         assert open_files.among({file: 0.0}) == {file}
     with open(directory / NAME, "rb"):
         assert open_files.among({file: 0.0}) == set(), "this process does not count"
+
+
+@pytest.mark.parametrize(
+    ("device", "fs_type", "is_used"),
+    [((0, 7), b"ext4", False), ((0, 8), b"btrfs", True), ((0, 7), b"overlay", True)],
+    ids=["another file system", "a subvolume", "a hidden layer"],
+)
+def test_a_mapping_with_the_same_inode_counts_only_if_it_may_be_of_that_file(
+    monkeypatch: pytest.MonkeyPatch, device: tuple[int, int], fs_type: bytes, is_used: bool
+) -> None:
+    file, scan = (os.makedev(0, 9), 42), in_use.Scan(mapped={(os.makedev(*device), 42)})
+    mount = MountInfo(1, 0, b"0:8", b"/", b"/cache", fs_type, b"", b"")
+    monkeypatch.setattr(in_use, "scan_processes", lambda *_, **__: scan)
+    monkeypatch.setattr(in_use, "read_mountinfo", lambda: [mount])
+
+    assert bool(OpenFiles([b"0:8"]).among({file: 0.0})) == is_used
 
 
 @pytest.mark.box

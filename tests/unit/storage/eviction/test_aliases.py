@@ -8,6 +8,7 @@ import pytest
 
 from swarmcache.client.files import link_names
 from swarmcache.storage.eviction import aliases
+from swarmcache.storage.ledgers.claims import Remains
 from tests.support.directory_caches import reopening
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
 from tests.unit.storage.directories.test_directories import Link, Tree
@@ -125,3 +126,18 @@ def test_a_copy_keeps_the_links_and_directories_that_it_has(tmp_path, selection,
         sweep(*cache.all_directories)
 
         assert sorted(os.listdir(copy)) == [*staying, "listed"]
+
+
+@pytest.mark.parametrize("keeper", [None, "copy", "claim"])
+def test_links_to_originals_go_once_their_directory_has_no_copy(cache, top, copy, keeper):
+    sources = [Path("/nfs/set/a"), Path("/nfs/set/sub/b"), Path("/nfs/set/sub/c")]
+    links = [marked_link(top / source.relative_to("/"), source) for source in sources]
+    if keeper == "copy":
+        publish(cache, *a_file(10, b"/nfs/set/sub/d"))
+    elif keeper == "claim":
+        cache.registry.claims.add_remains(Remains(ME, b"/nfs/set/sub/b"))
+
+    sweep(cache)
+
+    assert [link.is_symlink() for link in links] == [keeper is not None] * 3
+    assert (top / "nfs/set").exists() == (keeper is not None)

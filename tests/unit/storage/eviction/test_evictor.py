@@ -521,6 +521,8 @@ def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeyp
         evictor.admit_unrequested(*versions[:5])
 
         assert set(evictor.hooks.streamed) == {version.version_id for version in versions[:5]}
+        evictor.hooks.is_kept = True  # its own limits leave room to the job
+        evictor.admit_unrequested(*versions)
 
 
 @pytest.mark.parametrize("absent_count", [1, 5000])
