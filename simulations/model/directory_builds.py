@@ -200,7 +200,8 @@ class Build:
             index for index, segment in segments if segment.pack_digest not in self._unpacked
         ]
         remote = [index for index in missing if not self._is_here(snapshot.segments[index])]
-        return ev.Planned(missing, [entry for entry in snapshot.entries() if entry.large], remote)
+        packs = {index: snapshot.segments[index] for index in missing}
+        return ev.Planned(packs, [entry for entry in snapshot.entries() if entry.large], remote)
 
     def carry_out(
         self, effect: ev.FillSegment | ev.FindGroups | ev.FillGroup | ev.GetLargeFiles

@@ -49,7 +49,7 @@ class PackMemory:
 
     def is_in_a_copy(self, version_id: VersionId) -> bool:
         """Whether the pack can be assembled, as far as is known. Does not block."""
-        return any(disk.packs.find(version_id) for disk in self._cache.trees.disks())
+        return any(disk.packs.serves(version_id) for disk in self._cache.trees.disks())
 
     def is_on_this_node(self, version_id: VersionId) -> bool:
         return version_id in self._packs or self.is_in_a_copy(version_id)

@@ -15,6 +15,7 @@ stream socket, and the relay by closing its last copy of that.
 
 from __future__ import annotations
 
+import re
 import struct
 from typing import Annotated
 
@@ -29,6 +30,10 @@ CHANGED = b"~"  # the object is no longer the claimed version
 FAILED = b"!"
 REASON_MAX_BYTES = 512  # it may go to the tracker
 OBJECT_MODE = 0o644
+
+_SELECTION = re.compile(
+    b"^(" + re.escape(BUCKETS_ROOT) + b"/[^/]+(?:/keys~[^/]+)?)/selection~[^/]+"
+)
 
 _Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
@@ -70,6 +75,11 @@ def bucket_path(
     above = [f"{kind}~{digest}".encode() for kind, digest in digests.items() if digest]
     names = (BUCKETS_ROOT, without_colons(endpoint.encode()), *above, without_colons(bucket), key)
     return b"/".join(filter(None, names))
+
+
+def without_selection(path: bytes) -> bytes:
+    """The path that an object of a selection has outside it."""
+    return _SELECTION.sub(rb"\1", path)
 
 
 def without_colons(name: bytes) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
@@ -22,12 +22,13 @@ from swarmcache.core.copy_modes import Account
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
 from swarmcache.core.directories.recency import PassedCheck
-from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment
+from swarmcache.core.directories.snapshot import Entry, Kind, decode_segment, packed_among
 from swarmcache.errors import BadMessage
 from swarmcache.fs.user_tree import User
 from swarmcache.records.object_files import INODES_PER_COPY
 
 DECODED_SEGMENTS_MAX = 16
+UNHASHED = Digest(b"?")  # stands for the digest of a pack that was never assembled whole
 _COMPILED_GLOBS_MAX = 256  # one set for each copy that is being built or checked
 
 
@@ -91,6 +92,7 @@ class Record(Struct, omit_defaults=True):
 
     key: bytes = b""  # ``DirectorySource.key``
     home: str = ""  # the only machine or user that sees the source; empty if it is shared
+    identity: str | None = None  # ``DirectorySource.identity``
     digest: Digest = NO_DIGEST  # of the snapshot
     scanned_s: float = 0.0  # when the scan began
     files: int = 0
@@ -109,15 +111,20 @@ class Record(Struct, omit_defaults=True):
     firsts: list[bytes] = []
     extents: list[tuple[int, int]] = []
     packs: list[VersionId] = []
+    # Also by segment: the place of its digests behind the snapshot, and ``Segment.ctime_range_ns``.
+    digest_extents: list[tuple[int, int]] = []
+    ctime_ranges: list[tuple[int, int]] = []
     aliases: dict[int, VersionId] = {}  # see ``DirectorySource.pack_alias``
     # The sizes of the packs that can be assembled from the copy, see ``packs``.
     pack_sizes: dict[int, int] = {}
-    # The checksum of the read-only small files of each segment that is completely written.
+    # The checksum of each segment that is completely written; see ``file_digests.py``.
     checksums: dict[int, Digest] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
-    # The digest of each written pack that has more files than its segment's checksum covers.
-    # It is empty for a pack that was assembled unverified, and is not served.
+    # When the build of an overlapping copy last changed files that this one may have too.
+    replaced_ns: int = 0
+    # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
+    # is empty for a pack that an earlier release has assembled unverified, which is not served.
     pack_digests: dict[int, Digest] = {}
     # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
     lots: dict[int, Lot] = {}
@@ -210,8 +217,16 @@ class Record(Struct, omit_defaults=True):
         return _compiled(tuple(self.writable)).match_name(name)
 
     def is_plain(self, entry: Entry) -> bool:
-        """Whether it is a read-only small file, which the checksum of its segment covers."""
+        """Whether it is a read-only small file that is no replica."""
         return entry.packed and not (self.is_writable(entry.name) or entry.name in self.large_files)
+
+    def plain_among(self, entries: Iterable[Entry]) -> set[bytes]:
+        """The names of the entries for which ``is_plain`` holds, quickly."""
+        names = [entry.name for entry in packed_among(entries)]
+        plain = set(names) - self.writable_among(names)
+        return (
+            {name for name in plain if name not in self.large_files} if self.large_files else plain
+        )
 
     def writable_among(self, names: list[bytes]) -> set[bytes]:
         """``is_writable`` for many names, which is quick if none is."""
@@ -226,21 +241,30 @@ class Listing:
     ``lost`` becomes true when a segment cannot be read; such a segment has no entries.
     """
 
-    def __init__(self, firsts: list[bytes], read: Callable[[int], bytes]) -> None:
-        """``read`` returns the compressed segment with an index, or nothing."""
+    def __init__(
+        self,
+        firsts: list[bytes],
+        read: Callable[[int], bytes],
+        read_digests: Callable[[int], bytes] = lambda _: b"",
+    ) -> None:
+        """``read`` returns the compressed segment with an index, or nothing.
+
+        ``read_digests`` likewise returns the digests of its small files, unverified.
+        """
         self.firsts = firsts
         self.read = read
+        self.read_digests = read_digests
         self.lost = False
 
     @classmethod
-    def in_memory(cls, record: Record, snapshot: bytes) -> Listing:
-        """The listing of a record whose encoded snapshot is at hand."""
+    def stored(cls, record: Record, read: Callable[[int, int], bytes]) -> Listing:
+        """The listing of a record. ``read`` returns a range of its file, by offset and size."""
+        extents, digest_extents = record.extents, record.digest_extents
 
-        def read(index: int) -> bytes:
-            offset, size_bytes = record.extents[index]
-            return snapshot[offset : offset + size_bytes]
+        def read_digests(index: int) -> bytes:
+            return read(*digest_extents[index]) if digest_extents else b""
 
-        return cls(record.firsts, read)
+        return cls(record.firsts, lambda index: read(*extents[index]), read_digests)
 
     def segment(self, index: int) -> dict[bytes, Entry]:
         """The entries by name, in order. The result is shared and must not be changed."""
@@ -259,6 +283,18 @@ class Listing:
         for index, segment_names in groupby(names, self.index_of):
             if index >= 0:
                 yield from filter(None, map(self.segment(index).get, segment_names))
+
+    def absent_among(self, names: list[bytes]) -> list[bytes]:
+        """Those of these sorted names that have no entry."""
+        absent = []
+        while names:
+            index = self.index_of(names[0])
+            is_last = index + 1 == len(self.firsts)
+            end = len(names) if is_last else bisect_left(names, self.firsts[index + 1])
+            entries = self.segment(index) if index >= 0 else {}
+            absent += [name for name in names[:end] if name not in entries]
+            names = names[end:]
+        return absent
 
     def indexes_below(self, directory: bytes) -> range:
         """The segments that may contain a directory or anything below it."""

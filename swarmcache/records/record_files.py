@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -65,19 +66,33 @@ class RecordFiles:
 
     def listing(self, record: Record) -> Listing:
         """The entries of a copy's snapshot, whose segments are read from its file on demand."""
-        name, extents = record.snapshot_name, record.extents
-        return Listing(record.firsts, lambda index: self._read(name, *extents[index]))
+        return Listing.stored(record, partial(self._read, record.snapshot_name))
+
+    def listing_in_memory(self, record: Record) -> Listing | None:
+        """A ``listing`` that outlasts its file; None if that is missing or corrupt."""
+        data = self._read(record.snapshot_name)
+        if _snapshot_in(data, record) is None:
+            return None
+        return Listing.stored(record, lambda offset, size: data[offset : offset + size])
 
     def snapshot(self, record: Record) -> bytes | None:
         """Read a copy's encoded snapshot; None if the file is missing or corrupt."""
-        data = self._read(record.snapshot_name)
-        return data if blake3(data).digest() == record.digest else None
+        return _snapshot_in(self._read(record.snapshot_name), record)
 
     def save(self, record: Record) -> None:
         self._write(record.directory_id.hex(), msgspec.msgpack.encode(record))
 
     def save_snapshot(self, record: Record, data: bytes) -> None:
+        """``data``: the snapshot, followed by the digests of its small files or room for them."""
         self._write(record.snapshot_name, data)
+
+    def save_digests(self, record: Record, index: int, digests: bytes) -> None:
+        """Fill in the digests of a segment. They are synced with the files of the copy."""
+        with disk_errors("write the digests of small files"), ExitStack() as stack:
+            fd = self._open(
+                stack, f"{DIRECTORY}/{record.snapshot_name}", os.O_WRONLY | os.O_CLOEXEC
+            )
+            write_all(fd, digests, record.digest_extents[index][0])
 
     def remove(self, *names: str) -> None:
         with disk_errors("remove the record of a directory"):
@@ -93,7 +108,9 @@ class RecordFiles:
         """Read a file or a range of it; empty if the file is missing."""
         with disk_errors(f"read {name}"), suppress(FileNotFoundError), ExitStack() as stack:
             fd = self._open(stack, f"{DIRECTORY}/{name}", os.O_RDONLY)
-            return os.pread(fd, size_bytes or os.fstat(fd).st_size, offset_bytes)
+            return os.pread(
+                fd, os.fstat(fd).st_size if size_bytes is None else size_bytes, offset_bytes
+            )
         return b""
 
     def _write(self, name: str, data: bytes) -> None:
@@ -113,3 +130,9 @@ class RecordFiles:
         fd = os.open(path, flags, 0o600, dir_fd=self._fd)
         stack.callback(os.close, fd)
         return fd
+
+
+def _snapshot_in(data: bytes, record: Record) -> bytes | None:
+    """The snapshot at the start of its file; None if it is corrupt."""
+    snapshot = data[: record.digest_extents[0][0]] if record.digest_extents else data
+    return snapshot if blake3(snapshot).digest() == record.digest else None

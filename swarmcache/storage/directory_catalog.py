@@ -176,11 +176,11 @@ class Selected:
             disk.save(self.cached)
         return True
 
-    def verify(self, page: SmallFiles) -> Verdict:
-        """Hash the files of a segment. If one is corrupt, the next ``get`` rewrites them."""
+    def verify(self, page: SmallFiles) -> dict[bytes, Verdict]:
+        """Hash the files of a page, and return those that are not intact, by path."""
         disk, record = self.directory.registry, self.record
         if record.scope is Scope.EXTRACTION:
-            return Verdict.INTACT if verify_extraction(disk, self.cached) else Verdict.CORRUPT
+            return {} if verify_extraction(disk, self.cached) else {record.root: Verdict.CORRUPT}
         return verify_segment(disk, self.cached, page.segment)
 
     def remove(self) -> bool:

@@ -95,6 +95,7 @@ NETWORK_CHANNELS = {
     "stand_in": (control.StandsIn, control.encode),
     "peer": (control.BetweenNodes, control.encode),
     "holder": (control.AboutReplicas, control.encode),
+    "donor": (control.WantFiles | control.FilesOffered, control.encode),
     "from_admin": (control.FromAdmin, control.encode),
     "to_admin": (control.ToAdmin, control.encode),
     "prefetch_request": (control.PlaceReplica, control.encode),

@@ -6,13 +6,13 @@ An ``Operation`` is an effect that takes time. It ends in the event that its doc
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
 from swarmcache.base.ids import Digest
 from swarmcache.core.directories.revision import Revised, Revision
-from swarmcache.core.directories.snapshot import Entry, Snapshot
+from swarmcache.core.directories.snapshot import Entry, Segment, Snapshot
 from swarmcache.protocol.control import GroupOfPacks, SnapshotId
 
 
@@ -90,12 +90,13 @@ class PermitSettled(Struct):
 
 
 class Planned(Struct):
-    """The room is reserved. The copy lacks the small files of these segments, and ``large``.
+    """The room is reserved. The copy lacks these packs or subpacks, and ``large``.
 
-    ``remote``: those segments whose packs must come from peers or from the file server.
+    Further events know a pack by its number. That is the index of its segment, unless the segment
+    has several. ``remote``: the packs that must come from peers or from the file server.
     """
 
-    segments: Sequence[int]
+    packs: Mapping[int, Segment]
     large: Sequence[Entry]
     remote: Sequence[int] = ()
 
@@ -126,7 +127,6 @@ class SegmentFilled(Struct):
 class LargeFilesCached(Struct):
     from_peers_bytes: int
     from_file_server_bytes: int
-    hit_bytes: int = 0
 
 
 class Failed(Struct):

@@ -44,6 +44,7 @@ class PackQueue:
 
     def __init__(self, snapshot: Snapshot, plan: ev.Planned, budget: PackBudget) -> None:
         self._snapshot = snapshot
+        self.packs = plan.packs
         self._budget = budget
 
         pages = groupby(sorted(plan.remote), lambda index: index // PAGE_SEGMENTS)
@@ -54,7 +55,7 @@ class PackQueue:
         self._grouped: set[int] = set()  # the segments that those groups have yet to deliver
 
         remote = set(plan.remote)
-        self._singles = deque(index for index in plan.segments if index not in remote)
+        self._singles = deque(index for index in plan.packs if index not in remote)
         self._filling: dict[int, int] = {}  # the bytes taken from the budget, by single segment
 
     @property
@@ -135,7 +136,7 @@ class PackQueue:
 
         effects: list[RequestEffect] = []
         while self._singles:
-            size_bytes = self._snapshot.segments[self._singles[0]].pack_bytes
+            size_bytes = self.packs[self._singles[0]].pack_bytes
             if not self._budget.take(size_bytes, self._filling.values()):
                 break
             index = self._singles.popleft()

@@ -25,7 +25,7 @@ from swarmcache.core.directories.pack_budget import PackBudget
 from swarmcache.core.directories.pack_queue import PackQueue
 from swarmcache.core.directories.revision import OverQuota, Ration, Revised, Revision
 from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
-from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Snapshot
+from swarmcache.core.directories.snapshot import SEGMENT_ENTRIES_MAX, Entry, Segment, Snapshot
 from swarmcache.core.node.events import AnswerOriginal
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
@@ -103,7 +103,6 @@ class DirectoryRequest:
     ``stall_s`` is the setting ``get.stall``.
 
     ``progress`` has the figures of the current build, and ``totals`` those of all attempts.
-    ``large_hit_bytes``: the large files that the copy lacked, but the cache had.
     """
 
     def __init__(self, goal: Goal, budget: PackBudget, stall_s: float) -> None:
@@ -111,7 +110,6 @@ class DirectoryRequest:
         self.phase = Phase.RECALLING
         self.progress = Tick({}, "")
         self.totals = Done(b"", 0, 0, [])
-        self.large_hit_bytes = 0
         self._budget = budget
         self._scan_right_timeout_s = scan_right_timeout_s(stall_s)
         self._scanned = goal.offered
@@ -316,10 +314,9 @@ class DirectoryRequest:
                 self._packs.group_ended()
             case ev.SegmentFilled():
                 self._packs.filled(event.index)
-                self._count_pack(snapshot, event)
+                self._count_pack(self._packs.packs[event.index], event)
             case ev.LargeFilesCached():
                 del self._large[:SEGMENT_ENTRIES_MAX]
-                self.large_hit_bytes += event.hit_bytes
                 self.totals.hit &= not (event.from_peers_bytes or event.from_file_server_bytes)
                 self.totals.from_peers_bytes += event.from_peers_bytes
                 self.totals.from_file_server_bytes += event.from_file_server_bytes
@@ -339,14 +336,13 @@ class DirectoryRequest:
         self._stage = bool(event.large) and self.goal.offered is not None
         self._large = [] if self._stage else list(event.large)
 
-        missing = [snapshot.segments[index] for index in event.segments]
+        missing = event.packs.values()
         files = len(event.large) + sum(segment.pack_files for segment in missing)
         size_bytes = sum(e.size_bytes for e in event.large) + sum(e.pack_bytes for e in missing)
         self.progress = Tick({}, "", snapshot.files, snapshot.files - files, snapshot.size_bytes)
         self.progress.present_bytes = snapshot.size_bytes - size_bytes
 
-    def _count_pack(self, snapshot: Snapshot, event: ev.SegmentFilled) -> None:
-        segment = snapshot.segments[event.index]
+    def _count_pack(self, segment: Segment, event: ev.SegmentFilled) -> None:
         self.progress.done_files += segment.pack_files
         # The request remains a hit only if the pack is empty, or came wholly from cached files.
         self.totals.hit &= not segment.pack_files or 0 < event.reused_bytes == segment.pack_bytes

@@ -2,31 +2,24 @@
 
 A list, a directory and its parent split the same files into different packs, so no pack id tells
 that the files are here.
+
+Under another name, a file is known only by its file system, inode number, size, mtime and ctime.
+No other file has all five: one that gets the same inode later has a later ctime, because a file is
+not read before its timestamps have settled.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Hashable
 
-from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX, Entry, Kind
-
-# The names of one segment lie in segments of another copy that have those names, and at each end
-# at most one segment of other names.
-VERIFIED_SEGMENTS_MAX = 3
+from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, FileVersion
+from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind
+from swarmcache.protocol.relay import is_bucket_path, without_selection
 
 
 def is_same_file(ours: Entry, theirs: Entry) -> bool:
     """Whether two scans saw the same state of the file at one path."""
     return ours.kind is theirs.kind is Kind.FILE and ours.marks == theirs.marks
-
-
-def shows_rewrites(entry: Entry) -> bool:
-    """Whether an entry's marks would change with new content of the same size and mtime.
-
-    That needs an inode number or a ctime of its own. sshfs and gcsfuse have neither.
-    """
-    return bool(entry.inode) or entry.ctime_ns != entry.mtime_ns
 
 
 def is_version(entry: Entry | None, version: FileVersion) -> bool:
@@ -39,13 +32,43 @@ def is_version(entry: Entry | None, version: FileVersion) -> bool:
     return same_inode and marks == (entry.size_bytes, entry.mtime_ns, entry.ctime_ns)
 
 
-def is_worth_verifying(segments: Collection[tuple[int, int]]) -> bool:
-    """Whether to read segments of other copies whole, given as (entries, bytes), for one pack.
+def is_on_same_file_system(source: DirectorySource, identity: str) -> bool:
+    """Whether the directory with this ``DirectorySource.identity`` is on that of the source."""
+    return _file_system(identity) == _file_system(source.identity)
 
-    Only a whole segment has a checksum. A list that takes a few files from each of many segments
-    would read the whole directory.
+
+def _file_system(identity: str) -> str:
+    """An identity without the directory's inode number."""
+    return identity.rsplit(":", 1)[0]
+
+
+def may_have_other_names(path: bytes, home: str) -> bool:
+    """Whether a source can be recognised under another path.
+
+    A user's own mount, or a file system of an unknown kind, may make its inode numbers up.
     """
-    return (
-        sum(entries for entries, _ in segments) <= VERIFIED_SEGMENTS_MAX * SEGMENT_ENTRIES_MAX
-        and sum(size_bytes for _, size_bytes in segments) <= VERIFIED_SEGMENTS_MAX * PACK_MAX_BYTES
-    )
+    return is_bucket_path(path) or not home.startswith((MOUNTED_BY, NODE_LOCAL))
+
+
+def nameless_key(root: bytes, entry: Entry) -> Hashable | None:
+    """What a file has under all its names on one file system; None if it has no inode number.
+
+    An ETag tells only the states of one object apart. So an object's other names are just those in
+    other selections.
+    """
+    if not entry.inode:
+        return None
+    if is_bucket_path(root):
+        return without_selection(entry.real_path(root)), entry.marks
+    return entry.marks
+
+
+def may_be_other_name(version: FileVersion, path: bytes) -> bool:
+    """Whether a version at this path that agrees in all else would be the same file."""
+    if not may_have_other_names(version.path, version.home):
+        return False
+    if version.origin_fields.inode in ("", "0") or version.ctime_ns is None:
+        return False
+    if is_bucket_path(version.path):
+        return without_selection(path) == without_selection(version.path)
+    return True

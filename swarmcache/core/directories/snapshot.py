@@ -117,6 +117,12 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
         """What tells one state of a file from another: size, mtime, ctime and inode."""
         return self.size_bytes, self.mtime_ns, self.ctime_ns, self.inode
 
+    @property
+    def is_self_identifying(self) -> bool:
+        """Whether it has an inode number and so precise a ctime that no file on another file system
+        has the same marks."""
+        return bool(self.inode and self.ctime_ns % 10**6)
+
     def real_path(self, root: bytes) -> bytes:
         """The path of the entry at the source."""
         return self.source or _join(root, self.name)
@@ -145,8 +151,8 @@ class Segment:
     """A run of entries, kept compressed. Equal ``data`` means equal entries.
 
     ``pack_digest`` identifies the packed files by name and change marks, not by content.
-    ``self_identifying``: each has an inode number and so precise a ctime that no file on another
-    file system has the same marks.
+    ``self_identifying``: see ``Entry.is_self_identifying``.
+    ``ctime_range_ns``: their earliest and their latest ctime.
     """
 
     data: bytes
@@ -155,6 +161,7 @@ class Segment:
     pack_files: int
     self_identifying: bool = False
     first_name: bytes = b""
+    ctime_range_ns: tuple[int, int] = (0, 0)
 
     @classmethod
     def of(cls, files: list[Entry]) -> Segment:
@@ -214,10 +221,12 @@ class Snapshot:
             raise BadMessage("the snapshot has an oversized pack or too many entries")
 
         digest = _pack_digest(packed)
-        identifying = all(entry.inode and entry.ctime_ns % 10**6 for entry in packed)
+        identifying = all(entry.is_self_identifying for entry in packed)
+        ctimes_ns = [entry.ctime_ns for entry in packed] or [0]
+        ctime_range_ns = (min(ctimes_ns), max(ctimes_ns))
         first = entries[0].name if entries else b""
         self.segments.append(
-            Segment(compressed, digest, pack_bytes, len(packed), identifying, first)
+            Segment(compressed, digest, pack_bytes, len(packed), identifying, first, ctime_range_ns)
         )
         self.originals += [entry for entry in entries if entry.kind is _ORIGINAL]
         self.rights.update(map(Rights._make, set(map(_rights_of, packed))))

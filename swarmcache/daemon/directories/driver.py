@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
@@ -32,10 +33,13 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     encode_segment,
 )
+from swarmcache.core.directories.subpacks import donor_key
 from swarmcache.core.size_classes import size_class
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import Credentials
 from swarmcache.daemon.directories.channel import Channel
+from swarmcache.daemon.directories.division import Divider
+from swarmcache.daemon.directories.donors import Donors
 from swarmcache.daemon.directories.filler import Filler
 from swarmcache.daemon.directories.permits import PermitSearch
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
@@ -91,6 +95,7 @@ class Directories:
         self.snapshots = snapshots
         self.packs = packs
         self.pack_groups = pack_groups
+        self.donors = Donors(context, packs)
         self.budget = PackBudget()
         self.copies: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
         self.receivers = _semaphores(SNAPSHOTS_RECEIVED_PER_USER_MAX)
@@ -260,11 +265,12 @@ class RequestDriver:
                 reply, _ = await self._client.run(task, encode_segment(list(operation.entries)))
                 for entry in operation.entries:  # those that were hits
                     self._download.count(entry.real_path(self._source.root))
-                return ev.LargeFilesCached(
-                    reply.from_peers_bytes, reply.from_file_server_bytes, reply.hit_bytes
-                )
+                return ev.LargeFilesCached(reply.from_peers_bytes, reply.from_file_server_bytes)
             case ev.Commit():
-                return await self._in_thread(self._commit, operation.stage)
+                ready = await self._in_thread(self._commit, operation.stage)
+                source = self._source
+                self._shared.packs.announce([donor_key(source.uid, source.home, source.root)])
+                return ready
 
     @property
     def _client(self) -> Channel:
@@ -403,27 +409,27 @@ class RequestDriver:
             arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable, site)
             # Kept by the thread, so that a cancellation cannot lose it.
             build = self._build = self._store.begin(self._copy_source, self._user, *arguments)
-            local = LocalFiles(self._store.disks(), self._source, self._user, site)
-            local.verify_before_writing(build.large_files())
-            return build, local
+            lacking = chain.from_iterable(map(build.lacking, build.segments))
+            return build, LocalFiles(self._store.disks(), self._source, self._user, lacking, site)
 
         build, local = await self._in_thread(begin)
-        packs, server = self._shared.packs, self._subject.file_server
-        segments = {index: effect.snapshot.segments[index] for index in build.segments}
-        versions = await packs.choose_versions(self._source, segments)
+        self._download.plan(large := build.large_files())
+        shared, server = self._shared, self._subject.file_server
+        divider = Divider(self._source, shared.packs, shared.donors, self._in_thread)
+        wanted = await divider.packs(effect.snapshot, build, local)
+
         request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
         self._filler = Filler(
-            packs,
-            self._shared.pack_groups,
+            shared.packs,
+            shared.pack_groups,
             build,
             local,
-            versions,
+            wanted,
             *request,
             self._subject.is_counted,
         )
-        self._download.plan(large := build.large_files())
-        remote = await self._in_thread(self._filler.remote_among, segments)
-        return ev.Planned(list(build.segments), large, remote)
+        packs = {number: pack.files for number, pack in wanted.items()}
+        return ev.Planned(packs, large, self._filler.remote())
 
     async def _fill(
         self, operation: ev.FillSegment | ev.FindGroups | ev.FillGroup
@@ -431,8 +437,7 @@ class RequestDriver:
         assert self._filler is not None, "filling without a build"
         match operation:
             case ev.FillSegment():
-                segment = operation.snapshot.segments[operation.index]
-                return await self._filler.fill(operation.index, segment)
+                return await self._filler.fill(operation.index)
             case ev.FindGroups():
                 return await self._filler.find_groups(operation.segments)
             case ev.FillGroup():

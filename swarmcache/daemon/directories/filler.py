@@ -1,8 +1,7 @@
 """Gets the packs of one build, and unpacks them.
 
 A pack whose files are all on this node is assembled locally. Any other is downloaded in a torrent,
-so that the file server is read once even if the nodes lack different files of it. The node that
-gets the lease reads only the files that it lacks.
+and the node that gets its lease reads only the files that it lacks.
 """
 
 from __future__ import annotations
@@ -27,12 +26,13 @@ from swarmcache.core.directories.pack_groups import pack_group, reads_of, segmen
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.group_layout import Fragment
 from swarmcache.daemon.directories.channel import Channel
+from swarmcache.daemon.directories.division import WantedPack
 from swarmcache.daemon.transfers.pack_groups import Delivery, FragmentsRead, PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.directories.building.build import PackAt
-from swarmcache.storage.directories.building.local_files import Assembly, Coverage, LocalFiles
+from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
 from swarmcache.storage.directories.store import Build
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on
@@ -44,7 +44,7 @@ PARALLEL_FILE_MIN_BYTES = 32 << 10
 class Filler:
     """Fills the segments of one build.
 
-    ``versions``: the file version of each segment's pack. ``channel``: the client, which reads from
+    ``wanted``: its packs, by number. ``channel``: the client, which reads from
     the file server; None for a prefetch. ``downloading``: the caller's set, in which this keeps the
     ids of the running downloads. ``is_counted``: as in ``FileWanted``.
     """
@@ -53,7 +53,7 @@ class Filler:
     groups: PackGroupTransfers
     build: Build
     local: LocalFiles
-    versions: Mapping[int, FileVersion]
+    wanted: Mapping[int, WantedPack]
     file_server: str
     user: str
     channel: Channel | None
@@ -63,55 +63,53 @@ class Filler:
 
     def __post_init__(self) -> None:
         self._unpacking = asyncio.Lock()
-        self._all_new: set[int] = set()  # the segments of which this node has no file
-        file_workers().expect(self.build.files_to_unpack)
+        file_workers().expect(sum(pack.files.pack_files for pack in self.wanted.values()))
 
-    def remote_among(self, segments: Mapping[int, Segment]) -> list[int]:
-        """The segments whose packs this node cannot make by itself. Blocks."""
-        coverages = {
-            index: self.local.coverage(segment, self.build.is_replica)
-            for index, segment in segments.items()
-            if segment.pack_bytes and not self.packs.serves(self.versions[index].version_id)
-        }
-        self._all_new = {index for index in coverages if coverages[index] is Coverage.NONE}
-        return [index for index in coverages if coverages[index] is not Coverage.ALL]
+    def remote(self) -> list[int]:
+        """The numbers of the packs that this node cannot make by itself."""
+        return [
+            number
+            for number, pack in self.wanted.items()
+            if not (pack.is_local or self.packs.serves(pack.version.version_id))
+        ]
 
-    async def find_groups(self, indexes: Sequence[int]) -> GroupsFound:
-        """Divide the packs of these segments into groups that are downloaded together."""
-        answer = await self.groups.divide([self.versions[index].version_id for index in indexes])
+    async def find_groups(self, numbers: Sequence[int]) -> GroupsFound:
+        """Divide these packs into groups that are downloaded together."""
+        answer = await self.groups.divide(
+            [self.wanted[each].version.version_id for each in numbers]
+        )
         return GroupsFound(answer.groups, answer.later)
 
     async def fill_group(
         self, effect: FillGroup, on_filled: Callable[[SegmentFilled], None]
     ) -> GroupEnded:
         """Get and unpack a group of packs. Raises SourceChanged, NotCached, LocalError."""
-        indexes = effect.segments
-        segments = [effect.snapshot.segments[index] for index in indexes]
-        versions = [self.versions[index] for index in indexes]
+        numbers = effect.segments
+        members = [self.wanted[number] for number in numbers]
+        segments = [member.files for member in members]
+        versions = [member.version for member in members]
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
 
         def is_all_new(fragment: Fragment) -> bool:
-            return indexes[fragment.member] in self._all_new
+            return members[fragment.member].is_all_new
 
         async def read(fragments: list[Fragment], lease_id: int) -> AsyncIterator[FragmentsRead]:
             for all_new, adjacent in groupby(fragments, is_all_new):
                 run = list(adjacent)
                 # The files that this node has already are found pack by pack.
-                reads = reads_of(segments, run) if all_new else [[each] for each in run]
-                read_pack = self._read_all if all_new else self._read_missing
-                for each in reads:
-                    data, read_bytes = await read_pack(segment_of_read(segments, each), lease_id)
+                for each in reads_of(segments, run) if all_new else [[each] for each in run]:
+                    files = segment_of_read(segments, each)
+                    data, read_bytes = await self._read(members[each[0].member], files, lease_id)
                     yield FragmentsRead(each, data, read_bytes)
 
         async def unpack(delivery: Delivery) -> list[VersionId]:
             packs = [
-                PackAt(indexes[member], offset, delivery.received[member].pack.digest)
+                _pack_at(members[member], offset, delivery.received[member])
                 for member, offset in delivery.offsets.items()
             ]
-            arrived = [segments[member] for member in delivery.offsets]
-            served = await self._unpack(arrived, delivery.data, packs)
+            served = await self._unpack(delivery.data, packs)
             for member, received in delivery.received.items():
-                on_filled(_filled(indexes[member], received))
+                on_filled(_filled(numbers[member], received))
             return served
 
         reader = None if self.channel is None else read
@@ -121,29 +119,25 @@ class Filler:
             )
         return GroupEnded()
 
-    async def fill(self, index: int, segment: Segment) -> SegmentFilled:
+    async def fill(self, number: int) -> SegmentFilled:
         """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
-        if not segment.pack_bytes:
-            await self.in_thread(self._write_empty, index, segment)
-            return SegmentFilled(index)
-
-        if self.local.may_exist:
-            async with self._unpacking_lock(segment):
-                served = await self.in_thread(self._assemble, index, segment)
+        wanted = self.wanted[number]
+        if wanted.is_local:
+            async with self._unpacking_lock(wanted.files):
+                served = await self.in_thread(self._assemble, wanted)
             if served is not None:
                 self.packs.announce(served)
-                return SegmentFilled(index, reused_bytes=segment.pack_bytes)
+                return SegmentFilled(number, reused_bytes=wanted.files.pack_bytes)
 
-        version = self.versions[index]
-        reader = None if self.channel is None else partial(self._read_missing, segment)
+        version = wanted.version
+        reader = None if self.channel is None else partial(self._read, wanted, wanted.files)
         with self._showing(version):
             async with self.packs.get(
                 version, self.file_server, self.user, reader, is_counted=self.is_counted
             ) as received:
-                pack = received.pack
-                served = await self._unpack([segment], pack.data, [PackAt(index, 0, pack.digest)])
+                served = await self._unpack(received.pack.data, [_pack_at(wanted, 0, received)])
                 self.packs.announce(served if len(served) > 1 else [])  # the torrent knows of one
-        return _filled(index, received)
+        return _filled(number, received)
 
     @contextmanager
     def _showing(self, version: FileVersion) -> Iterator[None]:
@@ -159,56 +153,40 @@ class Filler:
         has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
 
-    async def _unpack(
-        self, segments: list[Segment], data: memoryview, packs: list[PackAt]
-    ) -> list[VersionId]:
+    async def _unpack(self, data: memoryview, packs: list[PackAt]) -> list[VersionId]:
         """Write received packs into the copy; return the ids under which they can be served."""
-
-        def write() -> list[VersionId]:
-            self._verify_before_writing(segments)
-            return self.build.unpack_all(data, packs)
-
-        async with self._unpacking_lock(segments[0]):
-            served: list[VersionId] = await self.in_thread(write)
+        async with self._unpacking_lock(packs[0].files):
+            served: list[VersionId] = await self.in_thread(self.build.unpack_all, data, packs)
         return served
 
-    def _write_empty(self, index: int, segment: Segment) -> None:
-        """Write a segment whose small files are all empty. Blocks."""
-        self._verify_before_writing([segment])
-        self.build.unpack(index, b"")
+    def _assemble(self, wanted: WantedPack) -> list[VersionId] | None:
+        """Write a pack from files that this node has already. Blocks.
 
-    def _verify_before_writing(self, segments: list[Segment]) -> None:
-        # The generator decodes the segments only if this is an update.
-        self.local.verify_before_writing(entry for each in segments for entry in each.entries())
-
-    def _assemble(self, index: int, segment: Segment) -> list[VersionId] | None:
-        """Write a segment from files that this node has already. Blocks.
-
-        Returns the ids under which its pack can be served, or None if files are missing.
+        Returns the ids under which packs can now be served, or None if files are missing.
         """
-        assembly = self.local.whole(segment, self.build.is_replica)
-        if assembly is None:
+        assembly = self.local.assemble(wanted.whole, wanted.files)
+        if assembly.missing:
             return None
-        return self.build.unpack(index, assembly.data, serve=assembly.verified)
+        return self.build.unpack(wanted.segment, assembly.data, wanted.files)
 
-    async def _read_all(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
-        """Have the client read a whole pack; return it and the bytes read."""
-        assert self.channel is not None, "a prefetch reads nothing"
-        return await self.channel.read_pack(segment, lease_id), segment.pack_bytes
-
-    async def _read_missing(self, segment: Segment, lease_id: int) -> tuple[ReadData, int]:
+    async def _read(
+        self, wanted: WantedPack, files: Segment, lease_id: int
+    ) -> tuple[ReadData, int]:
         """Make a pack from local files and the client's reads; return it and the bytes read."""
-        part: Assembly | None = None
-        if self.local.may_exist:
-            part = await self.in_thread(self.local.part, segment)
-        if part is None or not part.verified:
-            return await self._read_all(segment, lease_id)
+        assert self.channel is not None, "a prefetch reads nothing"
+        if wanted.is_all_new:
+            return await self.channel.read_pack(files, lease_id), files.pack_bytes
 
-        rest = Segment.of(list(part.missing.values()))
-        if part.missing:
-            read_rest, _ = await self._read_all(rest, lease_id)
-            await self.in_thread(lambda: part.complete(read_rest()))
-        return lambda: part.data, rest.pack_bytes
+        assembly: Assembly = await self.in_thread(self.local.assemble, wanted.whole, files)
+        rest = Segment.of([entry for _, entry in assembly.missing.values()])
+        if assembly.missing:
+            read_rest = await self.channel.read_pack(rest, lease_id)
+            await self.in_thread(lambda: assembly.complete(read_rest()))
+        return lambda: assembly.data, rest.pack_bytes
+
+
+def _pack_at(wanted: WantedPack, offset: int, received: Received) -> PackAt:
+    return PackAt(wanted.segment, wanted.files, offset, received.pack.digest)
 
 
 def _filled(index: int, received: Received) -> SegmentFilled:

@@ -113,7 +113,8 @@ class DirectoryGet:
             done.size_bytes = copy.size_bytes
             done.scan_age_s = time.time() - copy.scanned_s
             self._describe_earlier_state(done, copy.scanned_s)
-            hit_bytes = done.size_bytes if done.hit else self._driver.machine.large_hit_bytes
+            moved_bytes = done.from_peers_bytes + done.from_file_server_bytes
+            hit_bytes = max(0, done.size_bytes - moved_bytes)
             self._context.count_hits(self._connection, self._request, done.hit, hit_bytes)
         return done, listing
 

@@ -22,7 +22,7 @@ from typing import TypeVar
 
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.batches import batchable
+from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES, batchable
 from swarmcache.core.node.events import AnswerFiles, RequestCancelled, RequestGone
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.credentials import ClientFile, side_by_side_as
@@ -150,11 +150,20 @@ class Lookup:
                 for index, source in sources.items()
                 if source.version.version_id in new and index not in hits
                 if not cache.trees.has_other_version(source.version, user)
+                if not self._has_other_name(source.version)
             }
             return self._batches(missing) if missing else {}
         except Exception:
             log.exception("cannot look up files")  # the client can still get them one by one
             return {}
+
+    def _has_other_name(self, version: FileVersion) -> bool:
+        """Whether a download of its own would copy a file from this node's disk.
+
+        For a tiny file, that download takes far longer than its share of a batch.
+        """
+        is_tiny = version.size_bytes <= TINY_FILE_MAX_BYTES
+        return not is_tiny and self._context.cache.other_name(version) is not None
 
     def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
         """Divide files of which this node has no version into batches, and set ``_missing``."""

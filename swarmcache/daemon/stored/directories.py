@@ -20,12 +20,9 @@ from swarmcache.storage.directories.scrub import Verdict
 from swarmcache.storage.directory_catalog import Selected, SmallFiles
 from swarmcache.storage.eviction.postponed import postpone_removal
 
-CORRUPT = "a file stored with it is corrupt or missing; the next get of the directory restores it"
+CORRUPT = "it is corrupt or missing; the next get of its directory restores it"
 CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
-REPLACED = (
-    "of its files were not verified: they share a checksum with one that a later request has"
-    " replaced; get the directory to renew it"
-)
+REPLACED = "not verified, since a later request has replaced it; get its directory to renew it"
 _PAGE_MAX = 256
 
 
@@ -132,15 +129,19 @@ class StoredDirectory:
             yield [Outcome(self.selected.path, True, "it has no checksums to compare with")]
             return
         async for page in self._small_files():
-            verdict = await context.loop.run_in_executor(
+            verdicts = await context.loop.run_in_executor(
                 context.threads.digest, self.selected.verify, page
             )
-            if verdict is Verdict.REPLACED:
-                yield [Outcome(self.selected.path, True, f"{len(page.files)} {REPLACED}")]
-                continue
-            intact = verdict is Verdict.INTACT
-            note = "" if intact else CORRUPT if record.digest else CHANGED
-            yield [Outcome(path, intact, note, size, int(not intact)) for path, size in page.files]
+            yield [self._outcome(path, size, verdicts.get(path)) for path, size in page.files]
+
+    def _outcome(self, path: bytes, size_bytes: int, verdict: Verdict | None) -> Outcome:
+        """What ``verify`` says of a small file."""
+        if verdict is Verdict.REPLACED:
+            return Outcome(path, True, REPLACED)
+        if verdict is Verdict.CORRUPT:
+            note = CORRUPT if self.selected.record.digest else CHANGED
+            return Outcome(path, False, note, size_bytes, 1)
+        return Outcome(path, True, "", size_bytes, 0)
 
     async def describe(
         self, *, with_users: bool, whole: bool

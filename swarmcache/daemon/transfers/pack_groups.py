@@ -27,9 +27,13 @@ from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.daemon.transfers.served_packs import PackGroupSource, ServedPacks
+from swarmcache.records.record import UNHASHED
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack
 from swarmcache.storage.layout.chunk_sources import ChunkSource
+
+# A group begins when all its packs are hashed. Beyond this they go singly, each when ready.
+UNHASHED_MAX_BYTES = 64 << 20
 
 
 class FragmentsRead(NamedTuple):
@@ -293,14 +297,19 @@ class PackGroupTransfers:
         return version_id in self._served
 
     def keep(self, effect: events.KeepGroup) -> None:
-        """Serve packs of this node as a group, unless one is gone."""
+        """Serve packs of this node as a group, unless one is gone or too many need hashing."""
         manifests = list(filter(None, map(self._memory.manifest, effect.member_ids)))
-        if len(manifests) < len(effect.member_ids):
+        unhashed = [each.layout.size_bytes for each in manifests if UNHASHED in each.digests]
+        if len(manifests) < len(effect.member_ids) or sum(unhashed) > UNHASHED_MAX_BYTES:
             self._submit(events.ReplicaDropped(effect.version_id))
             return
 
         sizes_bytes = [manifest.layout.size_bytes for manifest in manifests]
-        digests = {chunk: manifest.digests[0] for chunk, manifest in enumerate(manifests)}
+        digests = {
+            chunk: manifest.digests[0]
+            for chunk, manifest in enumerate(manifests)
+            if UNHASHED not in manifest.digests
+        }
         layout = GroupLayout.of(sizes_bytes, sizes_bytes)
         self._served[effect.version_id] = ServedPacks(effect.member_ids, layout, digests)
 
@@ -309,9 +318,22 @@ class PackGroupTransfers:
 
     def load_manifest(self, version_id: VersionId) -> None:
         served = self._served[version_id]
-        digests: tuple[Digest, ...] = ()
-        if version_id not in self._downloads:
-            digests = tuple(served.digests[chunk] for chunk in range(served.layout.chunk_count))
+        if version_id in self._downloads:
+            self._submit(events.ManifestLoaded(version_id, (), served.layout.chunk_size_bytes))
+        else:
+            self._context.spawn(self._load_manifest(version_id, served))
+
+    async def _load_manifest(self, version_id: VersionId, served: ServedPacks) -> None:
+        """Submit the digests of a complete group. A chunk without one is an unhashed pack."""
+        chunks = range(served.layout.chunk_count)
+        for chunk in [chunk for chunk in chunks if chunk not in served.digests]:
+            manifest = await self._packs.manifest(served.pack_ids[chunk])
+            if manifest is None:
+                self._submit(events.ReplicaDropped(version_id))
+                return
+            served.digests[chunk] = manifest.digests[0]
+
+        digests = tuple(served.digests[chunk] for chunk in chunks)
         self._submit(events.ManifestLoaded(version_id, digests, served.layout.chunk_size_bytes))
 
     def open_source(self, version_id: VersionId) -> ChunkSource | None:

@@ -9,25 +9,29 @@ Invariant: every effect ends in an event, whatever fails.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice
 
+from swarmcache.base.batches import batches
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest, VersionId
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import FileVersion, Manifest
 from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
 from swarmcache.core.directories.snapshot import DirectorySource, Segment
 from swarmcache.core.node import events
 from swarmcache.daemon.context import Context
 from swarmcache.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.errors import LeaseExpired
-from swarmcache.protocol.control import LOCATE_MAX
+from swarmcache.errors import LeaseExpired, LocalError
+from swarmcache.protocol.control import LOCATE_MAX, Holders
+from swarmcache.records.record import UNHASHED
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout, read_from_copy
 from swarmcache.storage.layout.chunk_sources import ChunkSource
+
+log = logging.getLogger(__name__)
 
 # Has a client read the pack under the lease with this id. Returns the pack, and how much of it came
 # from the file server.
@@ -85,17 +89,30 @@ class PackTransfers:
                 else:
                     aliases[index] = alias
 
-        # Ask the tracker about the undecided packs, with the own id and the alias side by side.
-        indexes = iter(aliases)
+        undecided = [table[index].version_id for index in aliases for table in (chosen, aliases)]
+        held = await self.held_among(undecided)
+        for index, alias in aliases.items():
+            if alias.version_id in held and chosen[index].version_id not in held:
+                chosen[index] = alias
+        return chosen
+
+    async def held_among(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
+        """The packs that this node or another serves, as far as the tracker tells in time."""
+        held = set(filter(self.serves, version_ids))
+        for page in batches(list(dict.fromkeys(version_ids)), LOCATE_MAX):
+            holders = await self.holders(page)
+            if not holders:
+                break
+            held.update(each for each, found in zip(page, holders, strict=True) if found.count)
+        return held
+
+    async def holders(self, version_ids: Sequence[VersionId], nodes_max: int = 0) -> list[Holders]:
+        """``PendingRequests.holders``; empty if the tracker does not answer in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._context.config.get.stall_s):
-                while page := list(islice(indexes, LOCATE_MAX // 2)):
-                    ids = [table[index].version_id for index in page for table in (chosen, aliases)]
-                    holders = (await self._context.pending.holders(ids))[0] or []
-                    for index, own, other in zip(page, holders[::2], holders[1::2], strict=False):
-                        if other.count and not own.count:
-                            chosen[index] = aliases[index]
-        return chosen
+                found, _ = await self._context.pending.holders(list(version_ids), nodes_max)
+                return found or []
+        return []
 
     @asynccontextmanager
     async def get(
@@ -123,8 +140,8 @@ class PackTransfers:
 
     def announce(self, version_ids: list[VersionId]) -> None:
         """Tell the tracker of packs that this node serves without having downloaded them."""
-        if version_ids:
-            self._submit(events.ReplicasRecovered(version_ids))
+        for page in batches(version_ids, LOCATE_MAX):
+            self._submit(events.ReplicasRecovered(list(page)))
 
     async def _download(
         self,
@@ -172,11 +189,26 @@ class PackTransfers:
         return self._memory.is_on_this_node(version_id)
 
     def load_manifest(self, version_id: VersionId) -> None:
-        if (pack := self._memory.find(version_id)) is None:
-            self._files.load_manifest(version_id)  # the cache knows those of the packs in copies
-        else:
-            size_bytes = pack.layout.chunk_size_bytes
-            self._submit(events.ManifestLoaded(version_id, (pack.digest,), size_bytes))
+        self._context.spawn(self._load_manifest(version_id))
+
+    async def _load_manifest(self, version_id: VersionId) -> None:
+        loaded = events.ManifestLoaded(version_id, (), 0)
+        if (manifest := await self.manifest(version_id)) is not None:
+            size_bytes = manifest.layout.chunk_size_bytes
+            loaded = events.ManifestLoaded(version_id, manifest.digests, size_bytes)
+        self._submit(loaded)
+
+    async def manifest(self, version_id: VersionId) -> Manifest | None:
+        """The manifest of a pack; None if it cannot be served. An unhashed one is read for it."""
+        manifest = self._memory.manifest(version_id)
+        if manifest is None or UNHASHED not in manifest.digests:
+            return manifest
+        try:
+            pack = await self._context.on_disk(self.assemble, version_id)
+        except LocalError as error:
+            log.error("cannot assemble a pack: %s", error)
+            return None
+        return None if pack is None else Manifest(pack.layout, (pack.digest,))
 
     def open_source(self, version_id: VersionId) -> ChunkSource | None:
         """Open a pack for serving, from memory or else assembled from a copy. Blocks.

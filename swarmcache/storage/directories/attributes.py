@@ -45,6 +45,10 @@ class CopyAttributes:
         wanted = self._nearest(status, entry)
         return wanted.owner == NO_ID and wanted.open_alike(status)
 
+    def has_right_ones(self, entry: Entry, status: os.stat_result) -> bool:
+        """Whether a small file needs no correction."""
+        return entry.mode == UNKNOWN or self._nearest(status, entry).are_those_of(status)
+
     def _nearest(self, status: os.stat_result, entry: Entry) -> Attributes:
         """What an existing file should have. A scan in a user namespace sees no groups, so it
         leaves a file as it is if that would be right for the file's present group."""
@@ -59,12 +63,12 @@ class CopyAttributes:
 
         Returns False if it has to be written from its pack instead.
         """
-        wanted = self._nearest(status, entry)
-        if entry.mode == UNKNOWN or wanted.are_those_of(status):
+        if self.has_right_ones(entry, status):
             return True
         if index in self._record.loans and self.can_be_borrowed(status, entry):
             return True  # root's next request corrects its group
 
+        wanted = self._nearest(status, entry)
         path = self._record.path_of(entry.name)
         with self._files.opened(path) as fd:
             status = os.fstat(fd)

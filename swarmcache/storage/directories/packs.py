@@ -1,26 +1,41 @@
 """Assembles packs from the copies, so that peers are served although no pack is on the disk.
 
-Invariant: an assembled pack is served only if it has the digest of the one that was unpacked.
+A pack that arrived whole has its digest in the record. Any other gets it on its first assembly.
+
+Invariant: an assembled pack is served only if it has that digest, or else each file has its own.
 """
 
 from __future__ import annotations
 
 import threading
+from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 
 from blake3 import blake3
 
+from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion, Manifest
-from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX, is_of_a_directory, packed_among
-from swarmcache.records.record import CachedDirectory
+from swarmcache.core.directories.snapshot import (
+    SYNTHETIC_PREFIX,
+    Segment,
+    is_of_a_directory,
+    packed_among,
+)
+from swarmcache.core.directories.subpacks import donor_key, with_data
+from swarmcache.records.record import UNHASHED, CachedDirectory
 from swarmcache.runtime.buffers import own_buffer
+from swarmcache.storage.directories.file_digests import checksum_of, read_and_hash
 from swarmcache.storage.directories.spare_replicas import SpareReplicas
 from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.layout.chunk_sources import ChunkSource, MemorySource
 from swarmcache.storage.replicas.replica_store import ReplicaStore
+
+# A subpack serves the nodes that update at about the same time. Later ones ask for it again.
+SUBPACK_KEPT_S = 6 * 3600.0
+SUBPACKS_MAX_BYTES = 128 << 20  # enough for about three million files
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +52,25 @@ class Pack:
     @property
     def layout(self) -> ChunkLayout:
         return pack_layout(len(self.data))
+
+
+@dataclass(slots=True)
+class Subpack:
+    """Files below ``root`` that are served as a pack while the copy ``cached`` exists.
+
+    ``file_digests``: those of its files that are not empty, concatenated.
+    """
+
+    cached: CachedDirectory
+    root: bytes
+    files: Segment
+    file_digests: bytes
+    digest: Digest = UNHASHED
+    added_s: float = field(default_factory=now_s)
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self.files.data) + len(self.file_digests)
 
 
 class PackSource(MemorySource):
@@ -57,6 +91,9 @@ class Packs:
         # By version id: the copy that has the pack's files, and the index of the segment.
         self._served: dict[VersionId, tuple[CachedDirectory, int]] = {}
         self._of_directory: dict[CachedDirectory, set[VersionId]] = {}
+        self._subpacks: OrderedDict[VersionId, Subpack] = OrderedDict()  # oldest first
+        self._subpacks_bytes = 0
+        self._donor_keys: dict[CachedDirectory, VersionId] = {}
         self._withdrawn: set[VersionId] = set()
 
     def add(self, cached: CachedDirectory, indexes: Iterable[int]) -> None:
@@ -88,8 +125,50 @@ class Packs:
             if self._served.get(version_id, (None,))[0] is cached:
                 del self._served[version_id]
 
-    def ids(self) -> list[VersionId]:
-        return list(self._served)
+    def add_subpack(self, version_id: VersionId, subpack: Subpack) -> None:
+        """Start serving a subpack, and withdraw those that are too old or too many."""
+        with self._lock:
+            self._withdraw_subpack(version_id)
+            self._subpacks[version_id] = subpack
+            self._subpacks_bytes += subpack.memory_bytes
+
+            while len(self._subpacks) > 1:
+                oldest_id, oldest = next(iter(self._subpacks.items()))
+                is_recent = oldest.added_s > subpack.added_s - SUBPACK_KEPT_S
+                if is_recent and self._subpacks_bytes <= SUBPACKS_MAX_BYTES:
+                    break
+                self._withdraw_subpack(oldest_id)
+
+    def _withdraw_subpack(self, version_id: VersionId) -> None:
+        subpack = self._subpacks.pop(version_id, None)
+        if subpack is not None:
+            self._subpacks_bytes -= subpack.memory_bytes
+            self._withdrawn.add(version_id)
+
+    def add_donor(self, cached: CachedDirectory) -> VersionId:
+        """Let other nodes find a copy that has been finished once. Returns the id to announce."""
+        record = cached.record
+        key = donor_key(record.user.uid, record.home, record.root)
+        with self._lock:
+            self._donor_keys[cached] = key
+        return key
+
+    def forget(self, cached: CachedDirectory) -> None:
+        """Withdraw the subpacks and the donor's key of a copy that is removed."""
+        with self._lock:
+            for version_id, subpack in list(self._subpacks.items()):
+                if subpack.cached is cached:
+                    self._withdraw_subpack(version_id)
+            if cached in self._donor_keys:
+                self._withdrawn.add(self._donor_keys.pop(cached))
+
+    def ids(self) -> set[VersionId]:
+        """All that the tracker must know of."""
+        with self._lock:
+            return {*self._served, *self._subpacks, *self._donor_keys.values()}
+
+    def serves(self, version_id: VersionId) -> bool:
+        return version_id in self._served or version_id in self._subpacks
 
     def find(self, version_id: VersionId) -> tuple[CachedDirectory, int] | None:
         """The copy and the segment from which a pack can be assembled."""
@@ -98,19 +177,43 @@ class Packs:
     def take_withdrawn(self) -> list[VersionId]:
         """The packs that this disk has ceased to serve since the last call."""
         with self._lock:
-            withdrawn, self._withdrawn = self._withdrawn - self._served.keys(), set()
+            withdrawn, self._withdrawn = self._withdrawn, set()
+        if withdrawn:
+            withdrawn -= self.ids()
         return [pack for pack in withdrawn if self._replicas.objects.status(pack) is None]
 
     def manifest(self, version_id: VersionId) -> Manifest | None:
-        """The manifest of a pack, from its copy's record; None if the pack is not served."""
+        """The manifest of a pack; None if it is not served. Its digest may be ``UNHASHED``."""
         cached, index = self._served.get(version_id) or (None, 0)
-        if cached is None:
+        if cached is not None:
+            record = cached.record
+            size_bytes, digest = record.pack_sizes.get(index), record.pack_digest(index)
+            if size_bytes and digest and version_id in record.ids_of_pack(index):
+                return Manifest(pack_layout(size_bytes), (digest,))
+
+        subpack = self._subpacks.get(version_id)
+        if subpack is None:
             return None
-        record = cached.record
-        size_bytes, digest = record.pack_sizes.get(index), record.pack_digest(index)
-        if not (size_bytes and digest) or version_id not in record.ids_of_pack(index):
+        return Manifest(pack_layout(subpack.files.pack_bytes), (subpack.digest,))
+
+    def subpack(self, version_id: VersionId) -> Subpack | None:
+        return self._subpacks.get(version_id)
+
+    def open_subpack(self, version_id: VersionId, files: UserFiles) -> ChunkSource | None:
+        """Assemble a subpack for serving, or withdraw it if a file has changed. Raises OSError."""
+        subpack = self._subpacks.get(version_id)
+        if subpack is None:
             return None
-        return Manifest(pack_layout(size_bytes), (digest,))
+
+        read = read_and_hash(files, subpack.root, with_data(subpack.files))
+        if read is None or read[1] != subpack.file_digests:
+            with self._lock:
+                self._withdraw_subpack(version_id)
+            return None
+
+        pack = Pack.of(read[0])
+        subpack.digest = pack.digest
+        return PackSource(pack)
 
     def open(self, version_id: VersionId, files: UserFiles) -> ChunkSource | None:
         """Assemble a pack for serving; None if its files have changed. Raises OSError.
@@ -118,16 +221,26 @@ class Packs:
         A writable or singly cached file may differ without harm to the copy. Such a pack is
         withdrawn here; for any other, the caller must have the segment rewritten.
         """
-        found, manifest = self.find(version_id), self.manifest(version_id)
-        if found is None or manifest is None:
+        found = self.find(version_id)
+        if found is None:
             return None
         cached, index = found
-        record = cached.record
-        data = read_from_copy(cached, index, slice(0, manifest.layout.size_bytes), files)
-        if data is not None and (pack := Pack.of(data)).digest == manifest.digests[0]:
-            return PackSource(pack)
+        record, listing = cached.record, cached.listing
+        if index not in record.pack_sizes or version_id not in record.ids_of_pack(index):
+            return None
 
-        entries = packed_among(cached.listing.segment(index).values())
+        entries = packed_among(listing.segment(index).values())
+        if record.pack_digest(index) == UNHASHED:
+            read = read_and_hash(files, record.root, entries)
+            if read is not None and checksum_of(read[1]) == record.checksums.get(index):
+                pack = Pack.of(read[0])
+                record.pack_digests[index], cached.saved = pack.digest, False
+                return PackSource(pack)
+        else:
+            data = read_from_copy(cached, index, slice(0, record.pack_sizes[index]), files)
+            if data is not None and (pack := Pack.of(data)).digest == record.pack_digest(index):
+                return PackSource(pack)
+
         if not all(record.is_plain(entry) for entry in entries if entry.size_bytes):
             with self._lock:
                 self._withdraw(cached, record.ids_of_pack(index))

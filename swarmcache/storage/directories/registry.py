@@ -153,6 +153,8 @@ class Registry:
             cached.overwritten_ns = self.owners.started_ns  # what happened before is not known
             self._table.add(cached)
             self.packs.update(cached)
+            if record.checksums:
+                self.packs.add_donor(cached)
             self.charges.expect(record, cached.listing)
             self.owners.mark(record.user, record.root)
             self.editor.asides.expect(record)
@@ -193,6 +195,7 @@ class Registry:
             self.charges.leave(record.directory_id)
             self._table.remove(cached)
         self.owners.remove(record)
+        self.packs.forget(cached)
         self.holds.keep_only(cached, ())
 
     def acquire(self, blank: Record) -> CachedDirectory:
@@ -423,7 +426,7 @@ class Registry:
         """Assemble a pack from a copy. If that fails, its files are rewritten by the next build."""
         found = self.packs.find(version_id)
         if found is None:
-            return None
+            return self._open_subpack(version_id)
         cached, index = found
         record = cached.record
         with self.visiting(record.user, "read the files of a pack") as files:
@@ -431,6 +434,13 @@ class Registry:
             if source is None and cached.record is record and self.packs.find(version_id):
                 self.invalidate(cached, [index])
         return source
+
+    def _open_subpack(self, version_id: VersionId) -> ChunkSource | None:
+        subpack = self.packs.subpack(version_id)
+        if subpack is None:
+            return None
+        with self.visiting(subpack.cached.record.user, "read the files of a pack") as files:
+            return self.packs.open_subpack(version_id, files)
 
 
 def held_replicas(record: Record) -> list[VersionId]:

@@ -10,43 +10,55 @@ from enum import Enum
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.records.record import CachedDirectory, Scope
 from swarmcache.storage.directories.checks import CopyCheck
+from swarmcache.storage.directories.file_digests import stored_digests
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import is_of_single_request
 
 
 class Verdict(Enum):
-    """The result of verifying the small files of one segment."""
+    """Why a small file does not have its digest."""
 
-    INTACT = "the files have their checksum"
-    CORRUPT = "the next get rewrites them"
-    REPLACED = "a later request has replaced one, so their checksum no longer applies"
+    CORRUPT = "the next get rewrites it"
+    REPLACED = "a later request has replaced it, so its digest no longer applies"
 
 
-def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> Verdict:
-    """Hash the small files of a segment, and invalidate it if corrupt. Raises LocalError."""
+def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[bytes, Verdict]:
+    """Hash the small files of a segment, and invalidate it if one is corrupt. Raises LocalError.
+
+    Returns the files that are not intact, by path.
+    """
     with disk.lock:
         record = cached.record
         listing = cached.listing
 
     with disk.visiting(record.user, f"verify {os.fsdecode(record.root)}") as files:
-        if CopyCheck(disk, record, listing, files).has_checksum(index):
-            return Verdict.INTACT
+        check = CopyCheck(disk, record, listing, files)
+        changed = {record.path_of(entry.name): entry for entry in check.changed_files(index)}
+        if not changed and not listing.lost:
+            return {}
 
         overlapping = disk.overlapping(cached)
         later_copies = [other for other in overlapping if other.record.scanned_s > record.scanned_s]
-        for name, entry in listing.segment(index).items():
-            if not entry.packed or name in record.large_files:
-                continue
-            path = record.path_of(name)
-            if is_of_single_request(disk, path, files.status(path)):
-                return Verdict.REPLACED
-            if any(_has_other_state(other, path, entry) for other in later_copies):
-                return Verdict.REPLACED
 
-        if cached.record is not record:  # the copy was updated meanwhile
-            return Verdict.REPLACED
-        disk.invalidate(cached, [index])
-    return Verdict.CORRUPT
+        def is_replaced(path: bytes) -> bool:
+            status = files.status(path)
+            if is_of_single_request(disk, path, status):
+                return True
+            if any(_has_other_state(other, path, changed[path]) for other in later_copies):
+                return True
+            # The overlapping copy that has replaced or removed the file may be gone.
+            changed_ns = record.replaced_ns if status is None else status.st_ctime_ns
+            return check.written_ns(index) < changed_ns <= record.replaced_ns
+
+        replaced = set(filter(is_replaced, changed))
+        # Without digests it is not known which file differs, so one replaced file explains all.
+        explains_all = replaced and stored_digests(record, listing, index) is None
+        if explains_all or cached.record is not record:  # or the copy was updated meanwhile
+            return dict.fromkeys(changed, Verdict.REPLACED)
+
+        if listing.lost or len(replaced) < len(changed):
+            disk.invalidate(cached, [index])
+    return dict.fromkeys(changed, Verdict.CORRUPT) | dict.fromkeys(replaced, Verdict.REPLACED)
 
 
 def _has_other_state(other: CachedDirectory, path: bytes, entry: Entry) -> bool:

@@ -66,6 +66,11 @@ _INSERT = "INSERT INTO replica VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 _INSERT_IF_NEW = _INSERT.replace("INSERT", "INSERT OR IGNORE", 1)
 _LINK = "INSERT OR IGNORE INTO link VALUES (?, ?, ?)"
 
+# The search for a file under another name must cost far less than its download.
+ALIKE_MAX = 16
+ALIKE_EXAMINED_MAX = 16384
+BYTES_PER_ALIKE = 4096
+
 
 class CacheIndex:
     """The queries. Thread-safe. Every method raises LocalError if the file fails."""
@@ -158,6 +163,21 @@ class CacheIndex:
         the link's row and keep the link.
         """
         return dict(self._rows("SELECT version_id, inode FROM replica WHERE path = ?", path))
+
+    def alike(self, path: bytes, size_bytes: int, mtime_ns: int) -> list[tuple[VersionId, bytes]]:
+        """The id and path of a few replicas with this size and mtime at other paths.
+
+        Those with the same file name come first, since shards often agree in size and mtime.
+        """
+        name = b"/" + os.path.basename(path)
+        query = """SELECT version_id, path FROM (
+                SELECT version_id, path FROM replica
+                WHERE mtime_ns = ? AND size_bytes = ? AND path != ? LIMIT ?
+            ) ORDER BY substr(path, ?) = ? DESC LIMIT ?"""
+        examined_max = min(ALIKE_MAX + size_bytes // BYTES_PER_ALIKE, ALIKE_EXAMINED_MAX)
+        return self._rows(
+            query, mtime_ns, size_bytes, path, examined_max, -len(name), name, ALIKE_MAX
+        )
 
     def adoption(self, version_id: VersionId) -> tuple[float, bytes | None] | None:
         """When a replica was stored, and the version id that it was adopted as; None if absent.

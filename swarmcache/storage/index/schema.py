@@ -121,6 +121,10 @@ def prepare(connection: sqlite3.Connection, path: str) -> bool:
 
     if version < 3:
         _to_schema_3(connection)
+    with suppress(sqlite3.OperationalError):  # on a full disk; queries are only slower without it
+        connection.execute(
+            "CREATE INDEX IF NOT EXISTS replica_by_state ON replica (mtime_ns, size_bytes)"
+        )
     return not version
 
 

@@ -58,10 +58,8 @@ def relinking_segment(
 
 def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:
     """The entries that are ``Record.is_plain``, quickly."""
-    writable = record.writable_among([entry.name for entry in entries])
-    replicas = record.large_files
-    packed = (entry for entry in entries if entry.packed)
-    return [entry for entry in packed if entry.name not in replicas and entry.name not in writable]
+    plain = record.plain_among(entries)
+    return [entry for entry in entries if entry.name in plain]
 
 
 @contextmanager

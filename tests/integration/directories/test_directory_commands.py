@@ -204,8 +204,8 @@ def test_a_root_daemon_keeps_the_copies_of_users_apart(cluster, model):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["sub", "sub/vocab"])
-def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, part):
+@pytest.mark.parametrize(("part", "unverified"), [("sub", 0), ("sub/vocab", 1)])
+def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, part, unverified):
     get(cluster.a, model)
     put(model / "sub/vocab", b"later")
     get(cluster.a, model / part)
@@ -213,7 +213,7 @@ def test_verify_does_not_take_a_later_version_for_corruption(cluster, model, par
     lines = run(cluster.a, "verify", model)
 
     assert not any(line.get("rotten_chunks") for line in lines)
-    assert sum("not verified" in line["note"] for line in lines) == 1
+    assert sum("not verified" in line["note"] for line in lines) == unverified
 
 
 @pytest.mark.slow

@@ -209,7 +209,7 @@ def test_a_request_asks_the_tracker_once_for_the_holders_of_aliased_packs(cluste
 
     cluster.a.get(tree, strict=True)
 
-    assert cluster.nodes[0].said().count("query for holders") == before + 1
+    assert cluster.nodes[0].said().count("query for holders") == before + 2  # and once for donors
 
 
 def test_an_unreadable_file_with_a_long_name_leads_to_a_careful_scan(cluster, tree, monkeypatch):

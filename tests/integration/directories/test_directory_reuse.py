@@ -119,13 +119,13 @@ def test_an_edited_copy_is_not_used(cluster, tree, files):
 
 
 @pytest.mark.slow
-def test_a_sparse_list_is_a_hit_but_its_unverified_pack_reaches_no_peer(cluster, tree, files):
+def test_a_sparse_list_is_a_hit_and_its_pack_serves_a_peer(cluster, tree, files):
     ballast = [put(tree / f"{number:02}", 1 << 20) for number in range(28)]
     listed = [put(tree / f"{each.name}-small", SIZE) for each in ballast]
     copy = cluster.a.get(tree, strict=True)
 
     assert get_list(cluster.a, listed) == (0, 0, True)
-    assert get_list(cluster.b, listed) == (28 * SIZE, 0, False)
+    assert get_list(cluster.b, listed) == (0, 28 * SIZE, False)
 
     edit(os.path.join(copy, listed[5].name))
-    assert get_list(cluster.a, listed[1:])[0] > 0
+    assert sum(get_list(cluster.a, listed[1:])[:2]) == SIZE

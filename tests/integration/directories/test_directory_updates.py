@@ -1,12 +1,13 @@
 """An update takes its unchanged small files from the copy, and the server sends only the others.
 
 The model: after each change of the source, every node's copy equals it, and the server has sent the
-changed files once. A job's edit costs the further files of its segment, whose checksum it spoils.
+changed files once. A job's edit costs at most the edited file.
 """
 
 import itertools
 import os
 import random
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -135,11 +136,11 @@ def test_the_server_sends_only_what_has_changed(cluster, tree, seed):
 
     for _ in range(5):
         clients = rng.sample(cluster.clients, 3)
-        spoiled = set()
+        edited = set()
         if how := rng.choice([None, None, "overwrite", "hide", "remove"]):
             name = rng.choice([name for name in source.names() if source.size_of({name})])
             edit(copies[clients[0]] / name, how)
-            spoiled = next(set(each) for each in segments_of(source.names()) if name in each)
+            edited = {name}
 
         source.changed.clear()
         for _ in range(rng.randint(1, 8)):
@@ -148,7 +149,7 @@ def test_the_server_sends_only_what_has_changed(cluster, tree, seed):
         at_once = rng.randint(1, 3)
         with ThreadPoolExecutor() as threads:
             sent = sum(threads.map(sent_for, clients[:at_once], [tree] * at_once))
-        assert sent <= source.size_of(source.changed | spoiled)
+        assert sent <= source.size_of(source.changed | edited)
         assert not any([sent_for(client, tree) for client in clients[at_once:]])
 
 
@@ -191,10 +192,8 @@ def test_a_pack_with_a_former_single_file_is_served_after_an_update(cluster, tre
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("order", "only_in_second"), [(("a", ""), 10), (("", "a"), 0)])
-def test_an_update_takes_what_that_of_an_overlapping_copy_has_brought(
-    cluster, tree, order, only_in_second
-):
+@pytest.mark.parametrize("order", [("a", ""), ("", "a")])
+def test_an_update_takes_what_that_of_an_overlapping_copy_has_brought(cluster, tree, order):
     client = cluster.clients[0]
     files = [put(tree / part / f"{number:02}", SIZE) for part in "ab" for number in range(10)]
     for part in order:
@@ -202,5 +201,62 @@ def test_an_update_takes_what_that_of_an_overlapping_copy_has_brought(
 
     put(files[3], SIZE + 1)
 
-    # The first update has spoiled the checksum of the second copy's segment.
-    assert [sent_for(client, tree / part) for part in order] == [SIZE + 1, only_in_second * SIZE]
+    assert [sent_for(client, tree / part) for part in order] == [SIZE + 1, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("holder_takes_part", [False, True])
+def test_new_nodes_get_the_unchanged_files_from_a_node_with_the_old_copy(
+    cluster, tree, holder_takes_part
+):
+    holder, *others = cluster.clients
+    runs = some_names(boundaries=4, between=5)
+    files = [put(tree / name, SIZE) for run in runs for name in run]
+    holder.get(tree, strict=True)
+    for path in files[::6]:
+        put(path, SIZE + 1)
+
+    clients = cluster.clients if holder_takes_part else others
+    with ThreadPoolExecutor() as threads:
+        sent = sum(threads.map(sent_for, clients, [tree] * len(clients)))
+
+    assert (sent, sent_for(holder, tree)) == (4 * (SIZE + 1), 0)
+
+
+@pytest.mark.slow
+def test_a_donors_rotten_file_reaches_no_other_node(cluster, tree):
+    holder, new, _ = cluster.clients
+    files = [put(tree / f"{number:02}", SIZE) for number in range(10)]
+    edit(Path(holder.get(tree, strict=True)) / "05", "hide")
+    put(files[3], SIZE + 1)
+
+    assert sent_for(new, tree) == 10 * SIZE + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["rename", "link"])
+def test_files_under_another_name_are_not_fetched(cluster, tree, how):
+    client, first, second = cluster.clients[0], tree / "v1", tree / "v2"
+    sizes = [SIZE, SIZE, PACKED_FILE_MAX_BYTES + 1, PACKED_FILE_MAX_BYTES + 1]
+    for number, size in enumerate(sizes):
+        put(first / str(number), size)
+    if how == "link":
+        shutil.copytree(first, second, copy_function=os.link)
+    client.get(first, strict=True)
+
+    if how == "rename":
+        first.rename(second)
+    put(second / "new", 7)
+
+    assert sent_for(client, second) == 7
+
+
+@pytest.mark.slow
+def test_a_file_with_the_size_and_mtime_of_another_is_fetched(cluster, tree):
+    client = cluster.clients[0]
+    for version in ("v1", "v2"):
+        for size in (SIZE, PACKED_FILE_MAX_BYTES + 1):
+            os.utime(put(tree / version / str(size), size), ns=(1, 1))
+    client.get(tree / "v1", strict=True)
+
+    assert sent_for(client, tree / "v2") == SIZE + PACKED_FILE_MAX_BYTES + 1

@@ -12,7 +12,7 @@ HALF = Pack(memoryview(bytes(RECENT_MAX_BYTES // 2)), b"digest")
 
 
 def memory_with_copy_of(version_id, events):
-    disk = SimpleNamespace(packs=SimpleNamespace(find=lambda each: each == version_id))
+    disk = SimpleNamespace(packs=SimpleNamespace(serves=lambda each: each == version_id))
     return PackMemory(SimpleNamespace(trees=SimpleNamespace(disks=lambda: [disk])), events.append)
 
 

@@ -6,8 +6,8 @@ a changed file is replaced atomically. The steps are
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
 2. admit: reserve the room, or raise NoSpace;
 3. start: record the sighting (``ledgers/owners.py``), and mark the copy incomplete;
-4. unpack the packs, while the client gets the large files as replicas (``writer.py``). A file that
-   a site copy has becomes a link to that (``site_files.py``);
+4. unpack the files that cannot be kept, while the client gets the large files as replicas
+   (``writer.py``). A file that a site copy has becomes a link to that (``site_files.py``);
 5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
 
 Invariant: whatever a build has written is listed by the record on the disk, as an entry or as a
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
-from itertools import chain
+from itertools import chain, compress
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -33,12 +33,20 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.loans import total_of
 from swarmcache.core.directories.overlaps import NOTHING, Size
 from swarmcache.core.directories.site import SITE_UID
-from swarmcache.core.directories.snapshot import DirectorySource, Entry, PackedFile, Snapshot
+from swarmcache.core.directories.snapshot import (
+    DirectorySource,
+    Entry,
+    PackedFile,
+    Segment,
+    Snapshot,
+    packed_among,
+)
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs.disk_calls import clone
 from swarmcache.protocol.directories import Need
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import (
+    UNHASHED,
     CachedDirectory,
     LargeFile,
     Listing,
@@ -46,6 +54,7 @@ from swarmcache.records.record import (
     Scope,
 )
 from swarmcache.storage.directories.building.admission import Allowance, NoRoom, demand_for
+from swarmcache.storage.directories.building.kept_files import Unfinished
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.building.unfinished import mark_ungiven, release_after_abort
@@ -54,6 +63,8 @@ from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.editor import rescued_path
+from swarmcache.storage.directories.file_digests import checksum_of, digests_in
+from swarmcache.storage.directories.packs import Subpack
 from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
@@ -88,12 +99,12 @@ class FinishedCopy:
 
 
 class PackAt(NamedTuple):
-    """A pack in a buffer. ``segment``: its index. ``serve``: peers may get it from the copy."""
+    """A pack in a buffer. ``files``: those of the segment with this index, or some of them."""
 
     segment: int
+    files: Segment
     offset: int
     digest: Digest
-    serve: bool = True
 
 
 class RoomSource(Enum):
@@ -110,7 +121,7 @@ class RoomSource(Enum):
 class Build:
     """One attempt to create or update a copy on one disk.
 
-    ``segments``: the indexes of the segments whose pack is needed.
+    ``segments``: the indexes of the segments that have changed.
 
     Methods raise LocalError; SourceChanged means that a new scan may succeed.
     """
@@ -135,7 +146,7 @@ class Build:
         self._disk = disk = directory.registry
         self._disks = disks
         self._cached = cached
-        self._snapshot = snapshot
+        self._source, self._snapshot = source, snapshot
         self._site = site
         self._old = cached.record
         self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
@@ -149,10 +160,21 @@ class Build:
 
         with disk.visiting(record.user, self._doing) as files:
             self._plan = Plan(
-                disk, disks(), cached, record, snapshot, self._listing, self._view, files, site
+                disk,
+                disks(),
+                cached,
+                record,
+                source,
+                snapshot,
+                self._listing,
+                self._view,
+                files,
+                site,
             )
             # None if it is lost.
-            self._old_snapshot = disk.records.snapshot(self._old) if self._old.digest else b""
+            self._old_listing = (
+                disk.records.listing_in_memory(self._old) if self._old.digest else cached.listing
+            )
             replicas = {*record.large_files, *self._plan.fetched}
             self._sharer = Sharer(record, self._listing, replicas, reserved=True)
             disk.charges.settle()
@@ -163,6 +185,7 @@ class Build:
         self._own = NOTHING  # the reserved room, without that of the large files
         self._earmarks: dict[bytes, Earmark] = {}  # the room of each download, by real path
         self._reuses_room = False
+        self._unlinked: set[bytes] = set()  # the files that were to be borrowed, but are written
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
         self._total = (record.stored_bytes, record.inodes)
 
@@ -175,7 +198,8 @@ class Build:
                 yield files, Writer(disk, record, self._listing, self._view, files)
         finally:
             for other in disk.overlapping(self._cached):
-                other.overwritten_ns = time.time_ns()
+                other.overwritten_ns = other.record.replaced_ns = time.time_ns()
+                other.saved = False
 
     @property
     def borrows(self) -> bool:
@@ -320,7 +344,7 @@ class Build:
             self._old,
             self._plan,
         )
-        disk.records.save_snapshot(record, self._snapshot.data)
+        disk.records.save_snapshot(record, self._snapshot.data + self._unchanged_digests())
         self._sharer.listing = disk.records.listing(record)
         with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
             join()
@@ -329,11 +353,12 @@ class Build:
             record.pinned_by, record.used_s = old.pinned_by, old.used_s
             if not self._reuses_room:
                 record.guests = self._former_replicas()
-            if self._old_snapshot and old.digest != record.digest:
-                former = (old, Listing.in_memory(old, self._old_snapshot))
+            if old.digest not in (NO_DIGEST, record.digest) and self._old_listing is not None:
+                former = (old, self._old_listing)
                 cached.superseded = [former, *cached.superseded][:SUPERSEDED_MAX]
             cached.record, cached.listing = record, self._sharer.listing
             self._view.publish(cached.listing)
+            plan.forget_evicted_files()
         if record.scope is Scope.DIRECTORY:
             disk.claims.end_charge(record.user, record.root)
 
@@ -360,6 +385,14 @@ class Build:
             disk.editor.make_directories(record.root + b"/x", record.user)
             for entry, clearing in plan.cleared:
                 writer.clear(entry, clearing)
+
+    def _unchanged_digests(self) -> bytes:
+        """The digests of all small files, with zeros for the segments that have none yet."""
+        unchanged, old = self._plan.unchanged, self._cached.listing
+        return b"".join(
+            (old.read_digests(unchanged[index]) if index in unchanged else b"").ljust(size, b"\0")
+            for index, (_, size) in enumerate(self._record.digest_extents)
+        )
 
     def _former_replicas(self) -> list[VersionId]:
         """The replicas that the copy holds, and that its new record does not list.
@@ -393,99 +426,139 @@ class Build:
                 self._disk.holds.ungiven.add(version.version_id)
             return self._earmarks[version.path]
 
-    @property
-    def files_to_unpack(self) -> int:
-        return sum(self._snapshot.segments[index].pack_files for index in self.segments)
-
-    def is_replica(self, entry: Entry) -> bool:
-        """Whether ``unpack`` skips a small file, because the user has it singly."""
-        return self._plan.is_replica(entry)
+    def lacking(self, index: int) -> list[Entry]:
+        """The small files of a segment that have to be unpacked."""
+        files = packed_among(self._snapshot.segments[index].entries())
+        unfinished = self._plan.unfinished.get(index)
+        if unfinished is None:
+            return files
+        return [file for file in files if file.name in unfinished.lacking]
 
     def unpack(
-        self,
-        index: int,
-        pack: bytes | memoryview,
-        digest: Digest = NO_DIGEST,
-        *,
-        serve: bool = True,
+        self, index: int, data: bytes | memoryview, files: Segment | None = None
     ) -> list[VersionId]:
-        """Write the small files of a segment. ``digest``: that of the pack, to save a hash.
+        """Write the small files of a segment, or only the subpack ``files``.
 
-        Returns the ids under which the pack can now be served from the copy. Several threads may
-        call this.
+        Returns the ids under which packs can now be served from the copy. Several threads may call
+        this.
         """
-        assert len(pack) == self._snapshot.segments[index].pack_bytes, "the pack of another segment"
-        packs = [PackAt(index, 0, digest or Digest(blake3(pack).digest()), serve)]
-        return self.unpack_all(memoryview(pack), packs)
+        files = files or self._snapshot.segments[index]
+        assert len(data) == files.pack_bytes, "the pack of other files"
+        pack = PackAt(index, files, 0, Digest(blake3(data).digest()))
+        return self.unpack_all(memoryview(data), [pack])
 
     def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[VersionId]:
         """``unpack`` for several packs in one buffer, in the order of their offsets."""
-        files_of = {pack: self._files_to_write(pack) for pack in packs}
-        files = list(chain.from_iterable(files_of.values()))
+        files_of = {pack: pack.files.packed_files(pack.offset) for pack in packs}
+        to_write = {pack: self._files_to_write(pack, files) for pack, files in files_of.items()}
+        files = list(chain.from_iterable(to_write.values()))
 
-        with self._writing() as (_, writer), ExitStack() as borrowings:
+        with self._writing() as (user_files, writer), ExitStack() as borrowings:
             linked: set[bytes] = set()
             for pack in packs:
-                if self._site is not None and pack.segment in self._record.loans:
-                    borrowing = self._borrowing(self._site, pack.segment, writer, data, files)
+                index = pack.segment
+                if self._site is not None and index in self._record.loans:
+                    borrowing = self._borrowing(self._site, index, writer, data, to_write[pack])
                     linked |= borrowings.enter_context(borrowing)
-            writable, adopted = writer.put_pack(data, files, linked, fresh=self._plan.fresh)
+            adopted = writer.put_pack(data, files, linked, fresh=self._plan.fresh)
 
-        # A segment's checksum covers only its read-only files, which may be the whole pack.
-        others = writable.union(entry.name for entry in adopted)
-        checksums = {}
-        for pack, its_files in files_of.items():
-            plain = (
-                [file for file in its_files if file[1].name not in others] if others else its_files
-            )
-            is_whole = len(plain) == self._snapshot.segments[pack.segment].pack_files
-            checksums[pack] = pack.digest if is_whole else _checksum(data, plain)
-        return self._note_written(checksums, adopted)
+            with self._lock:
+                self._plan.fetched.update((entry.name, entry) for entry in adopted)
+            served = [
+                self._note_unpacked(user_files, pack, its_files, digests_in(data, its_files))
+                for pack, its_files in files_of.items()
+            ]
+        return list(chain.from_iterable(served))
 
-    def _files_to_write(self, pack: PackAt) -> list[PackedFile]:
-        """The files of a pack that are no replicas, with their offsets in its buffer."""
-        files = self._snapshot.segments[pack.segment].packed_files(pack.offset)
+    def _files_to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
+        """Those files of a pack that are neither kept nor replicas."""
+        unfinished = self._plan.unfinished.get(pack.segment)
+        if unfinished is not None:
+            files = [file for file in files if file[1].name in unfinished.lacking]
         if self._record.large_files or self._plan.fetched:
             return [file for file in files if not self._plan.is_replica(file[1])]
         return files
 
-    def _note_written(
-        self, checksums: dict[PackAt, Digest], adopted: list[Entry]
+    def _note_unpacked(
+        self, user_files: UserFiles, pack: PackAt, files: list[PackedFile], digests: list[bytes]
     ) -> list[VersionId]:
-        """Enter written segments into the record, and return the ids of those that are served."""
-        record, plan, written_ns = self._record, self._plan, time.time_ns()
-        used_bytes = used_inodes = 0
-        with self._lock, self._disk.lock:
-            for (index, _, digest, serve), checksum in checksums.items():
-                record.checksums[index], record.written_ns[index] = checksum, written_ns
-                record.pack_digests.pop(index, None)
-                if checksum != digest or not serve:
-                    record.pack_digests[index] = digest if serve else NO_DIGEST
-                used_bytes += plan.missing_bytes.pop(index, 0)
-                used_inodes += plan.missing_inodes.pop(index, 0)
+        """Note the digests of a pack's files. Returns the ids of the packs that are now served."""
+        index = pack.segment
+        whole = self._snapshot.segments[index]
+        if pack.files.pack_digest == whole.pack_digest:
+            return self._finish_segment(user_files, index, b"".join(digests), pack.digest)
 
-            plan.fetched.update((entry.name, entry) for entry in adopted)
-            self._disk.packs.add(self._cached, [pack.segment for pack in checksums])
+        with self._lock:
+            if index not in self._plan.unfinished:
+                self._plan.unfinished[index] = Unfinished.of(packed_among(whole.entries()), {})
+            unfinished = self._plan.unfinished[index]
+            for (_, entry), digest in zip(files, digests, strict=True):
+                unfinished.add(entry.name, digest)
+            is_last = not unfinished.lacking
+
+        served = []
+        if pack.files.pack_bytes:
+            with_data = compress(digests, [entry.size_bytes for _, entry in files])
+            place = (self._cached, self._record.root, pack.files)
+            served.append(self._source.pack_version(pack.files).version_id)
+            self._disk.packs.add_subpack(
+                served[0], Subpack(*place, b"".join(with_data), pack.digest)
+            )
+        if is_last:
+            served += self._finish_segment(user_files, index, bytes(unfinished.digests), UNHASHED)
+        return served
+
+    def _finish_segment(
+        self, user_files: UserFiles, index: int, digests: bytes, pack_digest: Digest
+    ) -> list[VersionId]:
+        """Enter a written segment into the record, and return the ids of its pack."""
+        record, plan = self._record, self._plan
+        self._disk.records.save_digests(record, index, digests)
+        written_ns = time.time_ns()
+        unfinished = plan.unfinished.pop(index, None)
+        if unfinished is not None and self._has_touched_file(user_files, index, unfinished):
+            written_ns = unfinished.examined_ns  # so the next check hashes the segment
+
+        with self._lock, self._disk.lock:
+            record.checksums[index], record.written_ns[index] = checksum_of(digests), written_ns
+            record.pack_digests[index] = pack_digest
+            used_bytes = plan.missing_bytes.pop(index, 0)
+            used_inodes = plan.missing_inodes.pop(index, 0)
+
+            self._disk.packs.add(self._cached, [index])
             record.stored_bytes += used_bytes
             record.inodes += used_inodes
             if self._allowance is not None:
                 self._allowance.spend(used_bytes, used_inodes)
+        return record.ids_of_pack(index) if index in record.pack_sizes else []
 
-        served = [pack for pack in checksums if pack.serve and pack.segment in record.pack_sizes]
-        return [each for pack in served for each in record.ids_of_pack(pack.segment)]
+    def _has_touched_file(self, files: UserFiles, index: int, unfinished: Unfinished) -> bool:
+        """Whether a kept file has got a new ctime since the plan, which may be long ago."""
+        if not unfinished.examined_ns:
+            return False
+        entries = self._snapshot.segments[index].entries()
+        names = self._record.plain_among(entries) - unfinished.unpacked
+        statuses = files.statuses(self._record.root, [e for e in entries if e.name in names])
+        return not all(each and each.st_ctime_ns <= unfinished.examined_ns for each in statuses)
 
     @contextmanager
     def _borrowing(
         self, site: SiteFiles, index: int, writer: Writer, data: memoryview, files: list[PackedFile]
     ) -> Iterator[set[bytes]]:
-        """Link a segment's files to those of site copies, and yield their names.
+        """Link some files of a segment to those of site copies, and yield their names.
 
         The block writes the others. If they are more than was planned, it gets the room for that.
         """
         record = self._record
         offered = self._plan.site_files(self._snapshot.segments[index])
         linked = writer.link_site_files(offered, data, files, fresh=self._plan.fresh)
-        loans = site.loans_for(linked)
+        linked_names = {file.ours.name for file in linked}
+
+        with self._lock:
+            self._unlinked.update(
+                entry.name for _, entry in files if entry.name not in linked_names
+            )
+            loans = site.loans_for([f for f in offered if f.ours.name not in self._unlinked])
         shortfall = total_of(record.loans[index]) - total_of(loans)
 
         with ExitStack() as stack:
@@ -497,7 +570,7 @@ class Build:
             if loans != record.loans[index]:
                 record.loans[index] = loans
                 self._disk.charges.update_loans(record)
-            yield {file.ours.name for file in linked}
+            yield linked_names
 
     # --- end ----------------------------------------------------------------------------------
 
@@ -539,6 +612,7 @@ class Build:
             record.large_bytes, record.complete = large_bytes, True
             self._cached.superseded = []
             disk.set_used(self._cached)
+        disk.packs.add_donor(self._cached)
         hold(record.directory_id)
         self._end()
         return FinishedCopy.of(disk, record)
@@ -553,7 +627,7 @@ class Build:
         check = CopyCheck(disk, record, self._listing, files)
         surveyor = Surveyor(disk, cached, self._view, files)
         stamps = check.stamps(self._view)
-        survey = surveyor.survey(lost=self._old_snapshot is None)
+        survey = surveyor.survey(lost=self._old_listing is None)
         if survey.surplus:
             if record.scope is Scope.DIRECTORY:
                 redirect_links(disk, files, record.user, survey.surplus, record.root)
@@ -631,6 +705,7 @@ class Build:
         record.used_s = time.time()
         record.staged = True
         cached.saved = False
+        self._disk.packs.add_donor(cached)
         self.abort()
 
     def _drop_outdated(self) -> None:
@@ -668,14 +743,6 @@ class Build:
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)
-
-
-def _checksum(pack: memoryview, files: list[PackedFile]) -> Digest:
-    """The digest of these files of a pack, one after another."""
-    hasher = blake3()
-    for offset, entry in files:
-        hasher.update(pack[offset : offset + entry.size_bytes])
-    return Digest(hasher.digest())
 
 
 def _copy(fd: int, source_fd: int) -> None:

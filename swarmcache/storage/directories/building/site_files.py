@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from itertools import groupby
 
 from swarmcache.base.ids import NO_VERSION, Digest, VersionId
 from swarmcache.core.directories.loans import Loan, Lot
@@ -19,8 +20,9 @@ from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.site import SITE_UID, is_shareable, may_share
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Segment
 from swarmcache.records.record import Record, Scope
-from swarmcache.storage.directories.building.other_copies import OtherCopy
+from swarmcache.storage.directories.building.copy_states import CopyState, Matches
 from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.user_files import UserFiles
 from swarmcache.storage.ledgers.charges import entry_bytes
 
 _TOKEN_BYTES = 8
@@ -31,7 +33,7 @@ class SiteFile:
     """The file ``theirs`` of a site copy, which can stand for the user's entry ``ours``."""
 
     ours: Entry
-    copy: OtherCopy
+    copy: CopyState
     theirs: Entry
 
     @property
@@ -66,12 +68,12 @@ class SiteFiles:
         self._permitted: set[Digest] = set()  # pack digests
         with disk.lock:
             self._copies = [
-                OtherCopy(disk, cached.record, cached.listing)
+                CopyState(disk, cached.record, cached.listing)
                 for cached in disk.all()
                 if is_site_copy(cached.record, source)
             ]
 
-        lenders: set[OtherCopy] = set()
+        lenders: set[CopyState] = set()
         with disk.gate.visit():
             for index, segment in wanted.items():
                 found = self._find(segment)
@@ -102,6 +104,21 @@ class SiteFiles:
         with self.disk.gate.visit():
             return self._find(segment)
 
+    def matches(self, segment: Segment) -> Iterator[tuple[CopyState, Matches]]:
+        """``files_of``, by the segments of the site copies."""
+        for (copy, index), files in groupby(self.files_of(segment), lambda f: (f.copy, f.index)):
+            yield copy, Matches(index, [(file.ours, file.theirs) for file in files])
+
+    def unlinked_among(self, files: Iterable[SiteFile], ours: UserFiles) -> Iterator[SiteFile]:
+        """The files to which the user's copy has no link yet. Raises OSError."""
+        for copy, its_files in groupby(files, lambda file: file.copy):
+            with self.disk.files(copy.record.user) as of_root:
+                for file in its_files:
+                    own = ours.status(os.path.join(self._root, file.ours.name))
+                    lent = of_root.status(file.path)
+                    if own is None or lent is None or not os.path.samestat(own, lent):
+                        yield file
+
     def _find(self, segment: Segment) -> list[SiteFile]:
         """Match a segment's files with written files of the site copies, ignoring permits."""
         if not self._copies:
@@ -115,9 +132,9 @@ class SiteFiles:
 
         found: dict[bytes, SiteFile] = {}
         for copy in self._copies:
-            for path, theirs in copy.plain_files(paths):
+            for path, theirs in copy.files_at(paths):
                 file = SiteFile(by_path[path], copy, theirs)
-                is_written = file.index in copy.record.checksums
+                is_written = file.index in copy.record.checksums and copy.record.is_plain(theirs)
                 if is_written and may_share(file.ours, self._root, theirs, copy.record.root):
                     found.setdefault(file.ours.name, file)
         return list(found.values())
@@ -125,7 +142,7 @@ class SiteFiles:
     def loans_for(self, files: Collection[SiteFile]) -> list[Loan]:
         """The bytes and inodes that these files share with each segment of a site copy."""
         block_bytes = self.disk.charges.block_bytes
-        sizes: defaultdict[tuple[OtherCopy, int], Size] = defaultdict(Size)
+        sizes: defaultdict[tuple[CopyState, int], Size] = defaultdict(Size)
         for file in files:
             size_bytes = entry_bytes(file.theirs, file.copy.record, block_bytes, replica=False)
             sizes[file.copy, file.index] += Size(size_bytes, 1)
@@ -135,7 +152,7 @@ class SiteFiles:
             for (copy, index), size in sizes.items()
         ]
 
-    def _lot(self, copy: OtherCopy, index: int) -> Lot:
+    def _lot(self, copy: CopyState, index: int) -> Lot:
         """The *lot* of a site copy's segment: its lendable files, accounted for as one unit.
 
         The lot is created by its first loan.

@@ -67,7 +67,7 @@ class Request:
 
     def plan(self, large=()):
         self.load()
-        self.apply(ev.Planned(range(len(self.last.snapshot.segments)), large))
+        self.apply(ev.Planned(dict(enumerate(self.last.snapshot.segments)), large))
 
     def attempt(self, result, error):
         careful = self.scan(result)

@@ -73,7 +73,7 @@ async def test_checks_share_a_thread_round_robin(root, monkeypatch):
     transfers = files.FileTransfers(digesting.context, io=None)
     partials = [digesting.cache.begin(version, CHUNK_BYTES) for version, _ in digesting.files]
 
-    checks = asyncio.gather(*map(transfers._recover, partials))
+    checks = asyncio.gather(*(transfers._recover(each, None) for each in partials))
     await asyncio.sleep(0)  # both queue their first slice
     digesting.resume.set()
     recovered = await checks

@@ -23,6 +23,7 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     encode_snapshot,
 )
+from swarmcache.core.directories.subpacks import donor_key
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs import disk_calls
@@ -395,7 +396,8 @@ def test_pack_is_served_from_the_copy_while_its_files_are_intact(open_cache):
     copy = tree.get(open_cache())
     cache = open_cache()
     pack_id = tree.source.pack_version(tree.snapshot.segments[0]).version_id
-    assert list(cache.replicas()) == [pack_id]
+    key = donor_key(ME.uid, "", tree.root)
+    assert set(cache.replicas()) == {pack_id, key}
     assert cache.manifest(pack_id).digests == (blake3(b"12345").digest(),)
     source = cache.open_source(pack_id)
     assert source.pack.data == b"12345"
@@ -403,7 +405,7 @@ def test_pack_is_served_from_the_copy_while_its_files_are_intact(open_cache):
     cache.look_after()
     (copy / "a").chmod(0o644), (copy / "a").write_bytes(b"xx")
     assert cache.open_source(pack_id) is None
-    assert cache.take_damaged() == {pack_id: None} and not list(cache.replicas())
+    assert cache.take_damaged() == {pack_id: None} and list(cache.replicas()) == [key]
 
 
 def test_small_file_is_a_hit_from_its_directory_and_holds_it(open_cache):

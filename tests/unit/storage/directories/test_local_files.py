@@ -1,32 +1,36 @@
-"""When a build looks for files that the node already has, and which of them it takes."""
+"""When a build looks for files that the node has elsewhere, and which of them it takes."""
 
 import os
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
 import pytest
 from msgspec import structs
 
+from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, FileVersion
+from swarmcache.core.directories.reuse import may_be_other_name
 from swarmcache.core.directories.snapshot import Segment
-from swarmcache.storage.directories.building.local_files import Coverage, LocalFiles
-from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.fs.user_tree import User
+from swarmcache.protocol.relay import bucket_path
+from swarmcache.storage.directories.building.local_files import LocalFiles
 from tests.unit.storage.directories.test_directories import ME, MIB, Tree, open_cache, store
 
 __all__ = ["open_cache"]
 
 ROOT = "/data/set"
 FILES = {"a": b"first", "b": b"second", "c": b"third", "d": b"fourth"}
-PATIENCE_S = 30
+
+
+def local_files(cache, tree):
+    return LocalFiles(cache.trees.disks(), tree.source, tree.user, tree.snapshot.entries())
 
 
 @contextmanager
 def updating(cache, tree):
-    """Yield the ``LocalFiles`` of an update, which is then aborted."""
+    """Yield the ``LocalFiles`` of a build, which is then aborted."""
     build = tree.begin(cache)
     try:
-        yield LocalFiles(cache.trees.disks(), tree.source, ME)
+        yield local_files(cache, tree)
     finally:
         build.abort()
 
@@ -36,15 +40,13 @@ def entries_of(tree, names):
 
 
 def taken(local, tree, names):
-    """The verified content that a pack of these files gets from the node, by name."""
-    segment = Segment.of(entries_of(tree, names))
-    part = local.part(segment)
-    if part is None or not part.verified:
-        return {}
+    """The content that a pack of these files gets from the node, by name."""
+    pack = Segment.of(entries_of(tree, names))
+    assembly = local.assemble(pack, pack)
     return {
-        entry.name.decode(): bytes(part.data[offset : offset + entry.size_bytes])
-        for offset, entry in segment.files_by_offset().items()
-        if offset not in part.missing
+        entry.name.decode(): bytes(assembly.data[offset : offset + entry.size_bytes])
+        for offset, entry in pack.files_by_offset().items()
+        if entry.name not in assembly.missing
     }
 
 
@@ -61,17 +63,12 @@ def edit(path):
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-@pytest.fixture
-def reads(monkeypatch):
-    """The names that each read of a copy has asked for."""
-    names, read_into = [], UserFiles.read_into
-
-    def read(files, top, buffer, placed):
-        names.append("".join(entry.name.decode() for _, entry in placed))
-        return read_into(files, top, buffer, placed)
-
-    monkeypatch.setattr(UserFiles, "read_into", read)
-    return names
+def numbered(root, files=FILES, *, inodes=(1, 2, 3, 4), **source):
+    """A tree whose files have these inode numbers, and whose source has these fields."""
+    entries = zip(Tree(root, files).snapshot.entries(), inodes, strict=True)
+    tree = Tree(root, files, extra=[structs.replace(e, inode=inode) for e, inode in entries])
+    tree.source = replace(tree.source, **source)
+    return tree
 
 
 def test_a_cold_directory_is_not_searched_for_its_snapshot_or_its_large_files(open_cache):
@@ -79,95 +76,20 @@ def test_a_cold_directory_is_not_searched_for_its_snapshot_or_its_large_files(op
     store(cache, tree.source.snapshot_version(b"", 1).path, b"x", ME)
     store(cache, b"/data/set/large", bytes(MIB + 1), ME)
     store(cache, b"/data/set2/small", b"x", ME)
-    assert not LocalFiles(cache.trees.disks(), tree.source, ME).may_exist
+    numbered("/data/unrelated").get(cache)
+    assert not local_files(cache, tree).may_exist
 
     store(cache, b"/data/set/small", b"x", ME)
-    assert LocalFiles(cache.trees.disks(), tree.source, ME).may_exist
-
-
-def test_an_update_knows_without_a_read_of_which_packs_it_has_files(open_cache, reads):
-    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other", "e": b"new"})
-    Tree(ROOT, FILES).get(cache)
-    packs = [Segment.of(entries_of(new, names)) for names in ("be", "ab", "cd")]
-
-    with updating(cache, new) as local:
-        coverages = [local.coverage(pack, lambda _: False) for pack in packs]
-
-    assert (coverages, reads) == ([Coverage.NONE, Coverage.SOME, Coverage.ALL], [])
-
-
-@pytest.mark.parametrize(("inode", "is_taken"), [(0, False), (7, True)])
-def test_an_update_takes_no_file_whose_marks_would_miss_a_rewrite(open_cache, inode, is_taken):
-    (a,) = entries_of(Tree(ROOT, FILES), "a")
-    marks = [structs.replace(a, ctime_ns=a.mtime_ns, inode=inode)]
-    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"}, extra=marks)
-    Tree(ROOT, FILES, extra=marks).get(cache)
-
-    with updating(cache, new) as local:
-        assert taken(local, new, "abc") == only("ac" if is_taken else "c")
-
-
-def test_an_update_verifies_a_former_segment_once_for_all_parts_of_a_pack(open_cache, reads):
-    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
-    Tree(ROOT, FILES).get(cache)
-
-    with updating(cache, new) as local:
-        assert [taken(local, new, names) for names in ("ab", "cd")] == [only("a"), only("cd")]
-
-    assert reads == ["abcd", "cd"]
-
-
-def test_an_update_verifies_however_few_files_it_keeps(open_cache, monkeypatch):
-    monkeypatch.setattr("swarmcache.core.directories.reuse.VERIFIED_SEGMENTS_MAX", 0)
-    cache, new = open_cache(), Tree(ROOT, only("c"))
-    Tree(ROOT, FILES).get(cache)
-
-    with updating(cache, new) as local:
-        assert local.whole(new.snapshot.segments[0], lambda _: False).verified
-        assert taken(local, new, "c") == only("c")
+    assert local_files(cache, tree).may_exist
 
 
 @pytest.mark.parametrize("name", "abcd")
-def test_an_update_takes_nothing_from_a_segment_with_an_edit(open_cache, name):
+def test_an_edited_file_is_not_taken_but_its_neighbours_are(open_cache, name):
     cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
     edit(Tree(ROOT, FILES).get(cache) / name)
 
     with updating(cache, new) as local:
-        assert [taken(local, new, names) for names in ("ab", "cd")] == [{}, {}]
-
-
-@pytest.mark.parametrize("name", "acd")
-def test_an_update_takes_no_file_that_is_edited_after_its_segment_was_verified(open_cache, name):
-    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
-    copy = Tree(ROOT, FILES).get(cache)
-
-    with updating(cache, new) as local:
-        assert taken(local, new, "abcd") == only("acd")
-        edit(copy / name)
         assert taken(local, new, "abcd") == only("acd".replace(name, ""))
-
-
-def test_an_update_takes_the_files_beside_one_that_another_pack_has_replaced(open_cache):
-    cache, new = open_cache(), Tree(ROOT, {**FILES, "b": b"other"})
-    copy = Tree(ROOT, FILES).get(cache)
-
-    with updating(cache, new) as local:
-        local.verify_before_writing(entries_of(new, "ab"))
-        edit(copy / "b")
-        assert taken(local, new, "cd") == only("cd")
-
-
-@pytest.mark.parametrize(("changed", "written"), [("b", "abcd"), ("b", "cd"), ("bcd", "ab")])
-def test_an_update_reads_nothing_ahead_that_no_other_pack_loses(
-    open_cache, reads, changed, written
-):
-    cache, new = open_cache(), Tree(ROOT, FILES | dict.fromkeys(changed, b"other"))
-    Tree(ROOT, FILES).get(cache)
-
-    with updating(cache, new) as local:
-        local.verify_before_writing(entries_of(new, written))
-
-    assert reads == []
 
 
 def test_an_update_takes_the_files_that_an_interrupted_one_has_left(open_cache):
@@ -200,24 +122,68 @@ def test_an_update_takes_no_file_whose_link_leads_to_another_with_the_same_marks
         assert taken(local, new, "abcd") == only("acd")
 
 
-@pytest.mark.slow
-def test_a_slow_read_of_one_segment_does_not_delay_another(open_cache, monkeypatch):
-    files = {f"{number:04}": b"x" for number in range(1100)}
-    cache, new = open_cache(), Tree(ROOT, {**files, "new": b"x"})
-    Tree(ROOT, files).get(cache)
-    reading, released, read_into = threading.Event(), threading.Event(), UserFiles.read_into
+def test_a_file_is_known_under_another_name_by_its_inode_number(open_cache):
+    cache = open_cache()
+    numbered("/data/v1", inodes=(1, 2, 0, 4), identity="nfs:7").get(cache)
+    renamed = numbered("/data/v2", inodes=(1, 9, 0, 4), identity="nfs:8")
 
-    def read(files, top, buffer, placed):
-        if placed[0][1].name == b"0000":
-            reading.set()
-            assert released.wait(PATIENCE_S)
-        return read_into(files, top, buffer, placed)
+    assert taken(local_files(cache, renamed), renamed, "abcd") == only("ad")
 
-    monkeypatch.setattr(UserFiles, "read_into", read)
-    with updating(cache, new) as local, ThreadPoolExecutor() as threads:
-        slow = threads.submit(taken, local, new, ["0000"])
-        assert reading.wait(PATIENCE_S)
-        assert taken(local, new, ["1099"]) == {"1099": b"x"}
 
-        released.set()
-        assert slow.result() == {"0000": b"x"}
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"identity": "nfs:7"}, {"identity": "lustre:7"}),
+        ({"home": "boot-1"}, {"home": "boot-2"}),
+        ({"home": f"{MOUNTED_BY}5"},) * 2,
+        ({"home": f"{NODE_LOCAL}boot"},) * 2,
+        ({"groups": (5, 6)}, {"groups": (5,)}),
+    ],
+)
+def test_another_name_needs_real_inodes_on_one_file_system_and_access(open_cache, first, second):
+    cache, renamed = open_cache(), numbered("/data/v2", **second)
+    numbered("/data/v1", **first).get(cache)
+
+    assert taken(local_files(cache, renamed), renamed, "abcd") == {}
+
+
+def test_the_small_files_of_another_user_are_not_taken(open_cache):
+    cache, renamed = open_cache(), numbered("/data/v2", uid=ME.uid + 1)
+    renamed.user = User(ME.uid + 1, "other")
+    numbered("/data/v1").get(cache)
+
+    assert taken(local_files(cache, renamed), renamed, "abcd") == {}
+
+
+@pytest.mark.parametrize(("prefix", "expected"), [(b"set", FILES), (b"other", {})])
+def test_an_object_is_known_only_under_its_own_key(open_cache, prefix, expected):
+    def selection(prefix, digest):
+        root = bucket_path("host", b"data", prefix, digest).decode()
+        return numbered(root, home=f"{MOUNTED_BY}5")
+
+    cache, wider = open_cache(), selection(prefix, "2")
+    selection(b"set", "1").get(cache)
+
+    assert taken(local_files(cache, wider), wider, "abcd") == expected
+
+
+@pytest.mark.parametrize(
+    ("origin", "expected"),
+    [
+        (" 0 nfs:7 100", True),
+        (" 0 sshfs:0 100", False),
+        (" 0 nfs:7 -", False),
+        (" 0", False),
+        (f"{MOUNTED_BY}5 5 fuse:7 100", False),
+        (f"{NODE_LOCAL}boot 5 fuse:7 100", False),
+    ],
+)
+def test_a_large_file_has_other_names_only_with_a_real_inode_and_ctime(origin, expected):
+    assert may_be_other_name(FileVersion(b"/v2/a", 1, 1, origin), b"/v1/a") == expected
+
+
+@pytest.mark.parametrize(("key", "expected"), [(b"a", True), (b"b", False)])
+def test_a_large_object_has_other_names_only_in_other_selections(key, expected):
+    version = FileVersion(bucket_path("host", b"data", b"a", "1"), 1, 1, f"{MOUNTED_BY}5 5 s3:7 1")
+
+    assert may_be_other_name(version, bucket_path("host", b"data", key)) == expected

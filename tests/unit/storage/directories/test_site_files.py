@@ -214,7 +214,7 @@ def test_the_links_of_other_users_make_no_hit_read_the_files(open_cache, monkeyp
     time.sleep(0.02)  # for a later ctime
     SharedTree("/d", files, SECOND).get(cache)
 
-    monkeypatch.setattr(CopyCheck, "has_checksum", lambda *_: pytest.fail("read the files"))
+    monkeypatch.setattr(CopyCheck, "changed_files", lambda *_: pytest.fail("read the files"))
     assert tree.is_hit(cache, exact=True)
 
 

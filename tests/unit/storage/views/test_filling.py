@@ -142,7 +142,7 @@ def test_the_links_of_trees_make_no_check_read_the_shared_files(open_cache, monk
     cache = open_cache()
     tree = Tree("/d", {"a": b"1", "sub/b": b"2", "large": LARGE})
     tree.get(cache)
-    monkeypatch.setattr(CopyCheck, "has_checksum", lambda *_: pytest.fail("it reads the files"))
+    monkeypatch.setattr(CopyCheck, "changed_files", lambda *_: pytest.fail("it reads the files"))
     first, second = Job(cache), Job(cache, 1)
 
     for step in (lambda: first.link("/d"), lambda: second.link("/d"), first.reset, second.reset):

@@ -1,0 +1,120 @@
+"""Chooses the packs of a build, by what this node, the tracker and the donors know.
+
+``core/directories/subpacks.py`` has the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from swarmcache.base.ids import VersionId
+from swarmcache.chunks import FileVersion
+from swarmcache.core.directories.snapshot import DirectorySource, Segment, Snapshot
+from swarmcache.core.directories.subpacks import Division
+from swarmcache.daemon.directories.donors import Donors
+from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.storage.directories.building.local_files import LocalFiles
+from swarmcache.storage.directories.store import Build
+
+
+class WantedPack(NamedTuple):
+    """A pack or subpack of the segment ``whole``, which has this index.
+
+    ``is_local``: it needs no transfer. ``is_all_new``: this node has none of its files.
+    """
+
+    segment: int
+    whole: Segment
+    files: Segment
+    version: FileVersion
+    is_local: bool
+    is_all_new: bool
+
+
+@dataclass(frozen=True)
+class Divider:
+    """Divides the segments that one build lacks."""
+
+    source: DirectorySource
+    transfers: PackTransfers
+    donors: Donors
+    in_thread: Callable[..., Awaitable[Any]]
+
+    async def packs(
+        self, snapshot: Snapshot, build: Build, local: LocalFiles
+    ) -> dict[int, WantedPack]:
+        """The packs by number. The first one of a segment has its index, on which nodes agree."""
+        wholes = {index: snapshot.segments[index] for index in build.segments}
+        versions = await self.transfers.choose_versions(self.source, wholes)
+        divisions: dict[int, Division] = await self.in_thread(_divide, wholes, build, local)
+        all_new = {index for index, each in divisions.items() if each.rest is each.whole}
+
+        held: set[VersionId] = set()
+        lacks_bytes = any(division.rest.pack_bytes for division in divisions.values())
+        if lacks_bytes and (len(all_new) < len(wholes) or await self.donors.find(self.source, [])):
+            held = await self._ask_donors(divisions, versions)
+
+        wanted: dict[int, WantedPack] = {}
+        further = len(snapshot.segments)
+        for index, division in divisions.items():
+            packs = division.packs(
+                is_rest_held=self._id_of(division.rest) in held,
+                is_whole_held=versions[index].version_id in held,
+            )
+            for number, pack in zip(
+                [index, *range(further, further + len(packs))], packs, strict=False
+            ):
+                is_whole = pack.pack_digest == division.whole.pack_digest
+                version = versions[index] if is_whole else self.source.pack_version(pack)
+                is_local = pack is division.local or not pack.pack_bytes
+                is_all_new = index in all_new or not (is_whole or is_local)
+                wanted[number] = WantedPack(
+                    index, division.whole, pack, version, is_local, is_all_new
+                )
+            further += len(packs) - 1
+        return wanted
+
+    async def _ask_donors(
+        self, divisions: dict[int, Division], versions: Mapping[int, FileVersion]
+    ) -> set[VersionId]:
+        """Enter the donors' offers into the divisions. Returns the packs that some node serves."""
+        whole_ids = {
+            i: versions[i].version_id for i, each in divisions.items() if each.rest.pack_bytes
+        }
+        rest_ids = {index: self._id_of(divisions[index].rest) for index in whole_ids}
+        held = await self.transfers.held_among([*whole_ids.values(), *rest_ids.values()])
+
+        def needs_donor(index: int) -> bool:
+            will_be_whole = whole_ids[index] in held and not divisions[index].is_worth_dividing
+            return rest_ids[index] not in held and not will_be_whole
+
+        lacking = list(filter(needs_donor, whole_ids))
+        held_wholes = [whole_ids[index] for index in lacking if whole_ids[index] in held]
+        for node in await self.donors.find(self.source, held_wholes) if lacking else ():
+            rests = {i: divisions[i].rest for i in lacking if divisions[i].rest.pack_bytes}
+            masks = await self.donors.ask(node, self.source, rests) if rests else {}
+            divisions |= await self.in_thread(_with_offers, divisions, masks)
+        return held
+
+    def _id_of(self, pack: Segment) -> VersionId:
+        return self.source.pack_version(pack).version_id
+
+
+def _divide(wholes: Mapping[int, Segment], build: Build, local: LocalFiles) -> dict[int, Division]:
+    """Divide segments by what this node has. Blocks."""
+    divisions = {}
+    for index, whole in wholes.items():
+        if local.may_exist:
+            lacking = build.lacking(index)
+            divisions[index] = Division.of(whole, lacking, local.names_among(whole, lacking))
+        else:
+            divisions[index] = Division(whole, whole)
+    return divisions
+
+
+def _with_offers(
+    divisions: Mapping[int, Division], masks: Mapping[int, int]
+) -> dict[int, Division]:
+    return {index: divisions[index].with_offer(mask) for index, mask in masks.items()}

@@ -1,0 +1,151 @@
+"""Both ends of the ``donor`` RPC, in which a node asks another for files of a user's directory.
+
+``core/directories/subpacks.py`` has the terms. The donor announces each subpack that it offers, so
+the bytes then travel like those of any pack, and come from the file server if the donor fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+
+from blake3 import blake3
+
+from swarmcache.base.clock import now_s
+from swarmcache.base.ids import VersionId
+from swarmcache.base.paths import with_ancestors
+from swarmcache.chunks import mask_from_bytes, mask_to_bytes
+from swarmcache.core.directories.snapshot import DirectorySource, Segment, decode_segment
+from swarmcache.core.directories.subpacks import DONORS_MAX, donor_key, offered_pack
+from swarmcache.daemon.context import Context
+from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.errors import BadMessage, SwarmcacheError
+from swarmcache.net.rpc import Channel
+from swarmcache.protocol.control import (
+    LOCATED_NODES_MAX,
+    MESSAGE_MAX_BYTES,
+    WANTED_PACKS_MAX,
+    FilesOffered,
+    WantFiles,
+    decode_from_donor,
+    decode_to_donor,
+)
+from swarmcache.storage.directories.donations import offer
+
+log = logging.getLogger(__name__)
+
+PAGE_MAX_BYTES = MESSAGE_MAX_BYTES // 2
+# For connecting, and for each reply. A slower donor is given up, and the file server asked instead.
+REPLY_MAX_S = 10.0
+ANCESTORS_MAX = LOCATED_NODES_MAX // DONORS_MAX - DONORS_MAX  # so that the tracker names enough
+# The nodes of a job ask for the same files within moments, and get the same answer.
+ANSWER_KEPT_S = 5.0
+
+
+class Donors:
+    """Asks other nodes for files, and answers them."""
+
+    def __init__(self, context: Context, packs: PackTransfers) -> None:
+        self._context = context
+        self._packs = packs
+        # By the digest of a question, oldest first: when it was asked, and the masks.
+        self._answers: OrderedDict[bytes, tuple[float, asyncio.Task[list[int]]]] = OrderedDict()
+        context.rpc.serve("donor", decode_to_donor, self._serve)
+
+    # --- asking ---------------------------------------------------------------------------------
+
+    async def find(self, source: DirectorySource, held_packs: Sequence[VersionId]) -> list[str]:
+        """The nodes to ask: holders of these packs, and then of the directory or one above it."""
+        roots = list(with_ancestors(source.root))[:ANCESTORS_MAX]
+        keys = [donor_key(source.uid, source.home, root) for root in roots]
+        of_packs = held_packs[: DONORS_MAX // 2]
+        holders = await self._packs.holders([*of_packs, *keys], DONORS_MAX)
+
+        nodes = [each.nodes[0] for each in holders[: len(of_packs)] if each.nodes]
+        nodes += [address for each in holders[len(of_packs) :] for address in each.nodes]
+        return list(dict.fromkeys(address.node for address in nodes))[:DONORS_MAX]
+
+    async def ask(
+        self, node: str, source: DirectorySource, wanted: Mapping[int, Segment]
+    ) -> dict[int, int]:
+        """For each wanted pack, the mask of the files that a node offers until it fails."""
+        masks: dict[int, int] = {}
+        try:
+            async with asyncio.timeout(REPLY_MAX_S) as deadline:
+                async for answered in self._exchange(node, source, wanted):
+                    masks |= answered
+                    deadline.reschedule(self._context.loop.time() + REPLY_MAX_S)
+        except (SwarmcacheError, TimeoutError) as error:
+            cause = str(error) or "no reply"
+            log.warning("%s offers no files of %r: %s", node, os.fsdecode(source.root), cause)
+        return masks
+
+    async def _exchange(
+        self, node: str, source: DirectorySource, wanted: Mapping[int, Segment]
+    ) -> AsyncIterator[dict[int, int]]:
+        """Yield the masks of one page after another. Raises RemoteError, BadMessage."""
+        directory = (source.root, source.uid, source.home, source.identity, source.aliased)
+        async with self._context.rpc.call(node, "donor", decode_from_donor) as channel:
+            for page in _pages(wanted):
+                channel.send(WantFiles(*directory, [wanted[index].data for index in page]))
+                reply = await channel.receive()
+                if len(reply.masks) != len(page):
+                    raise BadMessage("the reply has the wrong number of entries")
+                yield dict(zip(page, map(mask_from_bytes, reply.masks), strict=True))
+
+    # --- answering ------------------------------------------------------------------------------
+
+    async def _serve(self, channel: Channel[WantFiles]) -> None:
+        while True:  # until the caller closes the connection
+            masks = await asyncio.shield(self._answer(await channel.receive()))
+            channel.send(FilesOffered(list(map(mask_to_bytes, masks))))
+
+    def _answer(self, question: WantFiles) -> asyncio.Task[list[int]]:
+        """The work on a question, which those share who ask it at about the same time."""
+        key = blake3(repr(question).encode()).digest()
+        while self._answers and next(iter(self._answers.values()))[0] < now_s() - ANSWER_KEPT_S:
+            self._answers.popitem(last=False)
+        if key not in self._answers:
+            self._answers[key] = (now_s(), asyncio.create_task(self._offer(question)))
+        return self._answers[key][1]
+
+    async def _offer(self, question: WantFiles) -> list[int]:
+        """Offer subpacks, and wait until the tracker knows of them. Raises SwarmcacheError."""
+        place = (question.root, question.uid, question.home, question.identity)
+        source = DirectorySource(*place, aliased=question.aliased)
+        disks = self._context.cache.trees.disks()
+        offered_ids: list[VersionId] = []
+
+        def offer_each() -> Iterator[int]:
+            for data in question.packs:
+                wanted = Segment.of(decode_segment(data))
+                mask = offer(disks, source, wanted)
+                if mask:
+                    offered_ids.append(source.pack_version(offered_pack(wanted, mask)).version_id)
+                yield mask
+
+        masks: list[int] = await self._context.on_directory(
+            source.uid, source.root, list, offer_each()
+        )
+        self._packs.announce(offered_ids)
+        await self._packs.holders(offered_ids[:1])  # the tracker handles messages in order
+        return masks
+
+
+def _pages(wanted: Mapping[int, Segment]) -> Iterator[list[int]]:
+    """The keys of the packs that fit into each message. One that fits into none is left out."""
+    page: list[int] = []
+    size_bytes = 0
+    for index, pack in wanted.items():
+        if len(pack.data) > PAGE_MAX_BYTES:
+            continue
+        if len(page) == WANTED_PACKS_MAX or size_bytes + len(pack.data) > PAGE_MAX_BYTES:
+            yield page
+            page, size_bytes = [], 0
+        page.append(index)
+        size_bytes += len(pack.data)
+    if page:
+        yield page

@@ -1,0 +1,65 @@
+"""A donor's side: offers the files of its copies that another node wants, as a subpack.
+
+``core/directories/subpacks.py`` has the terms. A subpack's id includes the uid, so a user's files
+only reach copies of the same user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from swarmcache.chunks import mask_of
+from swarmcache.core.directories.snapshot import DirectorySource, Entry, Segment
+from swarmcache.core.directories.subpacks import offered_pack, with_data
+from swarmcache.errors import LocalError
+from swarmcache.records.record import CachedDirectory
+from swarmcache.storage.directories.building.copy_states import overlapping_copies, states_of
+from swarmcache.storage.directories.file_digests import Digests
+from swarmcache.storage.directories.packs import Subpack
+from swarmcache.storage.directories.registry import Registry
+
+
+def offer(disks: Sequence[Registry], source: DirectorySource, wanted: Segment) -> int:
+    """Begin to serve those wanted files that one disk has. Blocks.
+
+    Returns their mask, for ``offered_pack``.
+    """
+    files = with_data(wanted)
+    for disk in disks:
+        copies = overlapping_copies(disk, source)
+        digests: Digests = {}
+        with suppress(LocalError):
+            digests = _digests_of(disk, copies, source, files)
+        if not digests:
+            continue
+
+        mask = mask_of(place for place, file in enumerate(files) if file.name in digests)
+        pack = offered_pack(wanted, mask)
+        in_order = b"".join([digests[file.name] for file in files if file.name in digests])
+        subpack = Subpack(copies[0], source.root, pack, in_order)
+        disk.packs.add_subpack(source.pack_version(pack).version_id, subpack)
+        return mask
+    return 0
+
+
+def _digests_of(
+    disk: Registry, copies: list[CachedDirectory], source: DirectorySource, wanted: list[Entry]
+) -> Digests:
+    """The digests of the wanted files that are at their paths on this disk."""
+    digests: Digests = {}
+    records = [cached.record for cached in copies]
+    for state in states_of(disk, copies):
+        unknown = [entry for entry in wanted if entry.name not in digests]
+        with disk.visiting(state.record.user, "examine a copy") as files:
+            for index, pairs in state.matches(source, unknown):
+                known = state.digests(files, index)
+                statuses = files.statuses(source.root, [ours for ours, _ in pairs])
+                for (ours, theirs), status in zip(pairs, statuses, strict=True):
+                    if theirs.name in known and files.is_copy(status, ours):
+                        digests[ours.name] = known[theirs.name]
+
+    # An update has begun meanwhile, and removed the snapshot's file. It has that in memory.
+    if any(cached.record is not record for cached, record in zip(copies, records, strict=True)):
+        return _digests_of(disk, copies, source, wanted)
+    return digests
