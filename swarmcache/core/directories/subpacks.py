@@ -13,7 +13,7 @@ Pure values. Invariant: each file that the copy lacks is in exactly one pack of 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import msgspec
 from blake3 import blake3
@@ -58,9 +58,9 @@ class Division:
     @classmethod
     def of(cls, whole: Segment, lacking: list[Entry], on_node: Collection[bytes]) -> Division:
         """``on_node``: the names of the ``lacking`` files that the node has elsewhere."""
-        rest = [file for file in lacking if file.size_bytes and file.name not in on_node]
-        if sum(file.size_bytes for file in rest) == whole.pack_bytes:
+        if len(lacking) == whole.pack_files and not on_node:
             return cls(whole, whole)
+        rest = [file for file in lacking if file.size_bytes and file.name not in on_node]
         local = [file for file in lacking if not file.size_bytes or file.name in on_node]
         return cls(whole, Segment.of(rest), Segment.of(local))
 
@@ -80,7 +80,12 @@ class Division:
         files = enumerate(with_data(self.rest))
         left = [file for place, file in files if not mask >> place & 1]
         offered = (*self.offered, offered_pack(self.rest, mask))
-        return replace(self, rest=Segment.of(left), offered=offered)
+        local = self.local
+        if self.rest is self.whole:  # which has the empty files too
+            local = Segment.of(
+                [file for _, file in self.whole.packed_files() if not file.size_bytes]
+            )
+        return Division(self.whole, Segment.of(left), local, offered)
 
     def packs(self, *, is_rest_held: bool, is_whole_held: bool) -> list[Segment]:
         """The packs to unpack; at least one. The arguments tell what some node serves."""

@@ -15,12 +15,12 @@ def packs_of(division, is_rest_held=False, is_whole_held=False):
     return division.packs(is_rest_held=is_rest_held, is_whole_held=is_whole_held)
 
 
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", range(100))
 def test_each_lacking_file_is_in_exactly_one_pack(seed):
     rng = random.Random(seed)
     files = [Entry(b"%02d" % n, Kind.FILE, rng.choice([0, 1, 500])) for n in range(20)]
     lacking = [file for file in files if rng.random() < seed / 40]
-    on_node = {file.name for file in lacking if rng.random() < 0.3}
+    on_node = {file.name for file in lacking if seed % 2 and rng.random() < 0.3}
     division = Division.of(Segment.of(files), lacking, on_node)
     for _ in range(rng.randrange(3)):
         division = division.with_offer(rng.getrandbits(len(with_data(division.rest))))
