@@ -30,7 +30,6 @@ from swarmcache.protocol.auth import Keyring
 from swarmcache.protocol.status import Cluster
 from swarmcache.runtime.lifecycle import (
     cluster_keyring,
-    collect_garbage_rarely,
     notify_ready,
     raise_descriptor_limit,
     reread_on_hangup,
@@ -38,6 +37,7 @@ from swarmcache.runtime.lifecycle import (
 )
 from swarmcache.runtime.logs import announce
 from swarmcache.runtime.process_setup import set_up_process
+from swarmcache.runtime.start_up import collect_garbage_rarely
 from swarmcache.storage.lease_journal import LeaseJournal
 
 log = logging.getLogger(__name__)

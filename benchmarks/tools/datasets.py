@@ -61,11 +61,13 @@ class Dataset:
         return cls(path, size_bytes)
 
     @classmethod
-    def of_classes(cls, path: Path, files: int, file_bytes: int) -> Dataset:
+    def of_classes(
+        cls, path: Path, files: int, file_bytes: int, files_per_class: int = FILES_PER_CLASS
+    ) -> Dataset:
         """Write a directory with ImageNet's layout: one folder per class."""
         for number in range(files):
-            label = f"n{number // FILES_PER_CLASS:08}"
-            if number % FILES_PER_CLASS == 0:
+            label = f"n{number // files_per_class:08}"
+            if number % files_per_class == 0:
                 (path / label).mkdir(parents=True)
             with open(f"{path}/{label}/{label}_{number}.JPEG", "wb") as file:
                 file.write(os.urandom(file_bytes))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import resource
@@ -23,8 +22,6 @@ from swarmcache.runtime.logs import announce
 log = logging.getLogger(__name__)
 
 END_S = 30  # under systemd, the units' TimeoutStopSec comes first
-# Net allocations between two garbage collections; Python's default is 700 to 2,000.
-YOUNG_OBJECTS_MAX = 50_000
 _NAME_SECRET = "set cluster.secret_file"  # noqa: S105 (a remedy)
 
 
@@ -105,15 +102,6 @@ def raise_descriptor_limit() -> None:
     """Raise the file descriptor limit to the hard limit: every connection needs one."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-
-
-def collect_garbage_rarely() -> None:
-    """Tune the garbage collector for a process with thousands of connections.
-
-    A connection's pending read lives until its next message. With the default threshold it reaches
-    the oldest generation, and the full collections that this causes take a third of the CPU time.
-    """
-    gc.set_threshold(YOUNG_OBJECTS_MAX)
 
 
 def bind(address: HostPort) -> socket.socket:

@@ -1,4 +1,4 @@
-"""Speeds up the imports of swarmcache's own programs."""
+"""Speeds up the imports and the garbage collection of swarmcache's own programs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 _CERTIFICATES = "SSL_CERT_FILE"  # read by OpenSSL
+# Net allocations between two garbage collections; Python's default is 700 to 2,000.
+YOUNG_OBJECTS_MAX = 50_000
 
 
 @contextmanager
@@ -27,6 +29,15 @@ def lasting_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def collect_garbage_rarely() -> None:
+    """Tune the garbage collector for a process with thousands of connections or files.
+
+    A connection's pending read lives until its next message. With the default threshold it reaches
+    the oldest generation, and the full collections that this causes take a third of the CPU time.
+    """
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
 
 
 @contextmanager

@@ -36,7 +36,7 @@ def run_benchmarks(*arguments: str) -> subprocess.CompletedProcess[str]:
         ("encryption", 2),
         ("memory", 3),
         ("tight_cache", 1),
-        pytest.param("features --cases in_memory", 42, marks=[pytest.mark.box, LONG_TIMEOUT]),
+        pytest.param("features --cases in_memory", 45, marks=[pytest.mark.box, LONG_TIMEOUT]),
         pytest.param("features --cases main slow_server", 3, marks=pytest.mark.box),
         pytest.param("disk_update", 3, marks=pytest.mark.box),
         pytest.param("whole_job --cases fits_memory", 15, marks=pytest.mark.box),

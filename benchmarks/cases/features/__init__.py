@@ -59,12 +59,14 @@ def _sizes(options: Options) -> list[str]:
 
 
 def _input(feature: Feature, size: str, server: str, options: Options) -> Input:
-    files, file_bytes = feature.large if size == LARGE else feature.small
+    files, file_bytes, files_per_directory = feature.large if size == LARGE else feature.small
     if server == SLOW_SERVER:
         files = min(files, feature.slow_files_max)
     if files > 1:
         files = options.files or files
-    return Input(files, options.size_mib * MIB if options.size_mib else file_bytes)
+    return Input(
+        files, options.size_mib * MIB if options.size_mib else file_bytes, files_per_directory
+    )
 
 
 def _measure(name: str, size: str, server: str, options: Options) -> list[Figure]:

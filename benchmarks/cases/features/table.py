@@ -13,16 +13,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from benchmarks.tools.datasets import FILES_PER_CLASS
+
 # The figures of a feature.
 CPU, READ, SENT, TIME = "CPU time", "bytes read", "the server sends", "time at 1 ms"
 SLOW_FILES_MAX = 10_000  # by hand, each file takes 1 to 5 ms there
 
 
 class Input(NamedTuple):
-    """Files of one size, 1,300 to a directory."""
+    """Files of one size, in directories that all lie side by side."""
 
     files: int
     file_bytes: int = 20_000
+    files_per_directory: int = FILES_PER_CLASS
 
 
 class Way(NamedTuple):
@@ -149,6 +152,16 @@ _PIPE = "for path in paths: fs.pipe_file(target + '/' + os.path.basename(path), 
 _FLAT_RESULTS = "cmp <(cat $D/*/*) <(cat $OUT/*)"
 _CP_R = "swarmcache cp -r $D/. $OUT"
 _CP_R_BY_HAND = Way("cp -r", "cp -r --preserve=timestamps $D/. $COPY")
+_SYNC = Feature(
+    "swarmcache cp -r -u $D/. $OUT",
+    _RSYNC,
+    Input(40, 5000),
+    Input(20_000, 5000),
+    setup="cp -a $D/. $OUT; cp -a $D/. $COPY",
+    adds_files=20,
+    check=_SAME_RESULTS,
+    writes=True,
+)
 _UPDATE = replace(_hit(_GET, _RSYNC, _TREE, _SAME_TREE), rewrites_every=100)
 _ON_BOTH_NODES = f"{_GET} >/dev/null & SWARMCACHE_SOCKET=$NEW_NODE {_GET} && wait $!"
 _FROM_PEER = f"{_FORGET}; SWARMCACHE_SOCKET=$NEW_NODE swarmcache get $D/*/*"
@@ -197,16 +210,11 @@ FEATURES = {
         _warm(_write(_CP_R, Way("rsync -ac", "rsync -ac $D/ $COPY"), _RESULTS, _SAME_RESULTS)),
         {CPU: 20},
     ),
-    "cp_tree_update": Feature(
-        "swarmcache cp -r -u $D/. $OUT",
-        _RSYNC,
-        Input(40, 5000),
-        Input(20_000, 5000),
-        setup="cp -a $D/. $OUT; cp -a $D/. $COPY",
-        adds_files=20,
-        check=_SAME_RESULTS,
-        writes=True,
-        main={CPU: 6, TIME: 0.5},
+    "cp_tree_update": _aim(_SYNC, {CPU: 6, TIME: 0.5}),
+    "cp_tree_update_folders": replace(_SYNC, small=Input(40, 5000, 4), large=Input(8000, 5000, 4)),
+    "cp_tree_update_all": replace(_SYNC, large=_RESULTS[1], adds_files=0, rewrites_every=1),
+    "cp_tree_folders": _write(
+        _CP_R, _CP_R_BY_HAND, (Input(40, 5000, 4), Input(1500, 5000, 4)), _SAME_RESULTS
     ),
     # The commands for the cache.
     "ls": Feature(

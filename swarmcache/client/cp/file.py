@@ -40,7 +40,7 @@ from swarmcache.client.cp.captures import Capture
 from swarmcache.client.cp.link_targets import replaced_copy
 from swarmcache.client.cp.permissions import Permissions
 from swarmcache.client.cp.pipeline import Position, Step
-from swarmcache.client.cp.replica import Written, offer
+from swarmcache.client.cp.replica import WaitingOffers, Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import (
     GROWN,
@@ -75,6 +75,7 @@ from swarmcache.errors import (
 from swarmcache.fs.disk_calls import unlink_if_there
 
 PIECE_BYTES = 512 * 1024
+_PAGE_BYTES = 4096
 _ZEROS = bytes(PIECE_BYTES)
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _CREATING = "create a temporary file in the destination directory"
@@ -109,6 +110,7 @@ class FileCopy:
         self.is_same_file = False  # likewise: the source leads to the destination
         self.changed_to: os.stat_result | None = None  # the source, if it was written meanwhile
         self.kept: os.stat_result | None = None  # the destination, if it proved to be up to date
+        self.published: Written | None = None  # by ``copy``, if it is to become a replica
         self._accepts = accepts
         self._capture = capture
         self._run = run
@@ -121,14 +123,13 @@ class FileCopy:
         self._temporary = ""  # the name of the temporary file, while it exists
         self._renaming = False
         self._in_place = False
-        self._is_offered = False
         self._is_time_moved = False
         self._is_source_open = False  # for writing, before its first byte was read
 
     def abandoned(self, reason: str) -> CopyOutcome:
         """The outcome if the copy is stuck now. Called in the caller's thread."""
         outcome = replace(self.outcome, notes=list(self.outcome.notes))
-        if self._is_offered:
+        if self.published and self.published.is_offered:
             return outcome
 
         if self._in_place:
@@ -141,8 +142,8 @@ class FileCopy:
             outcome.notes.append(f"{self._temporary} may remain beside it until the next copy")
         return outcome
 
-    def copy(self) -> None:
-        """Copy the file and record the result in ``outcome``."""
+    def copy(self, offers: WaitingOffers) -> None:
+        """Copy the file and record the result in ``outcome``. Its offer may wait in ``offers``."""
         with ExitStack() as stack:
             try:
                 source = self._open_source(stack)
@@ -157,9 +158,15 @@ class FileCopy:
                 return
 
             self._position.passed(Step.RENAMED, Step.DATA_SYNCED, Step.SYNCED)
-            if self._run.register:
-                offer(self._run, self._written(place.path, b""), fd, source.fd)
-                self._is_offered = True
+            if not self._run.register:
+                return
+
+            self.published = self._written(place.path, b"")
+            if self._position.overlaps and source.size_bytes <= TINY_FILE_MAX_BYTES:
+                offers.add(self.published, fd, source.fd)
+            else:
+                offers.offer()  # or they would wait for the replica of a large file
+                offer(self._run, self.published, fd, source.fd)
 
     def stage(self, target: bytes, staged_path: Callable[[bytes], bytes]) -> Written | None:
         """Copy the file without publishing it. Returns None after an error, or with ``kept``.
@@ -607,13 +614,14 @@ class FileCopy:
             except FileNotFoundError:  # removed meanwhile
                 return None
         stack.callback(open_files.close, open_files.track(fd))
+        piece_bytes = min(PIECE_BYTES, source.size_bytes + _PAGE_BYTES)  # a large buffer is slow
         offset = 0
         while True:
             with copy_errors("read the source"):
-                piece = os.pread(source.fd, PIECE_BYTES, offset)
+                piece = os.pread(source.fd, piece_bytes, offset)
             self._wait(slot)
             with copy_errors("compare with the destination"):
-                if os.pread(fd, PIECE_BYTES, offset) != piece:
+                if os.pread(fd, piece_bytes, offset) != piece:
                     break
             self._digest.update(piece)
             offset += len(piece)

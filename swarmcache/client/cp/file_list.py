@@ -21,6 +21,7 @@ from swarmcache.client.cp.link_targets import (
     is_relocated_copy,
 )
 from swarmcache.client.cp.pipeline import OrderedWrites, Position, Step
+from swarmcache.client.cp.replica import WaitingOffers
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.cp.target import TAKEN, real_place
 from swarmcache.client.cp.updates import is_up_to_date, notes_on_skip, status_of
@@ -37,6 +38,7 @@ class ListCopy:
         self._pairs = pairs
         self._destination = destination
 
+        self._offers = WaitingOffers(run)
         self._reported_count = 0
         self._unreported: dict[int, FileCopy] = {}  # those that have begun, by index
         self._outcomes: dict[bytes, CopyOutcome] = {}  # by target
@@ -46,8 +48,15 @@ class ListCopy:
     def copy(self) -> Iterator[CopyOutcome]:
         """Yield the outcome of each source, in order."""
         self._run.abandoned = self._abandoned
-        with closing(OrderedWrites(self._copy_file, self._pairs).results()) as outcomes:
+        writes = OrderedWrites(self._copy_file, self._pairs)
+        with closing(self._offers), closing(writes.results()) as outcomes:
             for index, outcome in enumerate(outcomes):
+                published = self._unreported[index].published
+                if published and not published.is_offered:
+                    if len(self._outcomes) < len(self._pairs):
+                        self._offers.linger()
+                    self._offers.offer()
+
                 self._reported_count += 1
                 del self._unreported[index]
                 yield outcome
@@ -80,7 +89,8 @@ class ListCopy:
             if note := self._why_target_stays(source, real_source, real_target):
                 copy.outcome.note(note)
                 return copy.outcome
-            copy.copy()
+            copy.copy(self._offers)
+            self._offers.limit()
 
         if copy.is_same_file and is_other_link(source, target):
             copy.outcome.error = ""

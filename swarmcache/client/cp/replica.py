@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Sequence
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
-from swarmcache.client.calls.threads import side_by_side
+from swarmcache.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
-from swarmcache.client.cp.offers import Offer
 from swarmcache.client.cp.pipeline import has_spare_descriptors
 from swarmcache.client.cp.run import CopyOutcome, Run
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
@@ -31,8 +32,13 @@ from swarmcache.errors import (
 from swarmcache.protocol.local import (
     OFFERS_MAX,
     OFFERS_MAX_BYTES,
+    End,
+    Failed,
     OfferReplica,
+    OfferReplicas,
+    Working,
     decode_cache_answer,
+    decode_offer_answer,
     encode_request,
 )
 
@@ -40,6 +46,12 @@ _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHANGED = "the source has changed since"
 _COPY_CHANGED = "another process has changed the copy"
 _OWNER_RIGHTS = stat.S_IRUSR | stat.S_IWUSR
+# Each thread of a copy may add one more. With as many being offered, that takes 320 descriptors.
+WAITING_MAX = 48
+# A request costs as much as ten files in it, so an offer waits this long for others.
+LINGER_S, WAITING_ENOUGH = 0.05, 40
+
+Answer = TypeVar("Answer")
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +72,7 @@ class Written:
     digest: Digest | None
     replaces: bool = False
     is_backdated: bool = False
+    is_offered: bool = False
 
 
 class _Open(NamedTuple):
@@ -69,21 +82,62 @@ class _Open(NamedTuple):
     file_fd: int
     source_fd: int
 
-    def as_offer(self) -> Offer:
-        written = self.written
-        assert written.digest is not None
-        return Offer(written.digest, written.status.st_mtime_ns, self.file_fd, self.source_fd)
+
+class WaitingOffers:
+    """The tiny files that several threads have written, until they are offered together."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._waiting: deque[_Open] = deque()
+        self._has_enough = threading.Event()
+        self._offering = threading.Lock()
+
+    def add(self, written: Written, file_fd: int, source_fd: int) -> None:
+        """Keep a copy and its source open, or else offer them at once."""
+        fds: list[int] = []
+        try:
+            fds.extend(open_files.track(os.dup(fd)) for fd in (file_fd, source_fd))
+        except OSError:
+            _close_all(fds)
+            offer(self._run, written, file_fd, source_fd)
+        else:
+            self._waiting.append(_Open(written, *fds))
+            if len(self._waiting) >= WAITING_ENOUGH:
+                self._has_enough.set()
+
+    def linger(self) -> None:
+        """Give further files a moment to join the next offer."""
+        self._has_enough.wait(LINGER_S)
+
+    def limit(self) -> None:
+        """Offer the files if so many wait that descriptors could run out."""
+        if len(self._waiting) >= WAITING_MAX:
+            self.offer()
+
+    def offer(self) -> None:
+        """Offer the files that are waiting. All that were added before are then offered."""
+        with self._offering:
+            self._has_enough.clear()
+            files = [self._waiting.popleft() for _ in range(len(self._waiting))]
+            by_written = {file.written: file for file in files}
+            try:
+                for batch in in_batches(list(by_written)):
+                    _offer_all(self._run, [by_written[written] for written in batch])
+            finally:
+                _close_all([fd for file in files for fd in (file.file_fd, file.source_fd)])
+
+    def close(self) -> None:
+        """Drop the files that are still waiting. No thread may add one."""
+        _close_all([fd for file in self._waiting for fd in (file.file_fd, file.source_fd)])
 
 
 def offer(run: Run, written: Written, file_fd: int, source_fd: int) -> None:
     """Ask the daemon to make a replica of an open copy. Record a failure in its outcome."""
-    file = _Open(written, file_fd, source_fd)
-    if _may_offer(run, file) and not (_is_tiny(written) and run.offers.make(file.as_offer())):
-        _offer_singly(run, file)
+    _offer_all(run, [_Open(written, file_fd, source_fd)])
 
 
 def in_batches(files: Sequence[Written]) -> Iterator[list[Written]]:
-    """Split files into the batches of ``offer_published``. A large file is alone in its batch."""
+    """Split files into the batches of one offer each. A large file is alone in its batch."""
     count_max = OFFERS_MAX if has_spare_descriptors() else 1
     batch: list[Written] = []
     batch_bytes = 0
@@ -103,16 +157,53 @@ def offer_published(run: Run, batch: Sequence[Written]) -> None:
     fds: list[int] = []
     try:
         wanted = [file for file in batch if file.digest and file.outcome.size_bytes]
-        opened = filter(None, side_by_side(partial(_open_again, fds), wanted))
-        files = [file for file in opened if _may_offer(run, file)]
-
-        offers = {file: file.as_offer() for file in files if _is_tiny(file.written)}
-        if offers:
-            run.offers.send(list(offers.values()))
-        rest = [file for file in files if not (file in offers and offers[file].is_kept)]
-        side_by_side(partial(_offer_singly, run), rest)
+        _offer_all(run, list(filter(None, side_by_side(partial(_open_again, fds), wanted))))
     finally:
-        side_by_side(_close, fds)
+        _close_all(fds)
+
+
+def _offer_all(run: Run, batch: Sequence[_Open]) -> None:
+    """Offer the tiny files in one request, and then each that is left."""
+    files = [file for file in batch if _may_offer(run, file)]
+    kept = _offer_together(run, [file for file in files if _is_tiny(file.written)])
+    side_by_side(partial(_offer_singly, run), [file for file in files if file not in kept])
+    for file in batch:
+        file.written.is_offered = True
+
+
+def _offer_together(run: Run, files: Sequence[_Open]) -> set[_Open]:
+    """Return the files that the daemon has kept."""
+    check_cancelled()
+    if not files or run.is_batch_refused:
+        return set()
+
+    claims = [(_digest_of(file.written), file.written.status.st_mtime_ns) for file in files]
+    try:
+        answers = _ask(run, OfferReplicas(claims), decode_offer_answer, files)
+    except (DaemonUnavailable, DaemonRefused, BadMessage):
+        run.is_batch_refused = True
+        return set()
+
+    indexes = {index for kept in answers for index in kept.indexes}
+    return {file for index, file in enumerate(files) if index in indexes}
+
+
+def _ask(
+    run: Run,
+    request: OfferReplica | OfferReplicas,
+    decode: Callable[[bytes], Answer | End | Failed | Working],
+    files: Sequence[_Open],
+) -> list[Answer]:
+    """Send an offer. Raises DaemonUnavailable, DaemonRefused, BadMessage."""
+    fds = [fd for file in files for fd in (file.file_fd, file.source_fd)]
+    timeout_s = max(0.0, run.end_s - now_s())
+    connections, line = run.client.connections, encode_request(request)
+    return list(reply_stream.ask(connections, line, decode, REPLY_MAX_BYTES, fds, timeout_s))
+
+
+def _digest_of(written: Written) -> Digest:
+    assert written.digest is not None
+    return written.digest
 
 
 def _is_tiny(written: Written) -> bool:
@@ -131,7 +222,6 @@ def _may_offer(run: Run, file: _Open) -> bool:
 def _offer_singly(run: Run, file: _Open) -> None:
     """Offer a large file, or one that was not kept in a batch."""
     written = file.written
-    assert written.digest is not None
     if not _is_tiny(written):
         run.release_slot()  # building a replica is slow and needs no slot
     else:
@@ -141,16 +231,7 @@ def _offer_singly(run: Run, file: _Open) -> None:
                 return
 
     try:
-        answers = reply_stream.ask(
-            run.client.connections,
-            encode_request(OfferReplica(written.digest)),
-            decode_cache_answer,
-            REPLY_MAX_BYTES,
-            (file.file_fd, file.source_fd),
-            timeout_s=max(0.0, run.end_s - now_s()),
-        )
-        for _ in answers:
-            pass
+        _ask(run, OfferReplica(_digest_of(written)), decode_cache_answer, [file])
     except (DaemonUnavailable, DaemonRefused, BadMessage) as error:
         written.outcome.not_registered = str(error)
 
@@ -171,9 +252,12 @@ def _open_again(fds: list[int], written: Written) -> _Open | None:
     return None
 
 
-def _close(fd: int) -> None:
-    with suppress(OSError):  # nothing was written through it
-        open_files.close(fd)
+def _close_all(fds: Sequence[int]) -> None:
+    def close(fd: int) -> None:
+        with suppress(OSError):  # all that was written is synced
+            open_files.close(fd)
+
+    side_by_side(close, fds)
 
 
 def _has_changed(fd: int, status: os.stat_result) -> bool:

@@ -18,7 +18,6 @@ from swarmcache.client.connection.local_socket import reason_of
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.modes import Modes
 from swarmcache.client.cp.new_files import NewFiles
-from swarmcache.client.cp.offers import Offers
 from swarmcache.client.cp.temp_files import LIST
 from swarmcache.client.cp.writeback import SharedWindow, Writeback, writeback_for
 from swarmcache.client.daemon_client import Client
@@ -97,7 +96,7 @@ class Run:
         self.fault = ""
         self.file_numbers = itertools.count()  # for the progress of a tree
         self.modes = Modes()
-        self.offers = Offers(client.connections, self.end_s)
+        self.is_batch_refused = False  # of offers; the single ones then report the cause
         self.writeback_for: Callable[[int], Writeback] = cache(writeback_for)  # one per device
         self.window = SharedWindow()
         self.queueing = threading.Lock()

@@ -53,9 +53,6 @@ def may_be_marker(path: bytes, status: os.stat_result) -> bool:
 
 def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
     """Give a save that was pausing while its file was read the time to write again."""
-    with IMPORTING:  # 7 ms, which the copy of a single file is spared
-        from swarmcache.fs.in_use import may_be_written
-
     now_s = time.time()
     wait_s = 0.0
     for path, status in files:
@@ -63,10 +60,17 @@ def wait_for_writers(files: Iterable[tuple[bytes, os.stat_result]]) -> None:
         left_s = PAUSE_MAX_S - age_s
         if left_s > wait_s:
             with suppress(OSError):
-                if may_be_written(os.path.realpath(path)) and not is_log(path):
+                if _may_be_written(path) and not is_log(path):
                     wait_s = left_s
     if wait_s:
         time.sleep(wait_s)
+
+
+def _may_be_written(path: bytes) -> bool:
+    with IMPORTING:  # 10 ms, which only a copy of fresh files needs
+        from swarmcache.fs.in_use import may_be_written
+
+    return may_be_written(os.path.realpath(path))
 
 
 def is_open_for_writing(fd: int, status: os.stat_result) -> bool:

@@ -16,7 +16,6 @@ import errno
 import fcntl
 import os
 import re
-import secrets
 import socket
 import stat
 import time
@@ -70,7 +69,7 @@ def machine_tag() -> str:
 
 def new_name() -> str:
     """Return a unique temporary name."""
-    return f"{COPY_PREFIX}{machine_tag()}-{secrets.token_hex(8)}"
+    return f"{COPY_PREFIX}{machine_tag()}-{os.urandom(8).hex()}"  # ``secrets`` is slow to import
 
 
 def _create(name: str, directory_fd: int) -> int:

@@ -22,10 +22,7 @@ def is_up_to_date(source: os.stat_result, there: os.stat_result | None) -> bool:
         return False
     if _is_newer(there, source):
         return True
-
-    step_ns = _resolution_ns(there)
-    has_same_age = there.st_mtime_ns >= source.st_mtime_ns // step_ns * step_ns
-    return has_same_age and there.st_size == source.st_size
+    return there.st_size == source.st_size and _has_same_age(there, source)
 
 
 def stays_for_file(source: os.stat_result, target: bytes, there: os.stat_result) -> bool:
@@ -81,6 +78,14 @@ def notes_on_skip(source: os.stat_result, there: os.stat_result) -> list[str]:
 
 def _is_newer(there: os.stat_result | None, source: os.stat_result) -> bool:
     return there is not None and there.st_mtime_ns > source.st_mtime_ns
+
+
+def _has_same_age(there: os.stat_result, source: os.stat_result) -> bool:
+    """Whether a file that is not newer has the source's mtime, at its own resolution."""
+    if there.st_mtime_ns == source.st_mtime_ns:
+        return True
+    step_ns = _resolution_ns(there)
+    return there.st_mtime_ns >= source.st_mtime_ns // step_ns * step_ns
 
 
 def _resolution_ns(status: os.stat_result) -> int:

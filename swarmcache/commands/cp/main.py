@@ -14,6 +14,7 @@ from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.source import HUB_NAME_REFUSED, is_unsupported_url
 from swarmcache.errors import UsageError
+from swarmcache.runtime.start_up import collect_garbage_rarely
 from swarmcache.terminal.meter import Meter
 from swarmcache.terminal.tally import CopyTally
 
@@ -61,6 +62,7 @@ def prepare_cp(
     )
 
     def run() -> int:
+        collect_garbage_rarely()
         try:
             status = run_cp(copies, progress=progress)
         except UsageError as error:

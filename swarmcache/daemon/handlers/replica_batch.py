@@ -1,8 +1,8 @@
 """Handles ``offer_replicas``: makes the replicas of tiny files that ``cp`` has written, together.
 
-They share one reservation and the index's transactions, and need no partial files. Each passes the
-checks of a single offer (``write.py``). The client offers singly what is not kept, such as a file
-with an older copy here, and so learns the reason of a failure.
+Those that are new here share one reservation and the index's transactions, and need no partial
+files. Each passes the checks of a single offer (``write.py``). The client offers singly what is not
+kept, and so learns the reason of a failure.
 
 Invariant: the state machine learns the outcome of each replica that it has agreed to.
 """
@@ -66,9 +66,8 @@ class ReplicaBatches:
         self._running[user.uid] += 1
         try:
             files = await self._read_in_time(connection, request, fds)
-            present = await self._context.on_all_disks(self._present_among, files, user)
-            indexes = {file.index for file in present}
-            stored = await self._add([file for file in files if file.index not in indexes], user)
+            present, missing = await self._context.on_all_disks(self._look_up, files, user)
+            stored = await self._add(missing, user)
         finally:
             self._running[user.uid] -= 1
         return [Kept(sorted(file.index for file in present + stored)), End()]
@@ -121,18 +120,20 @@ class ReplicaBatches:
         finally:
             connection.close_files_here(fds)
 
-    def _present_among(self, files: Sequence[_File], user: User) -> list[_File]:
-        """The files of which the user has a replica with this content. Raises LocalError."""
+    def _look_up(self, files: Sequence[_File], user: User) -> tuple[list[_File], list[_File]]:
+        """The files whose replica has their content, and those without one. Raises LocalError."""
         cache = self._context.cache
         new = {version.version_id for version in cache.new_among([file.version for file in files])}
         known = [file for file in files if file.version.version_id not in new]
-        paths = cache.lookup_many([file.version for file in known], user) if known else []
-        return [
-            file
-            for file, path in zip(known, paths, strict=True)
-            if path
-            and is_replica(cache, file.version.version_id, Digest(blake3(file.data).digest()))
-        ]
+        paths = cache.lookup_many([file.version for file in known], user)
+
+        present, missing = [], [file for file in files if file.version.version_id in new]
+        for file, path in zip(known, paths, strict=True):
+            if path is None:
+                missing.append(file)
+            elif is_replica(cache, file.version.version_id, Digest(blake3(file.data).digest())):
+                present.append(file)
+        return present, missing
 
     async def _add(self, files: Sequence[_File], user: User) -> list[_File]:
         """Store the files that the state machine agrees to, and return them. Raises LocalError."""
@@ -153,24 +154,45 @@ class ReplicaBatches:
         return isinstance(reply, AddReplica)
 
     def _store(self, files: Sequence[_File], user: User, stored: set[VersionId]) -> None:
-        """Store the files with no cached version, and add them to ``stored``. Raises LocalError."""
+        """Store files, and add them to ``stored``. Raises LocalError."""
         cache = self._context.cache
+        for directory in cache.all_directories:
+            directory.evictor.admit_unrequested(*(file.version for file in files))
+
         versions = cache.new_among([file.version for file in files])
         versions = [each for each in versions if not cache.trees.has_other_version(each, user)]
-        if not versions:
-            return
-
-        for directory in cache.all_directories:
-            directory.evictor.admit_unrequested(*versions)
+        new = {version.version_id for version in versions}
 
         chunk_size_bytes = self._context.chunk_size_bytes(TINY_FILE_MAX_BYTES)
         hashed = [_hashed(file, chunk_size_bytes) for file in files]
         with ExitStack() as stack:
-            batches = cache.begin_batch(versions, chunk_size_bytes, user.name)
+            batches = cache.begin_batch(versions, chunk_size_bytes, user.name) if versions else []
             for batch in batches:
                 stack.enter_context(closing(batch))
             for batch in batches:
                 stored.update(batch.install(hashed, [user]))
+
+        for file, small in zip(files, hashed, strict=True):
+            if small.version_id not in new and self._replace(file.version, small, user):
+                stored.add(small.version_id)
+
+    def _replace(self, version: FileVersion, file: SmallFile, user: User) -> bool:
+        """Store a file in place of an older copy, and return whether it was. Raises LocalError."""
+        chunk_size_bytes = self._context.chunk_size_bytes(version.size_bytes)
+        partial = self._context.cache.begin(version, chunk_size_bytes, user.name)
+        try:
+            if any(partial.recover()):  # a single offer compares what a download has left
+                partial.close()
+                return False
+
+            partial.write_piece(0, memoryview(file.data))
+            partial.commit_chunk(0, Digest(file.digest))
+            partial.seen_s = None
+            partial.publish([user])
+        except BaseException:
+            partial.discard()
+            raise
+        return True
 
 
 def _fitting(versions: Sequence[FileVersion | None]) -> list[tuple[int, FileVersion]]:

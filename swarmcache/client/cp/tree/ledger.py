@@ -124,6 +124,9 @@ class Ledger:
 
     def forget(self, paths: Set[bytes]) -> None:
         """Drop the records of the leaves and new directories at and below these real paths."""
+        if not paths:
+            return
+
         self.leaves = {
             real: leaf for real, leaf in self.leaves.items() if not is_within(real, paths)
         }

@@ -12,7 +12,6 @@ from swarmcache.base.clock import now_s
 from swarmcache.client.calls import threads
 from swarmcache.client.cp import copy, file, pipeline, replica, writeback
 from swarmcache.client.cp.gathered_progress import GatheredProgress
-from swarmcache.client.cp.offers import Offers
 from swarmcache.client.cp.run import CopyProgress, Run
 from swarmcache.client.cp.target import TAKEN
 from swarmcache.client.daemon_client import Client
@@ -73,7 +72,7 @@ def meeting(monkeypatch, owner, name):
 
 @pytest.mark.parametrize("form", ["list", "new directory", "existing directory"])
 def test_all_small_files_are_written_verified_and_offered_at_once(files, remote, monkeypatch, form):
-    offering = (Offers, "make") if form == "list" else (replica, "_reopen")
+    offering = (replica.WaitingOffers, "add") if form == "list" else (replica, "_reopen")
     steps = [(os, "pwrite"), (os, "posix_fadvise"), offering]
     calls = [meeting(monkeypatch, *step) for step in steps]
     sources = [files[0].parent] if form == "new directory" else files

@@ -1,6 +1,7 @@
 """Offers of several tiny files, to a real daemon."""
 
 import os
+import threading
 from contextlib import ExitStack, closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ from blake3 import blake3
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.client.connection import reply_stream
 from swarmcache.client.cp.copy import copy_files
+from swarmcache.client.cp.replica import WaitingOffers
 from swarmcache.client.daemon_client import Client
 from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.daemon.handlers import replica_batch
@@ -161,6 +163,46 @@ def test_a_tree_and_its_repetition_are_offered_in_full_batches(clients, tmp_path
     assert requests == [OfferReplicas] * 4
     results = [tmp_path / "server" / source.name for source in sources]
     assert all(answer.hit for answer in clients[0].get_many(results))
+
+
+def test_a_list_shares_requests_and_leaves_no_file_open(clients, tmp_path, requests, monkeypatch):
+    sources = make_files(tmp_path / "local", 20)
+    (tmp_path / "server").mkdir()
+    all_added, add, offer = threading.Event(), WaitingOffers.add, WaitingOffers.offer
+
+    def note(offers, written, *fds):
+        add(offers, written, *fds)
+        added.append(written)
+        if len(added) == len(sources):
+            all_added.set()
+
+    added = []
+    monkeypatch.setattr(WaitingOffers, "add", note)
+    monkeypatch.setattr(WaitingOffers, "offer", lambda each: all_added.wait(30) and offer(each))
+
+    outcomes = list(copy_files(clients[0], map(bytes, sources), bytes(tmp_path / "server")))
+
+    assert {(each.error, each.not_registered) for each in outcomes} == {("", "")}
+    assert requests == [OfferReplicas]
+    assert not [fd for fd in Path("/proc/self/fd").iterdir() if tmp_path in fd.resolve().parents]
+    assert all(answer.hit for answer in clients[0].get_many(tmp_path.glob("server/*")))
+
+
+def test_a_batch_replaces_the_copies_of_older_results(clients, tmp_path, requests):
+    sources = make_files(tmp_path / "local", 3)
+    results = [tmp_path / "server" / source.name for source in sources]
+    cp_tree(clients[0], tmp_path)
+    copies = clients[0].get_many(results)
+    for source in sources[1:]:
+        source.write_text(f"later {source.name}")
+
+    cp_tree(clients[0], tmp_path)
+
+    expected = [source.read_text() for source in sources]
+    assert requests == [OfferReplicas] * 2
+    assert [Path(copy).read_text() for copy in copies] == expected
+    fetched = clients[1].get_many(results, strict=True)
+    assert [Path(each).read_text() for each in fetched if each.from_peers_bytes] == expected
 
 
 def test_a_replica_of_the_same_version_with_other_content_is_not_kept(clients, tmp_path):
