@@ -26,7 +26,7 @@ from swarmcache.fs.disk_calls import Stamp, disk_errors
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles, is_directory
+from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.ledgers.claims import Remains, has_original
 
@@ -159,7 +159,11 @@ class DirectoryRemains:
     def _is_plain_copy(self, entry: Entry, path: bytes, status: os.stat_result) -> bool:
         if self._record.is_writable(entry.name) or self._disk.editor.replica_at(path, status):
             return False
-        return status.st_size == entry.size_bytes and has_mtime(status.st_mtime_ns, entry.mtime_ns)
+        if status.st_size == entry.size_bytes and has_mtime(status.st_mtime_ns, entry.mtime_ns):
+            return True
+        # An overlapping copy, which is gone, may have put a later state of the file here.
+        is_daemons = status.st_uid == os.geteuid() and not is_writable(status)
+        return is_daemons and status.st_ctime_ns <= self._record.replaced_ns
 
     def charge(self) -> None:
         """Charge the user for what is left, once the copy is gone."""

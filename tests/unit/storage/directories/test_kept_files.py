@@ -8,15 +8,17 @@ import pytest
 from blake3 import blake3
 from msgspec import structs
 
+from swarmcache.core.claims import Job
 from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.directories.subpacks import offered_pack
 from swarmcache.records.record import UNHASHED
 from swarmcache.records.record_files import DIRECTORY
+from swarmcache.storage.directories.claimed.remains import DirectoryRemains
 from swarmcache.storage.directories.donations import offer
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.directories.user_files import UserFiles
 from tests.unit.storage.directories import test_local_files
-from tests.unit.storage.directories.test_directories import Tree, content, open_cache, store
+from tests.unit.storage.directories.test_directories import ME, Tree, content, open_cache, store
 from tests.unit.storage.directories.test_local_files import FILES, ROOT
 
 __all__ = ["open_cache"]
@@ -231,3 +233,19 @@ def test_verify_knows_of_an_update_by_a_copy_that_is_gone(open_cache):
     verdicts = verify_segment(*only_copy(open_cache()), 0)
 
     assert verdicts == {b"/data/set/b": Verdict.REPLACED}
+
+
+def test_eviction_links_a_claimed_file_that_a_copy_which_is_gone_has_updated(open_cache):
+    cache = open_cache()
+    copy = Tree(ROOT, FILES).get(cache)
+    disk, cached = only_copy(cache)
+    touch(copy)
+    Tree("/data", {f"set/{name}": data for name, data in CHANGED.items()}).get(cache)
+    (parent,) = (other for other in disk.all() if other is not cached)
+    disk.remove(disk.acquire(parent.record))
+    (copy / "c").unlink(), (copy / "c").write_bytes(b"a job's")
+    cache.claim(Job(ME.uid, "1"), ME, [bytes(copy)], is_directory=True, keeps=False)
+
+    DirectoryRemains(disk, cached).replace_files()
+
+    assert sorted(path.name for path in copy.iterdir() if path.is_symlink()) == ["a", "b", "d"]
