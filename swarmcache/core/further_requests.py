@@ -57,8 +57,19 @@ class SlowRequests:
         self._ended_s = recent_s[-REQUESTS_MAX:]
 
 
-class FurtherRequests(TokenPool):
-    """The further requests for long pieces, which all ranges of a node share.
+class FurtherRequests:
+    """The ``count`` further requests for long pieces, which all ranges of a node share.
 
-    A request keeps its token until the buffer of its piece is free again.
+    A request is taken until the buffer of its piece is free again. Thread-safe.
     """
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self._halves = TokenPool(2 * count)
+
+    def take(self, count: float = 1, spared: int = 0) -> bool:
+        """Take whole or half requests, or none if fewer than ``spared`` would stay."""
+        return self._halves.take(int(2 * count), 2 * spared)
+
+    def give_back(self, count: float = 1) -> None:
+        self._halves.give_back(int(2 * count))

@@ -44,7 +44,7 @@ class Case:
 
 CASES = {
     "paced_object": Case(ONE_OBJECT, rate_min=2.5, factor=12, rivals_factor=12),
-    "paced_shards": Case(SHARDS, rate_min=1.5, factor=12, rivals_factor=24),
+    "paced_shards": Case(SHARDS, rate_min=3.5, factor=48, rivals_factor=24),
     "paced_small": Case(SMALL_OBJECTS, rate_min=2500, factor=25, rivals_factor=25),
 }
 

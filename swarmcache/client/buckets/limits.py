@@ -12,6 +12,10 @@ from swarmcache.core.further_requests import further_request_count
 # Each request takes a thread and up to two descriptors, which must leave most to the rest.
 DESCRIPTORS_MIN = 1024
 PROCESSES_MIN = 1024
+# Each further request allows so many open objects. With all, each of eight slots has a batch.
+RELAYS_PER_REQUEST = 5.5
+DESCRIPTORS_PER_RELAY = 4  # its two ends, and for its read a socket and a connection
+SPARE_DESCRIPTORS = 256
 
 _memory_bytes = cache(memory_limit_bytes)  # it is in several files
 
@@ -31,6 +35,22 @@ def affordable_requests() -> int:
     if _is_limited(resource.RLIMIT_AS) or _is_limited(resource.RLIMIT_DATA):
         return 0
     return further_request_count(_memory_bytes())
+
+
+def affordable_relays() -> int:
+    """Up to how many open objects a request may add batches, beyond the two that it always has.
+
+    This raises the soft limit of descriptors as far as they need and the hard limit allows.
+    """
+    wanted = int(RELAYS_PER_REQUEST * affordable_requests())
+    needed = SPARE_DESCRIPTORS + DESCRIPTORS_PER_RELAY * wanted
+    if _allows(resource.RLIMIT_NOFILE, needed) or not wanted:
+        return wanted
+
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    granted = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (granted, hard))
+    return (granted - SPARE_DESCRIPTORS) // DESCRIPTORS_PER_RELAY
 
 
 def _is_limited(kind: int) -> bool:

@@ -40,6 +40,11 @@ def open_relay(claim: Claim, read: Read | None = None) -> int:
         raise SourceUnreadable(reason_of(error)) from error
 
 
+def relay_count() -> int:
+    """How many relays this process serves."""
+    return _listener.relay_count
+
+
 class _Listener:
     """The relays of this process, and the sockets of the answers that are under way."""
 
@@ -48,6 +53,10 @@ class _Listener:
         self._arrivals: select.epoll | None = None  # while the thread runs
         self._relays: dict[int, tuple[socket.socket, Read]] = {}
         self._answers: set[socket.socket] = set()
+
+    @property
+    def relay_count(self) -> int:
+        return len(self._relays)
 
     def serve(self, relay: socket.socket, read: Read) -> None:
         """Take over a relay. Raises OSError, SourceUnreadable."""

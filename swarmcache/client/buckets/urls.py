@@ -15,10 +15,10 @@ from swarmcache.base import open_files
 from swarmcache.base.lazy_imports import IMPORTING
 from swarmcache.base.locations import BUCKET_SCHEME
 from swarmcache.base.patterns import Patterns, parse_patterns
-from swarmcache.client.buckets.limits import affordable_requests
+from swarmcache.client.buckets.limits import affordable_relays, affordable_requests
 from swarmcache.client.buckets.objects import is_file_name, prefix_of
 from swarmcache.client.buckets.outages import Outage
-from swarmcache.client.buckets.relays import open_relay
+from swarmcache.client.buckets.relays import open_relay, relay_count
 from swarmcache.client.calls.names import split_patterns
 from swarmcache.client.calls.threads import check_cancelled
 from swarmcache.client.files.source import Relayed, Source
@@ -139,6 +139,9 @@ class BucketUrl(Relayed):
 
     def is_same(self, source: Source) -> bool:
         return self.version is not None and source.version[2] == self.version.tag
+
+    def can_afford(self, count: int) -> bool:
+        return relay_count() + count <= affordable_relays()
 
     def note_change(self) -> None:
         self.version = None

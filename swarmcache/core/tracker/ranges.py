@@ -20,6 +20,7 @@ RANGE_S = 0.5
 RANGE_MIN_S = 0.1
 RANGE_MAX_S = 2.0  # for a range that is lengthened to fill a span, or to keep a bucket busy
 RANGE_FIRST_BYTES = 4 << 20  # until the file server's rate is measured
+REST_MIN_BYTES = 8 << 20  # one request to a bucket
 
 
 def choose_range(
@@ -44,6 +45,11 @@ def choose_range(
     span_bytes = min(torrent.span_bytes, bytes_per_s * RANGE_MAX_S)
     count = max(count, int(span_bytes / torrent.layout.chunk_size_bytes))
     count = min(count, consecutive)
+
+    # At a bucket, a short rest would cost a request and a lease of its own.
+    rest_bytes = (consecutive - count) * torrent.layout.chunk_size_bytes
+    if _is_at_bucket(torrent) and not torrent.pack_ends and rest_bytes < REST_MIN_BYTES:
+        count = consecutive
 
     # If a pack ends within the range, stop at the last such end.
     up_to_a_pack_end = (torrent.pack_ends >> first & full_mask(count)).bit_length()

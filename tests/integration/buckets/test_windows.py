@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.client.files.exchanges import FEW_FILES
 from swarmcache.core.directories.scan_limits import THREADS_REMOTE
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import Refuse
@@ -81,6 +82,24 @@ def test_a_lone_node_has_more_small_objects_in_flight(bucket, local):
 
     assert content(get(bucket, node, "set/")) == OBJECTS
     assert THREADS_REMOTE < in_flight.peak <= 4 * THREADS_REMOTE
+
+
+def test_a_lone_node_has_more_than_two_batches_of_objects_in_flight(bucket, local):
+    for number in range(3 * FEW_FILES):
+        bucket.put(f"set/{number:04}", bytes([number]) * ((1 << 20) + 1), modified_s=1000)
+    batches, has_three = set(), threading.Event()
+
+    def await_three_batches(request):
+        if request.method == "GET" and request.key:
+            batches.add(int(request.key[-4:]) // FEW_FILES)
+            if len(batches) == 3:
+                has_three.set()
+            waits.append(has_three.wait(PATIENCE_S / 4))
+
+    bucket.hook, waits = await_three_batches, []
+
+    assert len(content(get(bucket, local.start_daemon(command=PROGRAM), "set/"))) == 3 * FEW_FILES
+    assert all(waits)
 
 
 def test_a_site_that_has_set_its_streams_gets_no_further_requests(bucket, local):

@@ -39,3 +39,17 @@ def test_a_limit_that_no_cgroup_shows_counts_too(monkeypatch):
     procfs.declare_memory_limit(1 << 20)
 
     assert procfs.memory_limit_bytes() == 1 << 20
+
+
+@pytest.mark.parametrize(
+    ("requests", "hard", "relays", "soft"),
+    [(48, 4096, 264, 1312), (48, 1024, 192, 1024), (8, 4096, 44, 1024), (0, 4096, 0, 1024)],
+)
+def test_open_objects_fit_the_limit_of_descriptors(monkeypatch, requests, hard, relays, soft):
+    present = {resource.RLIMIT_NOFILE: (1024, hard)}
+    monkeypatch.setattr(limits, "affordable_requests", lambda: requests)
+    monkeypatch.setattr(resource, "getrlimit", present.get)
+    monkeypatch.setattr(resource, "setrlimit", present.__setitem__)
+
+    assert limits.affordable_relays() == relays
+    assert present == {resource.RLIMIT_NOFILE: (soft, hard)}

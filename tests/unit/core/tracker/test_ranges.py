@@ -38,3 +38,17 @@ def test_a_range_of_packs_is_shorter_at_a_bucket(file_server, expected_mib):
     chosen = choose_range(torrent, reader, full_mask(512) << 512, 100 * MIB, slots=8, downloads=1)
 
     assert chosen == (512, expected_mib)
+
+
+@pytest.mark.parametrize(
+    ("file_server", "expected_mib"), [("s3://store", 24), ("nfs01:/export", 21)]
+)
+def test_a_range_at_a_bucket_leaves_no_short_rest(file_server, expected_mib):
+    layout = ChunkLayout(24 * MIB, MIB)
+    torrent = SimpleNamespace(
+        file_server=file_server, members="a", layout=layout, pack_ends=0, span_bytes=0
+    )
+
+    chosen = choose_range(torrent, None, full_mask(24), 100 * MIB, slots=8, downloads=14)
+
+    assert chosen == (0, expected_mib)

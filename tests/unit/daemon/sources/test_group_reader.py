@@ -94,10 +94,10 @@ def test_a_group_at_a_bucket_takes_further_requests_and_returns_them(tmp_path, m
     path, size_bytes, stored = tmp_path / "file", 2 << 20, []
     path.write_bytes(bytes(size_bytes))
     version = FileVersion(os.fsencode(path), size_bytes, path.stat().st_mtime_ns + fails)
-    further = FurtherRequests(3)
+    further = FurtherRequests(3)  # each takes two such short files
     window = BucketWindow(2, ServerReads(), further)  # it has room for one file
     window.note_call(size_bytes, 0.1, 0.0)
-    all_in_flight, read = threading.Barrier(4, timeout=30), SourceAccess.read
+    all_in_flight, read = threading.Barrier(7, timeout=30), SourceAccess.read
 
     def read_together(*arguments):
         all_in_flight.wait()
@@ -106,18 +106,18 @@ def test_a_group_at_a_bucket_takes_further_requests_and_returns_them(tmp_path, m
     monkeypatch.setattr(SourceAccess, "read", read_together)
     with path.open() as file, closing(stream_threads()) as threads, suppress(SourceChanged):
         access = SourceAccess(threads, lambda: True, lambda: True)
-        files = [ReadFile(Source(file.fileno(), version, None), chunk) for chunk in range(4)]
+        files = [ReadFile(Source(file.fileno(), version, None), chunk) for chunk in range(7)]
         GroupReading(access, window, BufferPool(1 << 30), stored.extend).run(files, direct=False)
 
-    assert len(stored) == (0 if fails else 4)
+    assert len(stored) == (0 if fails else 7)
     assert sum(further.take() for _ in range(4)) == 3
 
 
 def test_a_file_takes_a_further_request_for_each_piece_of_its_buffer(tmp_path):
-    path, size_bytes = tmp_path / "file", 4 << 20
+    path, size_bytes = tmp_path / "file", 8 << 20
     path.write_bytes(bytes(size_bytes))
     version = FileVersion(os.fsencode(path), size_bytes, path.stat().st_mtime_ns)
-    window = BucketWindow(2, ServerReads(), FurtherRequests(3))  # it has room for one piece
+    window = BucketWindow(4, ServerReads(), FurtherRequests(3))  # it has room for one piece
     window.note_call(size_bytes, 0.1, 0.0)
     free_at_store = []
 
