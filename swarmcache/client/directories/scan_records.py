@@ -31,11 +31,12 @@ ENTRIES_PER_STEP = 4096
 Examined = tuple[bytes, StatusFields]  # with the name in the tree
 
 _UNIQUE = bytes(FILE_KEY_BYTES)  # the hard link key of an entry that has no other name
+_ARRAY = b"\xdd"  # in MessagePack, followed by a length of four bytes
 _READABLE_BY_ALL = 0o444
 _TIME_END_NS = 2**63
 _TOO_DEEP = f"it is nested too deeply: a path in it has more than {ENTRY_PATH_MAX_BYTES:,} bytes"
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Entry).decode
+_decode = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
 @cache
@@ -99,17 +100,28 @@ class ScanRecords:
         self.unsorted.sort(reverse=True)
         last = b""
         while self.unsorted:
-            if not len(self.unsorted) % ENTRIES_PER_STEP:
-                step()
-            name, _, rest = self.unsorted.pop().partition(b"\0")
-            if name == last:  # a listing may repeat a name while its directory changes
-                continue
-            if len(name) > ENTRY_PATH_MAX_BYTES:
-                raise OSError(errno.ENAMETOOLONG, _TOO_DEEP)
+            step()
+            batch = self.unsorted[: -ENTRIES_PER_STEP - 1 : -1]
+            del self.unsorted[-ENTRIES_PER_STEP:]
+            if entries := _entries_of(batch, last, first_names):
+                last = entries[-1].name
+            yield from entries
 
-            last, key = name, rest[:FILE_KEY_BYTES]
-            first = name if key == _UNIQUE else first_names.setdefault(key, name)
-            if first is name:
-                yield _decode(rest[FILE_KEY_BYTES:])
-            else:
-                yield Entry(name, Kind.HARD_LINK, target=first)
+
+def _entries_of(records: list[bytes], last: bytes, first_names: dict[bytes, bytes]) -> list[Entry]:
+    """Decode sorted records in one call. ``last``: the name before them. Raises OSError."""
+    encoded = []
+    for record in records:
+        name, _, rest = record.partition(b"\0")
+        if name == last:  # a listing may repeat a name while its directory changes
+            continue
+        if len(name) > ENTRY_PATH_MAX_BYTES:
+            raise OSError(errno.ENAMETOOLONG, _TOO_DEEP)
+
+        last, key = name, rest[:FILE_KEY_BYTES]
+        first = name if key == _UNIQUE else first_names.setdefault(key, name)
+        if first is name:
+            encoded.append(rest[FILE_KEY_BYTES:])
+        else:
+            encoded.append(_encode(Entry(name, Kind.HARD_LINK, target=first)))
+    return _decode(b"".join([_ARRAY, len(encoded).to_bytes(4), *encoded]))
