@@ -11,9 +11,7 @@ import shutil
 import stat
 from contextlib import suppress
 
-from swarmcache.client.cp.link_targets import is_other_link, leads_to
-from swarmcache.client.cp.modes import Modes
-from swarmcache.client.cp.target import real_place
+from swarmcache.base.lazy_imports import IMPORTING
 
 
 def _error(code: int, path: str) -> OSError:
@@ -100,6 +98,11 @@ def rename(source: str, destination: str) -> None:
 
 def _is_link_to(source: str, destination: str) -> bool:
     """Whether ``source`` is a symbolic link that leads to the entry ``destination``."""
+    with IMPORTING:  # a program that only reads does without ``cp``
+        from swarmcache.client.cp.link_targets import is_other_link, leads_to
+        from swarmcache.client.cp.modes import Modes
+        from swarmcache.client.cp.target import real_place
+
     link, target = os.fsencode(source), os.fsencode(destination)
     if not (is_other_link(link, target) and os.path.lexists(target)):
         return False
