@@ -9,18 +9,20 @@ batch as a whole, so the files that it need not fetch *leave* a slow one, and al
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Generator
 
 from swarmcache.client.answers import Answer
 from swarmcache.client.files.exchanges import Exchanges
 from swarmcache.client.files.messages import Exchange, LookUp
 from swarmcache.client.request import Request, SiblingCheck
+from swarmcache.core.size_classes import size_class
 
 # The longest that a file waits for the others, unless it needs the same slot of a file server.
 PATIENCE_S = 1.0
 # A caller with a timeout gives a batch this share of it, and keeps the rest for its own request.
 TIMEOUT_SHARE = 0.5
-FILE_MAX_BYTES = 1 << 20  # the first class of ``core/size_classes.py``
+FILE_MAX_BYTES = 4 << 20  # a larger file takes longer to copy than its own request does
 
 Outcomes = dict[int, Answer | None]  # by index; None for a file that has left
 
@@ -31,18 +33,21 @@ def has_time_for_batch(timeout_s: float | None) -> bool:
 
 
 class SmallBatch(Exchanges):
-    """``Exchanges`` that makes lookups of small files, and no single request.
-
-    ``advanced_s``: when it last made progress, by ``time.monotonic``.
-    """
+    """``Exchanges`` that makes lookups of small files, and no single request."""
 
     def __init__(self, request: Request) -> None:
         super().__init__(request.connections, request.paths)
         self.use_full_batches()
-        self.advanced_s = self._began_s = time.monotonic()
+        self._heard_s = self._began_s = time.monotonic()
         self._left: list[int] = []
         # Without paths, because no call can rely on another one to renew its namesakes.
         self._siblings = SiblingCheck(request.replace(paths=[]))
+
+    @property
+    def advanced_s(self) -> float:
+        """When its slowest part last made progress, by ``time.monotonic``. Thread-safe."""
+        running = list(self._look_ups.values())
+        return min((look_up.advanced_s for look_up in running), default=self._heard_s)
 
     def outcomes(self) -> Generator[Outcomes, None, None]:
         """Yield the outcomes as they become known. The first one for each file counts."""
@@ -67,20 +72,20 @@ class SmallBatch(Exchanges):
         return {index: answer if answer.cached else None for index, answer in checked}
 
     def _look_up(self, look_up: LookUp) -> None:
-        small = []
+        """Make one lookup for each size class, so that small files do not wait for larger ones."""
+        by_class: dict[int, list[Exchange]] = defaultdict(list)
         for exchange in look_up.files:
             if exchange.source.size_bytes <= FILE_MAX_BYTES:
-                small.append(exchange)
+                by_class[size_class(exchange.source.size_bytes)].append(exchange)
             else:
                 self._ask(exchange)
 
-        self.advanced_s = time.monotonic()
-        if small:
-            super()._look_up(LookUp(small))
+        for _, files in sorted(by_class.items()):
+            super()._look_up(LookUp(files))
 
     def _receive_found(self, look_up: LookUp) -> None:
+        self._heard_s = time.monotonic()
         super()._receive_found(look_up)
-        self.advanced_s = max(self.advanced_s, look_up.advanced_s)
         if look_up.connection is not None and time.monotonic() >= self._began_s + PATIENCE_S:
             files = enumerate(look_up.files)
             self._left += [each.index for place, each in files if place not in look_up.awaited]

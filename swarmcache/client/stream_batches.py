@@ -24,7 +24,7 @@ from swarmcache.client.small_batches import PATIENCE_S
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
 
 # A batch takes the place of one file in the look-ahead, so it is as small as a small shard.
-FILE_MAX_BYTES = 512 << 10
+FILE_MAX_BYTES = (1 << 20) - 1
 BATCH_MAX_BYTES = 4 << 20
 BATCH_FILES_MAX = 64
 

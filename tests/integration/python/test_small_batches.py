@@ -99,11 +99,22 @@ async def test_simultaneous_calls_share_lookups(tasks_client, tmp_path, requests
     assert not tasks_client._gatherers
 
 
+async def test_small_files_do_not_share_a_lookup_with_larger_ones(tasks_client, tmp_path, requests):
+    files = make_files(tmp_path, 24)
+    for file in files[4:]:
+        file.write_bytes(os.urandom(MIB + 1))
+
+    copies = await asyncio.gather(*(tasks_client.get(file, strict=True) for file in files))
+
+    assert contents(copies) == contents(files)
+    assert requests == {"look_up": 2}
+
+
 async def test_each_call_has_its_own_answer_or_error(tasks_client, tmp_path, patient):
     outdated, *files = make_files(tmp_path, 4)
     await tasks_client.get(outdated)
     rewrite(outdated)
-    (large := tmp_path / "large").write_bytes(bytes(2 * MIB))
+    (large := tmp_path / "large").write_bytes(bytes(5 * MIB))
     (empty := tmp_path / "empty").touch()
     (directory := tmp_path / "directory").mkdir()
     files += [outdated, large, empty, files[0]]
@@ -233,7 +244,7 @@ def test_an_iterator_keeps_the_order_of_any_mixture(client, tmp_path):
 
 
 def test_an_iterator_looks_no_further_ahead_than_its_places(client, tmp_path, requests):
-    files = make_files(tmp_path, 40, stream_batches.FILE_MAX_BYTES)
+    files = make_files(tmp_path, 20, stream_batches.FILE_MAX_BYTES)
 
     with client.iter_files(files, ahead=1) as copies:
         next(copies)
