@@ -5,8 +5,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import count
 from typing import Any, NamedTuple
 
 from swarmcache.base.ids import VersionId
@@ -57,24 +58,30 @@ class Divider:
             held = await self._ask_donors(divisions, versions)
 
         wanted: dict[int, WantedPack] = {}
-        further = len(snapshot.segments)
+        further_numbers = count(len(snapshot.segments))
         for index, division in divisions.items():
-            packs = division.packs(
-                is_rest_held=self._id_of(division.rest) in held,
-                is_whole_held=versions[index].version_id in held,
-            )
-            for number, pack in zip(
-                [index, *range(further, further + len(packs))], packs, strict=False
-            ):
-                is_whole = pack.pack_digest == division.whole.pack_digest
-                version = versions[index] if is_whole else self.source.pack_version(pack)
-                is_local = pack is division.local or not pack.pack_bytes
-                is_all_new = index in all_new or not (is_whole or is_local)
-                wanted[number] = WantedPack(
-                    index, division.whole, pack, version, is_local, is_all_new
-                )
-            further += len(packs) - 1
+            first, *further = self._wanted(index, division, versions[index], held, index in all_new)
+            wanted[index] = first
+            wanted |= {next(further_numbers): pack for pack in further}
         return wanted
+
+    def _wanted(
+        self,
+        index: int,
+        division: Division,
+        of_whole: FileVersion,
+        held: set[VersionId],
+        is_all_new: bool,
+    ) -> Iterator[WantedPack]:
+        """The packs of one segment. ``is_all_new``: this node has none of its files."""
+        is_rest_held = self._id_of(division.rest) in held
+        is_whole_held = of_whole.version_id in held
+        for pack in division.packs(is_rest_held=is_rest_held, is_whole_held=is_whole_held):
+            is_whole = pack.pack_digest == division.whole.pack_digest
+            version = of_whole if is_whole else self.source.pack_version(pack)
+            is_local = pack is division.local or not pack.pack_bytes
+            is_new = is_all_new or not (is_whole or is_local)
+            yield WantedPack(index, division.whole, pack, version, is_local, is_new)
 
     async def _ask_donors(
         self, divisions: dict[int, Division], versions: Mapping[int, FileVersion]
@@ -107,7 +114,7 @@ def _divide(wholes: Mapping[int, Segment], build: Build, local: LocalFiles) -> d
     divisions = {}
     for index, whole in wholes.items():
         if local.may_exist:
-            lacking = build.lacking(index)
+            lacking = build.written.lacking(index)
             divisions[index] = Division.of(whole, lacking, local.names_among(whole, lacking))
         else:
             divisions[index] = Division(whole, whole)

@@ -409,7 +409,7 @@ class RequestDriver:
             arguments = (effect.snapshot, _wall_s(effect.began_s), self._subject.writable, site)
             # Kept by the thread, so that a cancellation cannot lose it.
             build = self._build = self._store.begin(self._copy_source, self._user, *arguments)
-            lacking = chain.from_iterable(map(build.lacking, build.segments))
+            lacking = chain.from_iterable(map(build.written.lacking, build.segments))
             return build, LocalFiles(self._store.disks(), self._source, self._user, lacking, site)
 
         build, local = await self._in_thread(begin)

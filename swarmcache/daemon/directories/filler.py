@@ -31,8 +31,8 @@ from swarmcache.daemon.transfers.pack_groups import Delivery, FragmentsRead, Pac
 from swarmcache.daemon.transfers.packs import PackTransfers, Received
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.runtime.file_workers.pool import file_workers
-from swarmcache.storage.directories.building.build import PackAt
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
+from swarmcache.storage.directories.building.written_files import PackAt
 from swarmcache.storage.directories.store import Build
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on

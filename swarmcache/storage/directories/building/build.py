@@ -23,8 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
-from itertools import chain, compress
-from typing import NamedTuple
+from itertools import chain
 
 from blake3 import blake3
 
@@ -39,14 +38,12 @@ from swarmcache.core.directories.snapshot import (
     PackedFile,
     Segment,
     Snapshot,
-    packed_among,
 )
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs.disk_calls import clone
 from swarmcache.protocol.directories import Need
 from swarmcache.records.object_files import INODES_PER_COPY
 from swarmcache.records.record import (
-    UNHASHED,
     CachedDirectory,
     LargeFile,
     Listing,
@@ -54,17 +51,16 @@ from swarmcache.records.record import (
     Scope,
 )
 from swarmcache.storage.directories.building.admission import Allowance, NoRoom, demand_for
-from swarmcache.storage.directories.building.kept_files import Unfinished
 from swarmcache.storage.directories.building.planning import Plan, is_replica_of, new_record
 from swarmcache.storage.directories.building.site_files import SiteFiles
 from swarmcache.storage.directories.building.unfinished import mark_ungiven, release_after_abort
 from swarmcache.storage.directories.building.writer import Writer
+from swarmcache.storage.directories.building.written_files import PackAt, WrittenFiles
 from swarmcache.storage.directories.checks import CopyCheck, missing_large_files
 from swarmcache.storage.directories.dependents import redirect_links
 from swarmcache.storage.directories.disk import Disk
 from swarmcache.storage.directories.editor import rescued_path
-from swarmcache.storage.directories.file_digests import checksum_of, digests_in
-from swarmcache.storage.directories.packs import Subpack
+from swarmcache.storage.directories.file_digests import digests_in
 from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.single_files import is_in_use, sees
 from swarmcache.storage.directories.surplus import Surveyor
@@ -96,15 +92,6 @@ class FinishedCopy:
         path = disk.copy_path(record)
         figures = (record.files, record.size_bytes)
         return cls(path, *figures, record.originals, record.directory_id, record.scanned_s)
-
-
-class PackAt(NamedTuple):
-    """A pack in a buffer. ``files``: those of the segment with this index, or some of them."""
-
-    segment: int
-    files: Segment
-    offset: int
-    digest: Digest
 
 
 class RoomSource(Enum):
@@ -146,7 +133,7 @@ class Build:
         self._disk = disk = directory.registry
         self._disks = disks
         self._cached = cached
-        self._source, self._snapshot = source, snapshot
+        self._snapshot = snapshot
         self._site = site
         self._old = cached.record
         self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
@@ -188,6 +175,7 @@ class Build:
         self._unlinked: set[bytes] = set()  # the files that were to be borrowed, but are written
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
         self._total = (record.stored_bytes, record.inodes)
+        self.written = WrittenFiles(disk, cached, record, source, snapshot, self._plan, self._spend)
 
     @contextmanager
     def _writing(self) -> Iterator[tuple[UserFiles, Writer]]:
@@ -426,14 +414,6 @@ class Build:
                 self._disk.holds.ungiven.add(version.version_id)
             return self._earmarks[version.path]
 
-    def lacking(self, index: int) -> list[Entry]:
-        """The small files of a segment that have to be unpacked."""
-        files = packed_among(self._snapshot.segments[index].entries())
-        unfinished = self._plan.unfinished.get(index)
-        if unfinished is None:
-            return files
-        return [file for file in files if file.name in unfinished.lacking]
-
     def unpack(
         self, index: int, data: bytes | memoryview, files: Segment | None = None
     ) -> list[VersionId]:
@@ -450,7 +430,7 @@ class Build:
     def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[VersionId]:
         """``unpack`` for several packs in one buffer, in the order of their offsets."""
         files_of = {pack: pack.files.packed_files(pack.offset) for pack in packs}
-        to_write = {pack: self._files_to_write(pack, files) for pack, files in files_of.items()}
+        to_write = {pack: self.written.to_write(pack, files) for pack, files in files_of.items()}
         files = list(chain.from_iterable(to_write.values()))
 
         with self._writing() as (user_files, writer), ExitStack() as borrowings:
@@ -465,81 +445,15 @@ class Build:
             with self._lock:
                 self._plan.fetched.update((entry.name, entry) for entry in adopted)
             served = [
-                self._note_unpacked(user_files, pack, its_files, digests_in(data, its_files))
+                self.written.note(user_files, pack, its_files, digests_in(data, its_files))
                 for pack, its_files in files_of.items()
             ]
         return list(chain.from_iterable(served))
 
-    def _files_to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
-        """Those files of a pack that are neither kept nor replicas."""
-        unfinished = self._plan.unfinished.get(pack.segment)
-        if unfinished is not None:
-            files = [file for file in files if file[1].name in unfinished.lacking]
-        if self._record.large_files or self._plan.fetched:
-            return [file for file in files if not self._plan.is_replica(file[1])]
-        return files
-
-    def _note_unpacked(
-        self, user_files: UserFiles, pack: PackAt, files: list[PackedFile], digests: list[bytes]
-    ) -> list[VersionId]:
-        """Note the digests of a pack's files. Returns the ids of the packs that are now served."""
-        index = pack.segment
-        whole = self._snapshot.segments[index]
-        if pack.files.pack_digest == whole.pack_digest:
-            return self._finish_segment(user_files, index, b"".join(digests), pack.digest)
-
-        with self._lock:
-            if index not in self._plan.unfinished:
-                self._plan.unfinished[index] = Unfinished.of(packed_among(whole.entries()), {})
-            unfinished = self._plan.unfinished[index]
-            for (_, entry), digest in zip(files, digests, strict=True):
-                unfinished.add(entry.name, digest)
-            is_last = not unfinished.lacking
-
-        served = []
-        if pack.files.pack_bytes:
-            with_data = compress(digests, [entry.size_bytes for _, entry in files])
-            place = (self._cached, self._record.root, pack.files)
-            served.append(self._source.pack_version(pack.files).version_id)
-            self._disk.packs.add_subpack(
-                served[0], Subpack(*place, b"".join(with_data), pack.digest)
-            )
-        if is_last:
-            served += self._finish_segment(user_files, index, bytes(unfinished.digests), UNHASHED)
-        return served
-
-    def _finish_segment(
-        self, user_files: UserFiles, index: int, digests: bytes, pack_digest: Digest
-    ) -> list[VersionId]:
-        """Enter a written segment into the record, and return the ids of its pack."""
-        record, plan = self._record, self._plan
-        self._disk.records.save_digests(record, index, digests)
-        written_ns = time.time_ns()
-        unfinished = plan.unfinished.pop(index, None)
-        if unfinished is not None and self._has_touched_file(user_files, index, unfinished):
-            written_ns = unfinished.examined_ns  # so the next check hashes the segment
-
-        with self._lock, self._disk.lock:
-            record.checksums[index], record.written_ns[index] = checksum_of(digests), written_ns
-            record.pack_digests[index] = pack_digest
-            used_bytes = plan.missing_bytes.pop(index, 0)
-            used_inodes = plan.missing_inodes.pop(index, 0)
-
-            self._disk.packs.add(self._cached, [index])
-            record.stored_bytes += used_bytes
-            record.inodes += used_inodes
-            if self._allowance is not None:
-                self._allowance.spend(used_bytes, used_inodes)
-        return record.ids_of_pack(index) if index in record.pack_sizes else []
-
-    def _has_touched_file(self, files: UserFiles, index: int, unfinished: Unfinished) -> bool:
-        """Whether a kept file has got a new ctime since the plan, which may be long ago."""
-        if not unfinished.examined_ns:
-            return False
-        entries = self._snapshot.segments[index].entries()
-        names = self._record.plain_among(entries) - unfinished.unpacked
-        statuses = files.statuses(self._record.root, [e for e in entries if e.name in names])
-        return not all(each and each.st_ctime_ns <= unfinished.examined_ns for each in statuses)
+    def _spend(self, size_bytes: int, inodes: int) -> None:
+        """Turn reserved room into used room."""
+        if self._allowance is not None:
+            self._allowance.spend(size_bytes, inodes)
 
     @contextmanager
     def _borrowing(

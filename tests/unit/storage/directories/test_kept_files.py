@@ -40,7 +40,7 @@ def edit(path):
 
 def finish(tree, build):
     """Unpack only what a build lacks. Returns those names."""
-    lacking = build.lacking(0) if build.segments else []
+    lacking = build.written.lacking(0) if build.segments else []
     data = b"".join(tree.files[entry.name] for entry in lacking)
     if build.segments:
         build.unpack(0, data, Segment.of(lacking))

@@ -1,0 +1,137 @@
+"""Keeps account of the small files that a build has written, and enters them into the record.
+
+Invariant: a segment gets its checksum only when each of its files is kept or written.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import compress
+from typing import NamedTuple
+
+from swarmcache.base.ids import Digest, VersionId
+from swarmcache.core.directories.snapshot import (
+    DirectorySource,
+    Entry,
+    PackedFile,
+    Segment,
+    Snapshot,
+    packed_among,
+)
+from swarmcache.records.record import UNHASHED, CachedDirectory, Record
+from swarmcache.storage.directories.building.kept_files import Unfinished
+from swarmcache.storage.directories.building.planning import Plan
+from swarmcache.storage.directories.file_digests import checksum_of
+from swarmcache.storage.directories.packs import Subpack
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.directories.user_files import UserFiles
+
+
+class PackAt(NamedTuple):
+    """A pack in a buffer. ``files``: those of the segment with this index, or some of them."""
+
+    segment: int
+    files: Segment
+    offset: int
+    digest: Digest
+
+
+@dataclass
+class WrittenFiles:
+    """The small files of one build. Thread-safe. Methods raise OSError and LocalError.
+
+    ``_spend`` is told of the bytes and inodes that each finished segment takes.
+    """
+
+    _disk: Registry
+    _cached: CachedDirectory
+    _record: Record
+    _source: DirectorySource
+    _snapshot: Snapshot
+    _plan: Plan
+    _spend: Callable[[int, int], None]
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def lacking(self, index: int) -> list[Entry]:
+        """The small files of a segment that have to be unpacked."""
+        files = packed_among(self._snapshot.segments[index].entries())
+        unfinished = self._plan.unfinished.get(index)
+        if unfinished is None:
+            return files
+        return [file for file in files if file.name in unfinished.lacking]
+
+    def to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
+        """Those files of a pack that are neither kept nor replicas."""
+        unfinished = self._plan.unfinished.get(pack.segment)
+        if unfinished is not None:
+            files = [file for file in files if file[1].name in unfinished.lacking]
+        if self._record.large_files or self._plan.fetched:
+            return [file for file in files if not self._plan.is_replica(file[1])]
+        return files
+
+    def note(
+        self, user_files: UserFiles, pack: PackAt, files: list[PackedFile], digests: list[bytes]
+    ) -> list[VersionId]:
+        """Note the digests of a pack's files. Returns the ids of the packs that are now served."""
+        index = pack.segment
+        whole = self._snapshot.segments[index]
+        if pack.files.pack_digest == whole.pack_digest:
+            return self._finish_segment(user_files, index, b"".join(digests), pack.digest)
+
+        with self._lock:
+            if index not in self._plan.unfinished:
+                self._plan.unfinished[index] = Unfinished.of(packed_among(whole.entries()), {})
+            unfinished = self._plan.unfinished[index]
+            for (_, entry), digest in zip(files, digests, strict=True):
+                unfinished.add(entry.name, digest)
+            is_last = not unfinished.lacking
+
+        served = [self._serve_subpack(pack, files, digests)] if pack.files.pack_bytes else []
+        if is_last:
+            served += self._finish_segment(user_files, index, bytes(unfinished.digests), UNHASHED)
+        return served
+
+    def _serve_subpack(
+        self, pack: PackAt, files: list[PackedFile], digests: list[bytes]
+    ) -> VersionId:
+        """Serve a subpack to the other nodes that lack the same files, and return its id."""
+        with_data = b"".join(compress(digests, [entry.size_bytes for _, entry in files]))
+        subpack = Subpack(self._cached, self._record.root, pack.files, with_data, pack.digest)
+        version_id = self._source.pack_version(pack.files).version_id
+        self._disk.packs.add_subpack(version_id, subpack)
+        return version_id
+
+    def _finish_segment(
+        self, user_files: UserFiles, index: int, digests: bytes, pack_digest: Digest
+    ) -> list[VersionId]:
+        """Enter a written segment into the record, and return the ids of its pack."""
+        record, plan = self._record, self._plan
+        self._disk.records.save_digests(record, index, digests)
+        written_ns = time.time_ns()
+        unfinished = plan.unfinished.pop(index, None)
+        if unfinished is not None and self._has_touched_file(user_files, index, unfinished):
+            written_ns = unfinished.examined_ns  # so the next check hashes the segment
+
+        with self._lock, self._disk.lock:
+            record.checksums[index], record.written_ns[index] = checksum_of(digests), written_ns
+            record.pack_digests[index] = pack_digest
+            used_bytes = plan.missing_bytes.pop(index, 0)
+            used_inodes = plan.missing_inodes.pop(index, 0)
+
+            self._disk.packs.add(self._cached, [index])
+            record.stored_bytes += used_bytes
+            record.inodes += used_inodes
+            self._spend(used_bytes, used_inodes)
+        return record.ids_of_pack(index) if index in record.pack_sizes else []
+
+    def _has_touched_file(self, files: UserFiles, index: int, unfinished: Unfinished) -> bool:
+        """Whether a kept file has got a new ctime since the plan, which may be long ago."""
+        if not unfinished.examined_ns:
+            return False
+        entries = self._snapshot.segments[index].entries()
+        names = self._record.plain_among(entries) - unfinished.unpacked
+        statuses = files.statuses(self._record.root, [e for e in entries if e.name in names])
+        return not all(each and each.st_ctime_ns <= unfinished.examined_ns for each in statuses)
