@@ -16,6 +16,7 @@ import pytest
 
 from swarmcache.client.connection.cache_client import ask
 from swarmcache.client.daemon_client import Client
+from swarmcache.client.files.link_names import replace_link
 from swarmcache.commands.app import run
 from swarmcache.protocol.local import CachedFile, Ls
 from testbed.box import wait_until
@@ -255,3 +256,16 @@ def test_without_a_tracker_only_this_node_is_queried_with_a_notice(tmp_path: Pat
 
     assert (done.returncode, done.stdout) == (1, b"")
     assert b"only this node can be queried: no connection to the tracker" in done.stderr
+
+
+def test_forget_leaves_no_links_to_originals(cluster: Cluster, run_on_a: Run) -> None:
+    file = cluster.put("links/file")
+    (copy,) = cluster.nodes["a"].get(file)
+    link = Path(os.fsdecode(copy)).parent / "below/outdated"
+    link.parent.mkdir()
+    replace_link(bytes(link), bytes(file.parent / "below/outdated"))
+    cluster.nodes["a"].wait_until_idle()
+
+    assert run_on_a("forget", "--unused-for=0", str(file.parent))[0] == 0
+
+    wait_until(lambda: not link.parents[1].exists(), PATIENCE_S, "the sweep")

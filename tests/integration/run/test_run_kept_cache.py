@@ -3,8 +3,7 @@
 import json
 import os
 import subprocess
-import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -14,6 +13,7 @@ from swarmcache.commands.status.tables import Limits, status_lines
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.run.workspace import directories, kept_cache, owners, places
 from tests.integration.run.test_run_inputs import SWARMCACHE, pack, run, write
+from tests.support.disk_helpers import change_index, make_old, open_cache
 
 pytestmark = pytest.mark.slow
 
@@ -115,12 +115,15 @@ def test_a_job_leaves_no_former_version_of_its_archive(tmp_path, kept):
 
 
 def test_a_job_uses_its_expired_input_and_removes_the_other_expired_copies(tmp_path, kept):
-    ages = {"SWARMCACHE_CACHE__MAX_AGE": "1s", "SWARMCACHE_CACHE__MIN_AGE": "0s"}
-    job(tmp_path, "--prefetch=set", "--prefetch=model")
-    time.sleep(1.5)
+    write(tmp_path, {"unused": "x"})
+    job(tmp_path, "--prefetch=model", "--prefetch=unused")
+    change_index(kept / "files", "UPDATE clock SET steady_since_s = 0")
+    with closing(open_cache(kept / "files")) as cache:
+        replicas = [entry.replica for page in cache.index.entries() for entry in page]
+    make_old(kept / "files", *replicas, age_s=15 * 86_400)
 
-    assert figures(0, 300) in job(tmp_path, "--prefetch=set", **ages)
-    assert "model" not in listed(tmp_path)
+    assert figures(0, 7) in job(tmp_path, "--prefetch=model")
+    assert listed(tmp_path) == ["model"]
 
 
 def test_a_change_from_before_a_job_is_saved_but_not_blamed_on_it(tmp_path, kept):
