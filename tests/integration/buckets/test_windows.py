@@ -95,6 +95,7 @@ def test_a_lone_node_has_more_than_two_batches_of_objects_in_flight(bucket, loca
             if len(batches) == 3:
                 has_three.set()
             waits.append(has_three.wait(PATIENCE_S / 4))
+            has_three.set()  # so that a failure takes one wait
 
     bucket.hook, waits = await_three_batches, []
 

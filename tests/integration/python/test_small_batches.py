@@ -171,6 +171,7 @@ async def test_a_call_does_not_rely_on_another_for_the_index_of_its_file(
     await asyncio.gather(*calls)
 
     assert contents([copy_of_index]) == [b"the new one"]
+    assert not await asyncio.to_thread(copy_of_index.is_symlink)
 
 
 def fails_in_a_batch():
@@ -281,6 +282,9 @@ def test_small_files_of_several_times_the_cache_are_all_cached(tmp_path):
         local.start_tracker()
         with swarmcache.Client(local.start_daemon("a", limit).socket) as client:
             assert contents(client.iter_files(files, strict=True)) == contents(files)
+
+            (large := tmp_path / "large").write_bytes(bytes(4 * MIB))
+            wait_until(lambda: client.get(large).cached, PATIENCE_S, "the room of those files")
 
 
 # --- fsspec --------------------------------------------------------------------------------------
