@@ -331,6 +331,7 @@ class Registry:
         with self.lock:
             # Overlapping copies inherit what jobs added, which is recognised by its ctime.
             for heir in others:
+                self.charges.inherit(heir.record)
                 whole = heir.record.scope is record.scope is Scope.DIRECTORY
                 if whole and heir.record.created_s > record.created_s > 0:
                     heir.record.created_s, heir.saved = record.created_s, False

@@ -161,6 +161,16 @@ class Charges:
 
     # --- changing -------------------------------------------------------------------------------
 
+    def inherit(self, record: Record) -> None:
+        """Let an unfinished copy count the shared entries itself, since another copy leaves.
+
+        That one may have written them, and they stay on the disk.
+        """
+        with self._lock:
+            inherited = self._whole(record, record.directory_id) - _counted(record)
+        record.stored_bytes += inherited.size_bytes
+        record.inodes += inherited.inodes
+
     def expect(self, record: Record, listing: Listing) -> None:
         """Register a copy from an earlier run. Its overlaps are charged fully until ``settle``."""
         self.update_loans(record)

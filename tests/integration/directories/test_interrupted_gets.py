@@ -2,16 +2,19 @@
 
 import os
 import subprocess
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
+from swarmcache.core.directories.snapshot import DirectorySource
+from swarmcache.disk import Cache
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.tight_disk import TightDisk
+from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -97,3 +100,18 @@ def test_a_pinned_directory_is_whole_and_pinned_after_a_cancelled_check(site, cr
     assert contents(copy) == contents(site.source)
     pins = {Path(row["path"]).name: row["pinned_by"] for row in site.node.listed()}
     assert pins["weights"]
+
+
+@pytest.mark.slow
+def test_rm_removes_the_partial_snapshot_that_a_killed_daemon_has_left(tmp_path):
+    source = DirectorySource(bytes(tmp_path / "set"), os.geteuid())
+    limits = {"min_free": lambda _: 0, "max_usage": lambda _: 1 << 30, "min_age_s": 0.0}
+    with closing(Cache.open([tmp_path / "cache"], **limits)) as cache:
+        cache.begin(source.snapshot_version(b"", 100), 1 << 20, OWN_NAME).close()
+
+    with LocalDaemons(tmp_path) as daemons:
+        node = daemons.start_daemon(cache_dir=tmp_path / "cache")
+        assert os.listdir(node.cache_dir / ".swarmcache/partial")
+        node.run("rm", source.root)
+
+        assert not os.listdir(node.cache_dir / ".swarmcache/partial")

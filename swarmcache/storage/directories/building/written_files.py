@@ -13,6 +13,7 @@ from itertools import compress
 from typing import NamedTuple
 
 from swarmcache.base.ids import Digest, VersionId
+from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.directories.snapshot import (
     DirectorySource,
     Entry,
@@ -88,6 +89,10 @@ class WrittenFiles:
             for (_, entry), digest in zip(files, digests, strict=True):
                 unfinished.add(entry.name, digest)
             is_last = not unfinished.lacking
+            # The build may be aborted before the segment is finished.
+            block_bytes = self._disk.charges.block_bytes
+            blocks = sum([-(-entry.size_bytes // block_bytes) for _, entry in files])
+            self._charge(index, Size(blocks * block_bytes, len(files)))
 
         served = [self._serve_subpack(pack, files, digests)] if pack.files.pack_bytes else []
         if is_last:
@@ -118,14 +123,20 @@ class WrittenFiles:
         with self._lock, self._disk.lock:
             record.checksums[index], record.written_ns[index] = checksum_of(digests), written_ns
             record.pack_digests[index] = pack_digest
-            used_bytes = plan.missing_bytes.pop(index, 0)
-            used_inodes = plan.missing_inodes.pop(index, 0)
-
             self._disk.packs.add(self._cached, [index])
-            record.stored_bytes += used_bytes
-            record.inodes += used_inodes
-            self._spend(used_bytes, used_inodes)
+            self._charge(index, Size(plan.missing_bytes[index], plan.missing_inodes[index]))
         return record.ids_of_pack(index) if index in record.pack_sizes else []
+
+    def _charge(self, index: int, written: Size) -> None:
+        """Charge the copy for written files, up to what their segment lacked. Needs the lock."""
+        record, plan = self._record, self._plan
+        used = written.at_most(Size(plan.missing_bytes[index], plan.missing_inodes[index]))
+        plan.missing_bytes[index] -= used.size_bytes
+        plan.missing_inodes[index] -= used.inodes
+        with self._disk.lock:
+            record.stored_bytes += used.size_bytes
+            record.inodes += used.inodes
+            self._spend(used.size_bytes, used.inodes)
 
     def _has_touched_file(self, files: UserFiles, index: int, unfinished: Unfinished) -> bool:
         """Whether a kept file has got a new ctime since the plan, which may be long ago."""

@@ -253,3 +253,15 @@ def test_a_walk_ends_with_its_tokens_and_continues_when_there_are_more(open_cach
             examined.append((recount(cache), calls.total()))
 
     assert examined == [(0, 10), (0, 0), (0, 10), (1, 4)]
+
+
+def test_an_unfinished_copy_is_charged_for_the_files_that_a_removed_one_leaves_it(open_cache):
+    cache = open_cache()
+    Tree("/d/part", {"a": bytes(MIB)}).begin(cache).abort()
+    Tree("/d", {"part/a": bytes(MIB), "b": b"x"}).get(cache)
+    (disk,) = cache.trees.disks()
+    (parent,) = (cached for cached in disk.all() if cached.ready)
+
+    disk.remove(disk.acquire(parent.record))
+
+    assert MIB < cache.status().used_bytes < 2 * MIB

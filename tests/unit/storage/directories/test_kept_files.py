@@ -18,7 +18,14 @@ from swarmcache.storage.directories.donations import offer
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.directories.user_files import UserFiles
 from tests.unit.storage.directories import test_local_files
-from tests.unit.storage.directories.test_directories import ME, Tree, content, open_cache, store
+from tests.unit.storage.directories.test_directories import (
+    ME,
+    MIB,
+    Tree,
+    content,
+    open_cache,
+    store,
+)
 from tests.unit.storage.directories.test_local_files import FILES, ROOT
 
 __all__ = ["open_cache"]
@@ -249,3 +256,12 @@ def test_eviction_links_a_claimed_file_that_a_copy_which_is_gone_has_updated(ope
     DirectoryRemains(disk, cached).replace_files()
 
     assert sorted(path.name for path in copy.iterdir() if path.is_symlink()) == ["a", "b", "d"]
+
+
+def test_an_aborted_build_is_charged_for_the_subpacks_that_it_has_written(open_cache):
+    cache, tree = open_cache(), Tree(ROOT, {"a": bytes(MIB), "b": bytes(MIB)})
+    build = tree.begin(cache)
+    build.unpack(0, bytes(MIB), Segment.of(build.written.lacking(0)[:1]))
+    build.abort()
+
+    assert MIB < cache.status().used_bytes < 2 * MIB
