@@ -46,9 +46,9 @@ def choose_range(
     count = max(count, int(span_bytes / torrent.layout.chunk_size_bytes))
     count = min(count, consecutive)
 
-    # At a bucket, a short rest would cost a request and a lease of its own.
+    # A short rest would cost a request and a lease of its own. In a crowd it balances the readers.
     rest_bytes = (consecutive - count) * torrent.layout.chunk_size_bytes
-    if _is_at_bucket(torrent) and not torrent.pack_ends and rest_bytes < REST_MIN_BYTES:
+    if _is_alone_at_bucket(torrent) and not torrent.pack_ends and rest_bytes < REST_MIN_BYTES:
         count = consecutive
 
     # If a pack ends within the range, stop at the last such end.
@@ -58,6 +58,10 @@ def choose_range(
 
 def _is_at_bucket(torrent: Torrent) -> bool:
     return torrent.file_server.startswith(BUCKET_SERVER_PREFIX)
+
+
+def _is_alone_at_bucket(torrent: Torrent) -> bool:
+    return _is_at_bucket(torrent) and len(torrent.members) == 1
 
 
 def _count_of_files(
@@ -79,7 +83,7 @@ def _count_of_files(
     A range has 50 chunks at first, 20 when 320 are unread, and 10 near the end.
     """
     layout = torrent.layout
-    range_s = RANGE_MAX_S if _is_at_bucket(torrent) and len(torrent.members) == 1 else RANGE_S
+    range_s = RANGE_MAX_S if _is_alone_at_bucket(torrent) else RANGE_S
     wanted_bytes = min(bytes_per_s * range_s or RANGE_FIRST_BYTES, layout.size_bytes)
     wanted = max(int(wanted_bytes / layout.chunk_size_bytes), 1)
 

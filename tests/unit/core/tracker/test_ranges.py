@@ -41,12 +41,13 @@ def test_a_range_of_packs_is_shorter_at_a_bucket(file_server, expected_mib):
 
 
 @pytest.mark.parametrize(
-    ("file_server", "expected_mib"), [("s3://store", 24), ("nfs01:/export", 21)]
+    ("file_server", "members", "expected_mib"),
+    [("s3://store", "a", 24), ("s3://store", "ab", 21), ("nfs01:/export", "a", 21)],
 )
-def test_a_range_at_a_bucket_leaves_no_short_rest(file_server, expected_mib):
+def test_a_lone_reader_of_a_bucket_leaves_no_short_rest(file_server, members, expected_mib):
     layout = ChunkLayout(24 * MIB, MIB)
     torrent = SimpleNamespace(
-        file_server=file_server, members="a", layout=layout, pack_ends=0, span_bytes=0
+        file_server=file_server, members=members, layout=layout, pack_ends=0, span_bytes=0
     )
 
     chosen = choose_range(torrent, None, full_mask(24), 100 * MIB, slots=8, downloads=14)
