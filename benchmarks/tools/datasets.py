@@ -77,8 +77,8 @@ class Dataset:
 
     def rewrite(self, every: int) -> None:
         """Give every so many files of a directory new content of the same size."""
-        files = sorted(path for path in self.path.rglob("*") if path.is_file())
-        for file in files[::every]:
+        files = sorted(f"{top}/{name}" for top, _, names in os.walk(self.path) for name in names)
+        for file in map(Path, files[::every]):
             file.write_bytes(os.urandom(file.stat().st_size))
 
     def check_copy(self, copy: Path) -> None:

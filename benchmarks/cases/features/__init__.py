@@ -4,9 +4,9 @@
 ``large``, and among two file servers:
 
 - ``in_memory`` costs no time. The CPU time and the bytes read are those of all processes, until the
-  daemons are idle again. Each figure is the median of three runs.
+  daemons are idle again. Most figures are the median of three runs.
 - ``slow_server`` takes 1 ms per operation (``testbed/slowfs.c``). The node has forgotten its names
-  and attributes. The time is that of the command, from one run.
+  and attributes. The time is that of the command, from one run with at most 10,000 files.
 
 ``--cases main`` measures only the figures that the manual has. ``--files`` and ``--size-mib``
 replace the large input. Each figure goes to stderr at once, as a row of the manual's table.
@@ -32,7 +32,7 @@ IN_MEMORY, SLOW_SERVER = SERVERS = ("in_memory", "slow_server")
 MAIN = "main"
 CASES = (*FEATURES, *SIZES, *SERVERS, MAIN)
 _FIGURES = {IN_MEMORY: (CPU, READ, SENT), SLOW_SERVER: (TIME,)}
-_RUNS = {IN_MEMORY: 3, SLOW_SERVER: 1}
+SLOW_FILES_MAX = 10_000  # by hand, each file takes 1 to 10 ms there
 _UNITS = {CPU: "s", READ: "MB", SENT: "%", TIME: "s"}
 
 
@@ -61,7 +61,7 @@ def _sizes(options: Options) -> list[str]:
 def _input(feature: Feature, size: str, server: str, options: Options) -> Input:
     files, file_bytes, files_per_directory = feature.large if size == LARGE else feature.small
     if server == SLOW_SERVER:
-        files = min(files, feature.slow_files_max)
+        files = min(files, SLOW_FILES_MAX)
     if files > 1:
         files = options.files or files
     return Input(
@@ -79,7 +79,8 @@ def _measure(name: str, size: str, server: str, options: Options) -> list[Figure
     given = _input(feature, size, server, options)
     with ExitStack() as stack:
         site = Site(options.command, feature, given, stack, is_slow=server == SLOW_SERVER)
-        ours, theirs = _costs(site, feature, options.choose_runs(_RUNS[server]))
+        runs = options.choose_runs(feature.runs if server == IN_MEMORY else 1)
+        ours, theirs = _costs(site, feature, runs)
 
     figures = []
     described = f"{given.files:,} of {given.file_bytes / 1000:,.0f} kB"

@@ -17,7 +17,6 @@ from benchmarks.tools.datasets import FILES_PER_CLASS
 
 # The figures of a feature.
 CPU, READ, SENT, TIME = "CPU time", "bytes read", "the server sends", "time at 1 ms"
-SLOW_FILES_MAX = 10_000  # by hand, each file takes 1 to 5 ms there
 
 
 class Input(NamedTuple):
@@ -55,7 +54,7 @@ class Feature:
     writes: bool = False
     daemons: int = 1
     figures: tuple[str, ...] = (CPU, TIME)
-    slow_files_max: int = SLOW_FILES_MAX
+    runs: int = 3  # in memory
     # The figures of the manual, each with its target for the large input, if it has one: the
     # highest ratio, or for ``SENT`` the highest percentage.
     main: Mapping[str, float | None] = field(default_factory=dict)
@@ -180,7 +179,6 @@ FEATURES = {
     "get_tree_update": replace(
         _UPDATE,
         figures=(CPU, READ, SENT, TIME),
-        slow_files_max=_UPDATE.large.files,
         main={CPU: 5, READ: 2, TIME: 0.5},
     ),
     "get_tree_update_new_node": replace(
@@ -189,6 +187,7 @@ FEATURES = {
         reset="SWARMCACHE_SOCKET=$NEW_NODE swarmcache rm $D",
         daemons=2,
         figures=(SENT,),
+        runs=1,
         main={SENT: 2},
     ),
     "get_archive": replace(
@@ -245,10 +244,10 @@ FEATURES = {
         f"{_RUN} --keep-cache --mount $D -- true", _RSYNC, *_TREE, is_warm=True, daemons=0
     ),
     # Python.
-    "python_get": _aim(_cold(_LOOP, _SHUTIL, _LIST), {CPU: None}),
+    "python_get": _cold(_LOOP, _SHUTIL, _LIST),
     "python_get_hit": _hit(_LOOP, _OPEN, _LIST),
     "python_get_from_peer": replace(_cold(_LOOP, _SHUTIL, _LIST), reset=_FROM_PEER, daemons=2),
-    "python_get_many": _aim(_cold(_MANY, _SHUTIL, _LIST), {CPU: None}),
+    "python_get_many": _cold(_MANY, _SHUTIL, _LIST),
     "python_get_many_hit": _hit(_MANY, _OPEN, _LIST),
     "python_iter_files": _aim(_cold(_ITERATE, _SHUTIL, _LIST), {CPU: 10}),
     "python_cp": _write(
