@@ -265,3 +265,49 @@ def test_an_aborted_build_is_charged_for_the_subpacks_that_it_has_written(open_c
     build.abort()
 
     assert MIB < cache.status().used_bytes < 2 * MIB
+
+
+def test_a_file_with_a_further_link_is_kept_unread(open_cache, tmp_path, forbid_reads):
+    cache = open_cache()
+    copy = Tree(ROOT, FILES).get(cache)
+    os.link(copy / "c", tmp_path / "in-a-view")
+    touch(copy)
+    assert Tree(ROOT, FILES).is_hit(cache, exact=True)  # which accepts the new ctime
+    forbid_reads()
+
+    assert update(cache, Tree(ROOT, CHANGED)) == "b"
+
+
+def test_a_file_with_another_mode_is_not_kept(open_cache):
+    def readable(files):
+        entries = [structs.replace(e, mode=0o644) for e in Tree(ROOT, files).snapshot.entries()]
+        return Tree(ROOT, files, extra=entries)
+
+    cache = open_cache()
+    copy = readable(FILES).get(cache)
+    (copy / "c").chmod(0o400)
+
+    assert update(cache, readable(CHANGED)) == "bc"
+    assert (copy / "c").stat().st_mode == (copy / "d").stat().st_mode
+
+
+def test_a_former_writable_file_is_hashed_before_it_is_kept(open_cache):
+    cache = open_cache()
+    copy = Tree(ROOT, FILES).get(cache, [b"c"])
+    (copy / "c").chmod((copy / "d").stat().st_mode)
+    edit(copy / "c")
+    only_copy(cache)[1].record.written_ns[0] = time.time_ns()  # as after a check of the others
+
+    assert update(cache, Tree(ROOT, CHANGED)) == "bc"
+
+
+@pytest.mark.parametrize("damage", [edit, Path.unlink])
+def test_a_subpack_with_a_damaged_file_is_withdrawn(open_cache, damage):
+    cache, new = open_cache(), Tree(ROOT, CHANGED)
+    copy = Tree(ROOT, FILES).get(cache)
+    (whole,) = new.snapshot.segments
+    pack = offered_pack(whole, offer(cache.trees.disks(), new.source, whole))
+    damage(copy / "c")
+
+    assert served(cache, new, pack) is None
+    assert new.source.pack_version(pack).version_id in cache.take_damaged()

@@ -187,3 +187,22 @@ def test_a_large_object_has_other_names_only_in_other_selections(key, expected):
     version = FileVersion(bucket_path("host", b"data", b"a", "1"), 1, 1, f"{MOUNTED_BY}5 5 s3:7 1")
 
     assert may_be_other_name(version, bucket_path("host", b"data", key)) == expected
+
+
+@pytest.mark.parametrize("is_linked_first", [False, True])
+def test_files_behind_links_are_found_at_their_targets(open_cache, is_linked_first):
+    def linked(root):
+        plain = Tree(root, FILES).snapshot.entries()
+        return Tree(
+            root, FILES, extra=[structs.replace(e, source=b"/data/far/" + e.name) for e in plain]
+        )
+
+    cache, wanted = open_cache(), linked("/data/set")
+    Tree("/elsewhere", FILES).get(cache)
+    first = Tree("/data", {f"far/{name}": data for name, data in FILES.items()})
+    if is_linked_first:
+        entries = [structs.replace(e, name=b"set/" + e.name) for e in wanted.snapshot.entries()]
+        first = Tree("/data", {f"set/{name}": data for name, data in FILES.items()}, extra=entries)
+    first.get(cache)
+
+    assert taken(local_files(cache, wanted), wanted, "abcd") == FILES
