@@ -26,6 +26,9 @@ SERVER_INODES = frozenset(
     {"beegfs", "ceph", "fuse.ceph-fuse", "fuse.glusterfs", "gfs2", "gpfs", "lustre", "nfs", "nfs4"}
     | {"ocfs2", "panfs", "wekafs"}
 )
+# On one mount of these, no two files have the same inode number, and the ctimes are real. The
+# subvolumes of Btrfs and the layers of an overlay repeat numbers, and an image has fixed times.
+_UNIQUE_INODES = SERVER_INODES | {"ext2", "ext3", "ext4", "f2fs", "tmpfs", "xfs", "zfs"}
 # Network file systems whose clients may number the inodes themselves.
 _CLIENT_INODES = frozenset(
     {"afs", "cifs", "dvs", "fuse.gcsfuse", "fuse.juicefs", "fuse.quobyte", "fuse.sshfs", "smb3"}
@@ -65,6 +68,16 @@ class Mount:
         Any other user could imitate a file server's files, with their names and owners.
         """
         return self.uid in (0, os.geteuid())
+
+    @property
+    def volume(self) -> str:
+        """A name for the files among which an inode number is unique; empty if there are none.
+
+        It outlasts a remount. The source alone would not do: BeeGFS has the same for all.
+        """
+        if self.fs_type not in _UNIQUE_INODES or not self.trusted:
+            return ""
+        return repr((self.fs_type, self.source, self.root, self.point))
 
 
 class MountTable:

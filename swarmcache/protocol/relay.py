@@ -30,6 +30,7 @@ CHANGED = b"~"  # the object is no longer the claimed version
 FAILED = b"!"
 REASON_MAX_BYTES = 512  # it may go to the tracker
 OBJECT_MODE = 0o644
+BUCKETS_VOLUME = "s3"  # stands for the ``Mount.volume`` of objects
 
 _SELECTION = re.compile(
     b"^(" + re.escape(BUCKETS_ROOT) + b"/[^/]+(?:/keys~[^/]+)?)/selection~[^/]+"

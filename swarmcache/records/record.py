@@ -17,7 +17,7 @@ from msgspec import field as stored_as
 
 from swarmcache.base.globs import Globs
 from swarmcache.base.ids import NO_DIGEST, NO_VERSION, Digest, DirectoryId, VersionId
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.copy_modes import Account
 from swarmcache.core.directories.loans import Loan, Lot
 from swarmcache.core.directories.lock_files import LMDB_LOCK, is_library_lock
@@ -92,7 +92,8 @@ class Record(Struct, omit_defaults=True):
 
     key: bytes = b""  # ``DirectorySource.key``
     home: str = ""  # the only machine or user that sees the source; empty if it is shared
-    identity: str | None = None  # ``DirectorySource.identity``
+    identity: str | None = None  # these two as in ``DirectorySource``
+    volume: str = ""
     digest: Digest = NO_DIGEST  # of the snapshot
     scanned_s: float = 0.0  # when the scan began
     files: int = 0
@@ -121,8 +122,8 @@ class Record(Struct, omit_defaults=True):
     checksums: dict[int, Digest] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
-    # When the build of an overlapping copy last changed files that this one may have too.
-    replaced_ns: int = 0
+    # The names that the builds of overlapping copies have replaced or removed since its own.
+    replaced: set[bytes] = set()
     # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
     # is empty for a pack that an earlier release has assembled unverified, which is not served.
     pack_digests: dict[int, Digest] = {}
@@ -207,6 +208,10 @@ class Record(Struct, omit_defaults=True):
     def name_of(self, path: bytes) -> bytes | None:
         """The inverse of ``path_of``; None for a path outside the root."""
         return path[len(self.root) + 1 :] if is_within(path, self.root) else None
+
+    def was_replaced(self, name: bytes) -> bool:
+        """Whether another copy's build has replaced or removed an entry, or a directory above."""
+        return not self.replaced.isdisjoint(with_ancestors(name))
 
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy: a lock file, or a match of ``--writable``."""

@@ -3,7 +3,7 @@
 A list, a directory and its parent split the same files into different packs, so no pack id tells
 that the files are here.
 
-Under another name, a file is known only by its file system, inode number, size, mtime and ctime.
+Under another name, a file is known only by its volume, inode number, size, mtime and ctime.
 No other file has all five: one that gets the same inode later has a later ctime, because a file is
 not read before its timestamps have settled.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, FileVersion
+from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind
 from swarmcache.protocol.relay import is_bucket_path, without_selection
 
@@ -42,16 +42,8 @@ def _file_system(identity: str) -> str:
     return identity.rsplit(":", 1)[0]
 
 
-def may_have_other_names(path: bytes, home: str) -> bool:
-    """Whether a source can be recognised under another path.
-
-    A user's own mount, or a file system of an unknown kind, may make its inode numbers up.
-    """
-    return is_bucket_path(path) or not home.startswith((MOUNTED_BY, NODE_LOCAL))
-
-
 def nameless_key(root: bytes, entry: Entry) -> Hashable | None:
-    """What a file has under all its names on one file system; None if it has no inode number.
+    """What a file has under all its names on one volume; None if it has no inode number.
 
     An ETag tells only the states of one object apart. So an object's other names are just those in
     other selections.
@@ -64,9 +56,10 @@ def nameless_key(root: bytes, entry: Entry) -> Hashable | None:
 
 
 def may_be_other_name(version: FileVersion, path: bytes) -> bool:
-    """Whether a version at this path that agrees in all else would be the same file."""
-    if not may_have_other_names(version.path, version.home):
-        return False
+    """Whether a version at this path that agrees in all else would be the same file.
+
+    Both paths must be on one volume.
+    """
     if version.origin_fields.inode in ("", "0") or version.ctime_ns is None:
         return False
     if is_bucket_path(version.path):

@@ -267,7 +267,8 @@ class DirectorySource:
     ``unneeded``: globs of entries that its scans skip, and that its copy links to. It is the same
     copy as that of the whole directory. So is the copy of a portion (``portion.py``), which
     ``is_portion`` keeps from answering a request for the whole.
-    ``rights`` are those of the root, and ``groups`` those of the user.
+    ``rights`` are those of the root, and ``groups`` those of the user. ``volume``: the
+    ``Mount.volume`` of the root on this node; empty if it has none or is unknown.
     """
 
     root: bytes
@@ -281,6 +282,7 @@ class DirectorySource:
     is_portion: bool = False
     rights: Rights = field(default=Rights(), compare=False)
     groups: tuple[int, ...] = field(default=(), compare=False)
+    volume: str = field(default="", compare=False)
 
     @cached_property
     def key(self) -> bytes:

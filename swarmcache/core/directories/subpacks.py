@@ -56,20 +56,28 @@ class Division:
     offered: tuple[Segment, ...] = ()
 
     @classmethod
-    def of(cls, whole: Segment, lacking: list[Entry], on_node: Collection[bytes]) -> Division:
-        """``on_node``: the names of the ``lacking`` files that the node has elsewhere."""
-        if len(lacking) == whole.pack_files and not on_node:
+    def of(
+        cls, whole: Segment, changed: list[Entry], lacking: list[Entry], on_node: Collection[bytes]
+    ) -> Division:
+        """``changed``: the files that no earlier version of the copy supplies, among them all that
+        it is ``lacking``. ``on_node``: the names of those that the node has elsewhere.
+
+        Nodes share a torrent only if they want the same files. Their versions of a directory are
+        few, but each may have got other files by name. So those count only if they leave no rest.
+        """
+        if all(file.name in on_node for file in lacking if file.size_bytes):
+            return cls(whole, NO_FILES, Segment.of(lacking))
+        if len(changed) == whole.pack_files:
             return cls(whole, whole)
-        rest = [file for file in lacking if file.size_bytes and file.name not in on_node]
-        local = [file for file in lacking if not file.size_bytes or file.name in on_node]
-        return cls(whole, Segment.of(rest), Segment.of(local))
+        rest = [file for file in changed if file.size_bytes]
+        return cls(whole, Segment.of(rest), Segment.of([f for f in lacking if not f.size_bytes]))
 
     @property
     def is_worth_dividing(self) -> bool:
         """Whether the rest is at most half of the pack.
 
-        Nodes that have a few files each would otherwise all read a subpack of their own, where one
-        read of the whole pack serves them all. Its reader still skips the files that it has.
+        Nodes with different versions would otherwise each read most of it. The reader of a pack
+        still skips the files that it has.
         """
         return 2 * self.rest.pack_bytes <= self.whole.pack_bytes
 

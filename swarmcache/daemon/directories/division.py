@@ -49,18 +49,20 @@ class Divider:
         """The packs by number. The first one of a segment has its index, on which nodes agree."""
         wholes = {index: snapshot.segments[index] for index in build.segments}
         versions = await self.transfers.choose_versions(self.source, wholes)
-        divisions: dict[int, Division] = await self.in_thread(_divide, wholes, build, local)
-        all_new = {index for index, each in divisions.items() if each.rest is each.whole}
+        divisions: dict[int, Division]
+        divisions, partly_here = await self.in_thread(_divide, wholes, build, local)
 
         held: set[VersionId] = set()
         lacks_bytes = any(division.rest.pack_bytes for division in divisions.values())
-        if lacks_bytes and (len(all_new) < len(wholes) or await self.donors.find(self.source, [])):
+        if lacks_bytes and (partly_here or await self.donors.find(self.source, [])):
             held = await self._ask_donors(divisions, versions)
 
         wanted: dict[int, WantedPack] = {}
         further_numbers = count(len(snapshot.segments))
         for index, division in divisions.items():
-            first, *further = self._wanted(index, division, versions[index], held, index in all_new)
+            first, *further = self._wanted(
+                index, division, versions[index], held, index in partly_here
+            )
             wanted[index] = first
             wanted |= {next(further_numbers): pack for pack in further}
         return wanted
@@ -71,17 +73,16 @@ class Divider:
         division: Division,
         of_whole: FileVersion,
         held: set[VersionId],
-        is_all_new: bool,
+        is_partly_here: bool,
     ) -> Iterator[WantedPack]:
-        """The packs of one segment. ``is_all_new``: this node has none of its files."""
+        """The packs of one segment. ``is_partly_here``: the node has some of its files."""
         is_rest_held = self._id_of(division.rest) in held
         is_whole_held = of_whole.version_id in held
         for pack in division.packs(is_rest_held=is_rest_held, is_whole_held=is_whole_held):
             is_whole = pack.pack_digest == division.whole.pack_digest
             version = of_whole if is_whole else self.source.pack_version(pack)
             is_local = pack is division.local or not pack.pack_bytes
-            is_new = is_all_new or not (is_whole or is_local)
-            yield WantedPack(index, division.whole, pack, version, is_local, is_new)
+            yield WantedPack(index, division.whole, pack, version, is_local, not is_partly_here)
 
     async def _ask_donors(
         self, divisions: dict[int, Division], versions: Mapping[int, FileVersion]
@@ -99,7 +100,8 @@ class Divider:
 
         lacking = list(filter(needs_donor, whole_ids))
         held_wholes = [whole_ids[index] for index in lacking if whole_ids[index] in held]
-        for node in await self.donors.find(self.source, held_wholes) if lacking else ():
+        nodes = await self.donors.find(self.source, held_wholes) if lacking else []
+        for node in await self.donors.responding(nodes, [divisions[i].rest for i in lacking]):
             rests = {i: divisions[i].rest for i in lacking if divisions[i].rest.pack_bytes}
             masks = await self.donors.ask(node, self.source, rests) if rests else {}
             divisions |= await self.in_thread(_with_offers, divisions, masks)
@@ -109,16 +111,24 @@ class Divider:
         return self.source.pack_version(pack).version_id
 
 
-def _divide(wholes: Mapping[int, Segment], build: Build, local: LocalFiles) -> dict[int, Division]:
-    """Divide segments by what this node has. Blocks."""
-    divisions = {}
+def _divide(
+    wholes: Mapping[int, Segment], build: Build, local: LocalFiles
+) -> tuple[dict[int, Division], set[int]]:
+    """Divide segments by what this node has. Blocks.
+
+    Also returns the segments of which it has any file.
+    """
+    if not local.may_exist:
+        return {index: Division(whole, whole) for index, whole in wholes.items()}, set()
+
+    divisions, partly_here = {}, set()
     for index, whole in wholes.items():
-        if local.may_exist:
-            lacking = build.written.lacking(index)
-            divisions[index] = Division.of(whole, lacking, local.names_among(whole, lacking))
-        else:
-            divisions[index] = Division(whole, whole)
-    return divisions
+        changed, lacking = build.written.changed(index), build.written.lacking(index)
+        on_node = local.names_among(whole, lacking)
+        divisions[index] = Division.of(whole, changed, lacking, on_node)
+        if on_node or len(lacking) < whole.pack_files:
+            partly_here.add(index)
+    return divisions, partly_here
 
 
 def _with_offers(

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
+from itertools import compress
 
 from blake3 import blake3
 
@@ -38,8 +39,11 @@ from swarmcache.storage.directories.donations import offer
 log = logging.getLogger(__name__)
 
 PAGE_MAX_BYTES = MESSAGE_MAX_BYTES // 2
-# For connecting, and for each reply. A slower donor is given up, and the file server asked instead.
-REPLY_MAX_S = 10.0
+# Donors get this long to connect, and as long again as a file server might take for the files.
+CONNECT_S = 2.0
+SERVER_BYTES_PER_S = 50e6
+SERVER_FILES_PER_S = 1000
+FAILED_KEPT_S = 60.0  # a donor that has failed is not asked again for so long
 ANCESTORS_MAX = LOCATED_NODES_MAX // DONORS_MAX - DONORS_MAX  # so that the tracker names enough
 # The nodes of a job ask for the same files within moments, and get the same answer.
 ANSWER_KEPT_S = 5.0
@@ -53,6 +57,7 @@ class Donors:
         self._packs = packs
         # By the digest of a question, oldest first: when it was asked, and the masks.
         self._answers: OrderedDict[bytes, tuple[float, asyncio.Task[list[int]]]] = OrderedDict()
+        self._failed_s: dict[str, float] = {}  # by node
         context.rpc.serve("donor", decode_to_donor, self._serve)
 
     # --- asking ---------------------------------------------------------------------------------
@@ -66,31 +71,64 @@ class Donors:
 
         nodes = [each.nodes[0] for each in holders[: len(of_packs)] if each.nodes]
         nodes += [address for each in holders[len(of_packs) :] for address in each.nodes]
-        return list(dict.fromkeys(address.node for address in nodes))[:DONORS_MAX]
+        since_s = now_s() - FAILED_KEPT_S
+        self._failed_s = {node: at_s for node, at_s in self._failed_s.items() if at_s > since_s}
+        usable = (address.node for address in nodes if address.node not in self._failed_s)
+        return list(dict.fromkeys(usable))[:DONORS_MAX]
+
+    async def responding(self, nodes: Sequence[str], wanted: Sequence[Segment]) -> list[str]:
+        """Those nodes that accept a connection in a time that these packs are worth.
+
+        They are tried side by side, so that several stopped ones cost no more than one.
+        """
+        worth_s = sum(
+            p.pack_bytes / SERVER_BYTES_PER_S + p.pack_files / SERVER_FILES_PER_S for p in wanted
+        )
+        limit_s = min(CONNECT_S + worth_s, self._context.config.get.stall_s)
+
+        async def responds(node: str) -> bool:
+            with self._noting_failure(node):
+                async with asyncio.timeout(limit_s), self._call(node):
+                    pass
+            return node not in self._failed_s
+
+        return list(compress(nodes, await asyncio.gather(*map(responds, nodes))))
+
+    @contextmanager
+    def _noting_failure(self, node: str) -> Iterator[None]:
+        """End the block without an error if a donor fails, since the file server has the files."""
+        try:
+            yield
+        except (SwarmcacheError, TimeoutError) as error:
+            self._failed_s[node] = now_s()
+            log.warning("%s offers none of its cached files: %s", node, str(error) or "no reply")
+
+    def _call(self, node: str) -> AbstractAsyncContextManager[Channel[FilesOffered]]:
+        return self._context.rpc.call(node, "donor", decode_from_donor)
 
     async def ask(
         self, node: str, source: DirectorySource, wanted: Mapping[int, Segment]
     ) -> dict[int, int]:
         """For each wanted pack, the mask of the files that a node offers until it fails."""
         masks: dict[int, int] = {}
-        try:
-            async with asyncio.timeout(REPLY_MAX_S) as deadline:
+        stall_s = self._context.config.get.stall_s
+        with self._noting_failure(node):
+            async with asyncio.timeout(stall_s) as deadline:
                 async for answered in self._exchange(node, source, wanted):
                     masks |= answered
-                    deadline.reschedule(self._context.loop.time() + REPLY_MAX_S)
-        except (SwarmcacheError, TimeoutError) as error:
-            cause = str(error) or "no reply"
-            log.warning("%s offers no files of %r: %s", node, os.fsdecode(source.root), cause)
+                    deadline.reschedule(self._context.loop.time() + stall_s)
         return masks
 
     async def _exchange(
         self, node: str, source: DirectorySource, wanted: Mapping[int, Segment]
     ) -> AsyncIterator[dict[int, int]]:
         """Yield the masks of one page after another. Raises RemoteError, BadMessage."""
-        directory = (source.root, source.uid, source.home, source.identity, source.aliased)
-        async with self._context.rpc.call(node, "donor", decode_from_donor) as channel:
+        directory = (source.root, source.uid, source.home, source.identity, source.selection)
+        async with self._call(node) as channel:
             for page in _pages(wanted):
-                channel.send(WantFiles(*directory, [wanted[index].data for index in page]))
+                channel.send(
+                    WantFiles(*directory, source.aliased, [wanted[index].data for index in page])
+                )
                 reply = await channel.receive()
                 if len(reply.masks) != len(page):
                     raise BadMessage("the reply has the wrong number of entries")
@@ -114,7 +152,7 @@ class Donors:
 
     async def _offer(self, question: WantFiles) -> list[int]:
         """Offer subpacks, and wait until the tracker knows of them. Raises SwarmcacheError."""
-        place = (question.root, question.uid, question.home, question.identity)
+        place = (question.root, question.uid, question.home, question.identity, question.selection)
         source = DirectorySource(*place, aliased=question.aliased)
         disks = self._context.cache.trees.disks()
         offered_ids: list[VersionId] = []

@@ -163,7 +163,8 @@ class Lookup:
         For a tiny file, that download takes far longer than its share of a batch.
         """
         is_tiny = version.size_bytes <= TINY_FILE_MAX_BYTES
-        return not is_tiny and self._context.cache.other_name(version) is not None
+        cache, examiner = self._context.cache, self._context.examiner
+        return not is_tiny and cache.other_name(version, examiner.volume_of) is not None
 
     def _batches(self, missing: Mapping[int, SourceFile]) -> Batches:
         """Divide files of which this node has no version into batches, and set ``_missing``."""

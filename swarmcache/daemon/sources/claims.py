@@ -19,6 +19,7 @@ from swarmcache.chunks import MOUNTED_BY, FileVersion, origin_with_identity
 from swarmcache.core.directories.snapshot import ENTRY_PATH_MAX_BYTES, DirectorySource, is_safe_name
 from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.relay import (
+    BUCKETS_VOLUME,
     CLAIM_MAX_BYTES,
     OBJECT_MODE,
     Claim,
@@ -49,7 +50,7 @@ def claimed_prefix(fd: int, uid: int) -> DirectorySource:
     claim = _claim_of(fd)
     if claim.version is not None:
         raise SourceUnreadable("not a directory")
-    return DirectorySource(claim.path, uid, _home_of(uid), _IDENTITY)
+    return DirectorySource(claim.path, uid, _home_of(uid), _IDENTITY, volume=BUCKETS_VOLUME)
 
 
 def client_has_room(fd: int, path: bytes) -> bool:

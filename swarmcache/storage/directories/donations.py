@@ -14,7 +14,11 @@ from swarmcache.core.directories.snapshot import DirectorySource, Entry, Segment
 from swarmcache.core.directories.subpacks import offered_pack, with_data
 from swarmcache.errors import LocalError
 from swarmcache.records.record import CachedDirectory
-from swarmcache.storage.directories.building.copy_states import overlapping_copies, states_of
+from swarmcache.storage.directories.building.copy_states import (
+    overlapping_copies,
+    states_of,
+    versions_first,
+)
 from swarmcache.storage.directories.file_digests import Digests
 from swarmcache.storage.directories.packs import Subpack
 from swarmcache.storage.directories.registry import Registry
@@ -46,10 +50,14 @@ def offer(disks: Sequence[Registry], source: DirectorySource, wanted: Segment) -
 def _digests_of(
     disk: Registry, copies: list[CachedDirectory], source: DirectorySource, wanted: list[Entry]
 ) -> Digests:
-    """The digests of the wanted files that are at their paths on this disk."""
+    """The digests of the wanted files that are at their paths on this disk.
+
+    Lists and subdirectories count only if nothing is left then; see ``Division.of``.
+    """
     digests: Digests = {}
     records = [cached.record for cached in copies]
-    for state in states_of(disk, copies):
+    of_versions: Digests = {}
+    for state in versions_first(states_of(disk, copies), source):
         unknown = [entry for entry in wanted if entry.name not in digests]
         with disk.visiting(state.record.user, "examine a copy") as files:
             for index, pairs in state.matches(source, unknown):
@@ -58,8 +66,10 @@ def _digests_of(
                 for (ours, theirs), status in zip(pairs, statuses, strict=True):
                     if theirs.name in known and files.is_copy(status, ours):
                         digests[ours.name] = known[theirs.name]
+        if state.is_version_of(source):
+            of_versions = dict(digests)
 
     # An update has begun meanwhile, and removed the snapshot's file. It has that in memory.
     if any(cached.record is not record for cached, record in zip(copies, records, strict=True)):
         return _digests_of(disk, copies, source, wanted)
-    return digests
+    return digests if len(digests) == len(wanted) else of_versions

@@ -41,14 +41,11 @@ def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[
         later_copies = [other for other in overlapping if other.record.scanned_s > record.scanned_s]
 
         def is_replaced(path: bytes) -> bool:
-            status = files.status(path)
-            if is_of_single_request(disk, path, status):
+            if record.was_replaced(changed[path].name):
                 return True
-            if any(_has_other_state(other, path, changed[path]) for other in later_copies):
+            if is_of_single_request(disk, path, files.status(path)):
                 return True
-            # The overlapping copy that has replaced or removed the file may be gone.
-            changed_ns = record.replaced_ns if status is None else status.st_ctime_ns
-            return check.written_ns(index) < changed_ns <= record.replaced_ns
+            return any(_has_other_state(other, path, changed[path]) for other in later_copies)
 
         replaced = set(filter(is_replaced, changed))
         # Without digests it is not known which file differs, so one replaced file explains all.

@@ -8,8 +8,10 @@ import itertools
 import os
 import random
 import shutil
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,6 +25,7 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     encode_snapshot,
 )
+from swarmcache.fs.mount_table import MountTable, find_mount
 from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import LocalDaemons
 
@@ -236,6 +239,9 @@ def test_a_donors_rotten_file_reaches_no_other_node(cluster, tree):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["rename", "link"])
 def test_files_under_another_name_are_not_fetched(cluster, tree, how):
+    with closing(MountTable()) as mounts:
+        if not find_mount(mounts.current(), bytes(tree)).volume:
+            pytest.skip("this file system may repeat inode numbers")
     client, first, second = cluster.clients[0], tree / "v1", tree / "v2"
     sizes = [SIZE, SIZE, PACKED_FILE_MAX_BYTES + 1, PACKED_FILE_MAX_BYTES + 1]
     for number, size in enumerate(sizes):
@@ -260,3 +266,19 @@ def test_a_file_with_the_size_and_mtime_of_another_is_fetched(cluster, tree):
     client.get(tree / "v1", strict=True)
 
     assert sent_for(client, tree / "v2") == SIZE + PACKED_FILE_MAX_BYTES + 1
+
+
+@pytest.mark.slow
+def test_a_stopped_donor_is_asked_only_once(tmp_path):
+    settings = f'[file_servers.nfs]\npaths = ["{tmp_path}/set"]\n'
+    put(tmp_path / "set/old/file", SIZE)
+    with LocalDaemons(tmp_path) as daemons:
+        daemons.start_tracker()
+        donor, node = (daemons.start_daemon(name, settings) for name in "ab")
+        donor.get(tmp_path / "set")
+        donor.process.send_signal(signal.SIGSTOP)
+
+        for name in ("first", "second"):
+            node.get(put(tmp_path / "set" / name / "file", SIZE).parent)
+
+        assert node.said().count("offers none of its cached files") == 1

@@ -181,13 +181,16 @@ class Build:
     def _writing(self) -> Iterator[tuple[UserFiles, Writer]]:
         """Access to the copy for one thread that changes it."""
         disk, record = self._disk, self._record
+        replaced: list[bytes] = []
         try:
             with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-                yield files, Writer(disk, record, self._listing, self._view, files)
+                writer = Writer(disk, record, self._listing, self._view, files)
+                replaced = writer.replaced
+                yield files, writer
         finally:
             for other in disk.overlapping(self._cached):
-                other.overwritten_ns = other.record.replaced_ns = time.time_ns()
-                other.saved = False
+                other.overwritten_ns = time.time_ns()
+                _note_replaced(disk, other, replaced)
 
     @property
     def borrows(self) -> bool:
@@ -657,6 +660,17 @@ class Build:
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)
+
+
+def _note_replaced(disk: Registry, other: CachedDirectory, paths: list[bytes]) -> None:
+    """Tell an overlapping copy that a build has replaced or removed these paths."""
+    record = other.record
+    with suppress(LocalError), disk.gate.visit():
+        names = {record.name_of(path) or b"" for path in paths if other.entry_at(path)}
+        if names:
+            with disk.lock:
+                record.replaced = record.replaced | names  # a new set, since a thread may save it
+                other.saved = False
 
 
 def _copy(fd: int, source_fd: int) -> None:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
-from swarmcache.base.paths import overlap
+from swarmcache.base.paths import is_within, overlap
 from swarmcache.core.directories.reuse import is_on_same_file_system, is_same_file
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind, packed_among
 from swarmcache.records.record import CachedDirectory, Listing, Record, Scope
@@ -59,6 +59,13 @@ class CopyState:
         if index not in self._computed:
             self._computed[index] = computed_digests(record, self.listing, index, files)
         return self._computed[index]
+
+    def is_version_of(self, source: DirectorySource) -> bool:
+        """Whether it had all files of the source at some time, and is not just a part of it."""
+        record = self.record
+        if (record.root, record.selection) == (source.root, source.selection):
+            return True
+        return record.scope is Scope.DIRECTORY and is_within(source.root, record.root)
 
     def is_on_file_system_of(self, source: DirectorySource) -> bool:
         """Whether equal marks mean the same file here and in the source."""
@@ -138,6 +145,11 @@ def states_of(disk: Registry, copies: Sequence[CachedDirectory]) -> list[CopySta
             for record, listing in [(cached.record, cached.listing), *cached.superseded]
             if record.checksums
         ]
+
+
+def versions_first(states: Sequence[CopyState], source: DirectorySource) -> list[CopyState]:
+    """Sort the states for which ``is_version_of`` holds before the others."""
+    return sorted(states, key=lambda state: not state.is_version_of(source))
 
 
 def usable_copies(disk: Registry, source: DirectorySource) -> list[CachedDirectory]:

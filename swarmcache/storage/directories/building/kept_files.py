@@ -16,7 +16,7 @@ from typing import NamedTuple
 from swarmcache.base.ids import DirectoryId
 from swarmcache.core.directories.snapshot import DirectorySource, Entry, packed_among
 from swarmcache.records.record import Record
-from swarmcache.storage.directories.building.copy_states import CopyState, Matches
+from swarmcache.storage.directories.building.copy_states import CopyState, Matches, versions_first
 from swarmcache.storage.directories.checks import CopyCheck, Examined
 from swarmcache.storage.directories.file_digests import FILE_DIGEST_BYTES, Digests, digest_on_disk
 from swarmcache.storage.directories.user_files import UserFiles
@@ -29,13 +29,14 @@ class Unfinished:
     """A segment of which a copy has some small files. Their ``digests`` are concatenated.
 
     ``lacking``: the others, each with its place among the digests. ``examined_ns``: when the kept
-    files were found intact; 0 if there are none.
+    files were found intact; 0 if there are none. ``from_parts``: see ``KeptFiles``.
     """
 
     digests: bytearray
     lacking: dict[bytes, int]
     examined_ns: int = 0
     unpacked: set[bytes] = field(default_factory=set)  # all that are not kept
+    from_parts: set[bytes] = field(default_factory=set)
 
     @classmethod
     def of(cls, files: Sequence[Entry], kept: Digests, examined_ns: int = 0) -> Unfinished:
@@ -71,7 +72,7 @@ class KeptFiles:
     """Examines the segments of one plan, one at a time. Methods raise OSError and LocalError.
 
     ``digests``: those of the kept files of the present segment. ``used``: the copies that have
-    known any file.
+    known any file. ``from_parts``: the segment's files that only a list or a subdirectory knew.
     """
 
     def __init__(
@@ -85,9 +86,11 @@ class KeptFiles:
         """``record`` and ``check`` are those of the new state."""
         self.digests: Digests = {}
         self.examined_ns = 0
+        self.from_parts: set[bytes] = set()
         self.used: set[DirectoryId] = set()
         self._checks = {
-            state: CopyCheck(state.disk, state.record, state.listing, files) for state in states
+            state: CopyCheck(state.disk, state.record, state.listing, files)
+            for state in versions_first(states, source)
         }
         self._source, self._record, self._check, self._files = source, record, check, files
         self._doubtful: dict[bytes, _Known] = {}
@@ -95,6 +98,7 @@ class KeptFiles:
     def examine(self, index: int, entries: Collection[Entry]) -> tuple[list[Entry], list[Examined]]:
         """Begin a segment. Split it into the files that are plainly kept, and the other entries."""
         self.digests, self._doubtful, self.examined_ns = {}, {}, time.time_ns()
+        self.from_parts = set()
         untouched: list[Entry] = []
         unknown = packed_among(entries)
 
@@ -117,6 +121,9 @@ class KeptFiles:
             for ours, theirs in matches.pairs
             if theirs.name in digests and ours.name not in self.digests
         }
+        if not state.is_version_of(self._source):
+            self.from_parts |= known.keys() - self._doubtful.keys()
+
         plain = state.record.plain_among([theirs for _, theirs in matches.pairs])
         checked = [
             ours for ours, theirs in matches.pairs if ours.name in known and theirs.name in plain

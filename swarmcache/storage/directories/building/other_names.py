@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmcache.core.directories.reuse import may_have_other_names, nameless_key
+from swarmcache.core.directories.reuse import nameless_key
 from swarmcache.core.directories.snapshot import (
     SEGMENT_ENTRIES_MEAN,
     DirectorySource,
@@ -38,8 +38,8 @@ class OtherNames:
         # By the hash of a file's key, which takes less memory than the key.
         self._places: dict[int, tuple[CopyState, int]] = {}
 
-        states = [s for s in states if s.record.ctime_ranges and s.is_on_file_system_of(source)]
-        if states and may_have_other_names(source.root, source.home):
+        states = [state for state in states if state.record.volume == source.volume]
+        if states and source.volume:
             self._search(states, wanted)
 
     def __bool__(self) -> bool:

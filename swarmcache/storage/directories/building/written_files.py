@@ -54,6 +54,7 @@ class WrittenFiles:
     _snapshot: Snapshot
     _plan: Plan
     _spend: Callable[[int, int], None]
+    _finished: set[int] = field(default_factory=set)  # by subpacks, of which more may follow
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def lacking(self, index: int) -> list[Entry]:
@@ -64,8 +65,18 @@ class WrittenFiles:
             return files
         return [file for file in files if file.name in unfinished.lacking]
 
+    def changed(self, index: int) -> list[Entry]:
+        """The ``lacking`` files, and those that only a list or a subdirectory has supplied."""
+        files = packed_among(self._snapshot.segments[index].entries())
+        unfinished = self._plan.unfinished.get(index)
+        if unfinished is None:
+            return files
+        return [f for f in files if f.name in unfinished.lacking or f.name in unfinished.from_parts]
+
     def to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
         """Those files of a pack that are neither kept nor replicas."""
+        if pack.segment in self._record.checksums:  # this subpack has only kept files
+            return []
         unfinished = self._plan.unfinished.get(pack.segment)
         if unfinished is not None:
             files = [file for file in files if file[1].name in unfinished.lacking]
@@ -88,7 +99,9 @@ class WrittenFiles:
             unfinished = self._plan.unfinished[index]
             for (_, entry), digest in zip(files, digests, strict=True):
                 unfinished.add(entry.name, digest)
-            is_last = not unfinished.lacking
+            is_last = not unfinished.lacking and index not in self._finished
+            if is_last:
+                self._finished.add(index)
             # The build may be aborted before the segment is finished.
             block_bytes = self._disk.charges.block_bytes
             blocks = sum([-(-entry.size_bytes // block_bytes) for _, entry in files])

@@ -163,7 +163,7 @@ class DirectoryRemains:
             return True
         # An overlapping copy, which is gone, may have put a later state of the file here.
         is_daemons = status.st_uid == os.geteuid() and not is_writable(status)
-        return is_daemons and status.st_ctime_ns <= self._record.replaced_ns
+        return is_daemons and self._record.was_replaced(entry.name)
 
     def charge(self) -> None:
         """Charge the user for what is left, once the copy is gone."""

@@ -26,7 +26,7 @@ from tests.unit.storage.directories.test_directories import (
     open_cache,
     store,
 )
-from tests.unit.storage.directories.test_local_files import FILES, ROOT
+from tests.unit.storage.directories.test_local_files import FILES, ROOT, only
 
 __all__ = ["open_cache"]
 
@@ -311,3 +311,21 @@ def test_a_subpack_with_a_damaged_file_is_withdrawn(open_cache, damage):
 
     assert served(cache, new, pack) is None
     assert new.source.pack_version(pack).version_id in cache.take_damaged()
+
+
+def test_verify_does_not_blame_damage_on_a_copy_that_has_replaced_nothing(open_cache):
+    cache = open_cache()
+    copy = Tree(ROOT, FILES).get(cache)
+    disk, cached = only_copy(cache)
+    (copy / "a").unlink(), edit(copy / "b")
+    Tree(ROOT, {"c": FILES["c"]}, selection=b"list").get(cache)
+
+    assert list(verify_segment(disk, cached, 0).values()) == [Verdict.CORRUPT] * 2
+
+
+@pytest.mark.parametrize(("wanted", "mask"), [("ab", 0b11), ("abc", 0)])
+def test_a_donor_offers_the_files_of_a_list_only_if_they_leave_no_rest(open_cache, wanted, mask):
+    cache, tree = open_cache(), Tree(ROOT, only(wanted))
+    Tree(ROOT, only("ab"), selection=b"list").get(cache)
+
+    assert offer(cache.trees.disks(), tree.source, tree.snapshot.segments[0]) == mask

@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from swarmcache.chunks import MOUNTED_BY, NODE_LOCAL, FileVersion
+from swarmcache.chunks import MOUNTED_BY, FileVersion
 from swarmcache.core.directories.reuse import may_be_other_name
 from swarmcache.core.directories.snapshot import Segment
+from swarmcache.fs.mount_table import Mount
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.relay import bucket_path
 from swarmcache.storage.directories.building.local_files import LocalFiles
@@ -67,7 +68,7 @@ def numbered(root, files=FILES, *, inodes=(1, 2, 3, 4), **source):
     """A tree whose files have these inode numbers, and whose source has these fields."""
     entries = zip(Tree(root, files).snapshot.entries(), inodes, strict=True)
     tree = Tree(root, files, extra=[structs.replace(e, inode=inode) for e, inode in entries])
-    tree.source = replace(tree.source, **source)
+    tree.source = replace(tree.source, **{"volume": "nfs"} | source)
     return tree
 
 
@@ -133,10 +134,9 @@ def test_a_file_is_known_under_another_name_by_its_inode_number(open_cache):
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        ({"identity": "nfs:7"}, {"identity": "lustre:7"}),
+        ({}, {"volume": "another export"}),
         ({"home": "boot-1"}, {"home": "boot-2"}),
-        ({"home": f"{MOUNTED_BY}5"},) * 2,
-        ({"home": f"{NODE_LOCAL}boot"},) * 2,
+        ({"volume": ""},) * 2,
         ({"groups": (5, 6)}, {"groups": (5,)}),
     ],
 )
@@ -174,8 +174,6 @@ def test_an_object_is_known_only_under_its_own_key(open_cache, prefix, expected)
         (" 0 sshfs:0 100", False),
         (" 0 nfs:7 -", False),
         (" 0", False),
-        (f"{MOUNTED_BY}5 5 fuse:7 100", False),
-        (f"{NODE_LOCAL}boot 5 fuse:7 100", False),
     ],
 )
 def test_a_large_file_has_other_names_only_with_a_real_inode_and_ctime(origin, expected):
@@ -206,3 +204,25 @@ def test_files_behind_links_are_found_at_their_targets(open_cache, is_linked_fir
     first.get(cache)
 
     assert taken(local_files(cache, wanted), wanted, "abcd") == FILES
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_found"),
+    [
+        (Mount(b"/a", "nfs4", "server:/a"), Mount(b"/a", "nfs4", "server:/a"), True),
+        (Mount(b"/a", "nfs4", "server:/a"), Mount(b"/a", "nfs4", "server:/b"), False),
+        (Mount(b"/a", "beegfs", "nodev"), Mount(b"/b", "beegfs", "nodev"), False),
+        (*[Mount(b"/a", "btrfs", "/dev/sda")] * 2, False),
+        (*[Mount(b"/a", "squashfs", "/dev/loop0")] * 2, False),
+        (*[Mount(b"/a", "fuse.glusterfs", "server:/a", uid=ME.uid + 1)] * 2, False),
+    ],
+)
+def test_a_large_file_has_other_names_only_on_one_volume(open_cache, first, second, is_found):
+    cache, old = open_cache(), FileVersion(b"/v1/a", 1, 10**9, " 0 -:7 123456789")
+    store(cache, old.path, b"x", version=old)
+    volumes = {b"/v1/a": first.volume, b"/v2/a": second.volume}
+
+    found = cache.other_name(replace(old, path=b"/v2/a"), volumes.get)
+
+    assert found == (old.version_id if is_found else None)
+    assert not cache.other_name(replace(old, path=b"/v2/a", origin=" 0 -:8 123456789"), volumes.get)
