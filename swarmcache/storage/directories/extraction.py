@@ -274,6 +274,17 @@ def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
     return False
 
 
+def has_additions(disk: Registry, record: Record) -> bool:
+    """Whether a job has added an entry to an extraction. Raises LocalError."""
+    if record.added_inodes:
+        return True
+    with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+        return any(
+            len(list(entries_of(record, files, directory))) > len(array("I", marks))
+            for directory, marks in record.marks.items()
+        )
+
+
 def entries_of(
     record: Record, files: UserFiles, directory: bytes
 ) -> Iterator[tuple[bytes, os.stat_result]]:

@@ -315,12 +315,17 @@ class PartialFiles:
             raise DiskFailed("the disk of this cache directory is lost")
 
     def _scan(self) -> None:
-        """Account for each file that has a journal, and delete everything else."""
+        """Account for each file that has a journal, and delete everything else.
+
+        A daemon that was killed before it wrote a journal's header has left nothing to resume.
+        """
         names = set(os.listdir(self.fd))
         kept: set[str] = set()
         for name in names:
-            if VERSION_ID_NAME.fullmatch(name) and name + JOURNAL_SUFFIX in names:
-                pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
+            if not VERSION_ID_NAME.fullmatch(name) or name + JOURNAL_SUFFIX not in names:
+                continue
+            pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
+            if pair[1].st_size:
                 version_id = VersionId(bytes.fromhex(name))
                 self.account.partials[version_id] = sum(map(allocated_bytes, pair))
                 kept |= {name, name + JOURNAL_SUFFIX}

@@ -275,7 +275,8 @@ class Evictor:
         for page in self._index.outdated.unlinked_pages(superseded=True):
             with self._pass_lock:  # per page, so that a download that needs space can get in
                 self._evict_outdated_replicas(page, _Goal())
-        if extractions := self._outdated.unreachable_extractions():
+        unreachable = self._outdated.unreachable_extractions()
+        if extractions := self._outdated.without_additions(unreachable):
             with self._pass_lock:
                 self._evict_outdated_extractions(extractions, _Goal())
 
@@ -305,7 +306,7 @@ class Evictor:
 
     def _evict_outdated_extractions(self, directory_ids: list[DirectoryId], goal: _Goal) -> int:
         """Evict those that are not in use, and return the amount freed outside the trash."""
-        trash, newest_s, freed = self._registry.trash, self._outdated.newest_s(), 0
+        trash, newest_s, freed = self._registry.trash, self._store.newest_evictable_s(), 0
         in_trash = trash.amount(goal.measure, goal.limited)
         for key in set(directory_ids) - self._registry.in_use(directory_ids):
             cached = self._registry.get(key)

@@ -10,19 +10,16 @@ Invariant: nothing is offered that a user's link, a job's claim, a view or a mou
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.fs.disk_calls import disk_errors
 from swarmcache.fs.process_scan import scan_mounts
 from swarmcache.records.record import Record
-from swarmcache.storage.directories.extraction import outdate_extractions
+from swarmcache.storage.directories.extraction import has_additions, outdate_extractions
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.views.view import tops_of_views
 
-# ``run`` claims no extraction. It puts one into its view, or opens it, well within this time.
-_HANDOVER_MAX_S = 60.0
 _UNLINKED_ROOT = b"//deleted"  # ends the root of a mount whose file has lost that name
 
 
@@ -60,23 +57,13 @@ class OutdatedCopies:
             lambda record: (record.user.name, record.source, record.source_changed_ns) in states,
         )
 
-    def newest_s(self) -> float:
-        """An outdated extraction stays if it was handed out after this time.
-
-        A job's own cache records no claims, so there all stay that its job may have got.
-        """
-        newest_s = self._store.newest_evictable_s()
-        if self._store.hooks.job_start_s is not None:
-            return newest_s
-        return max(newest_s, time.time() - _HANDOVER_MAX_S)
-
     def unreachable_extractions(self) -> list[DirectoryId]:
         """The outdated extractions that no job has claimed or has in its view.
 
         The claim of a job counts even while that has no process, as between two steps.
         """
         records = [cached.record for cached in self._disk.all() if cached.record.outdated]
-        newest_s = self.newest_s()
+        newest_s = self._store.newest_evictable_s()
         return [
             record.directory_id
             for record in records
@@ -84,6 +71,11 @@ class OutdatedCopies:
             if not self._disk.claims.keepers_of(record.user, record.root)
             if not self._is_in_view(record)
         ]
+
+    def without_additions(self, directory_ids: Sequence[DirectoryId]) -> list[DirectoryId]:
+        """Those extractions into which no job has written a file."""
+        copies = filter(None, map(self._disk.get, directory_ids))
+        return [c.record.directory_id for c in copies if not has_additions(self._disk, c.record)]
 
     def _is_in_view(self, record: Record) -> bool:
         with self._disk.visiting(record.user, "examine the views of jobs") as files:

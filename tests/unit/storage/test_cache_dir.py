@@ -435,6 +435,16 @@ def test_a_torn_journal_and_corrupt_chunks_lose_only_those_chunks(root: Path) ->
     cache.close()
 
 
+def test_a_partial_file_with_an_empty_journal_is_removed_at_the_start(root: Path) -> None:
+    with closing(open_cache(root)) as cache:
+        cache.begin(a_file(CHUNK_BYTES)[0], CHUNK_BYTES).close()
+    (journal,) = (root / ".swarmcache/partial").glob("*.chunks")
+    os.truncate(journal, 0)
+
+    with closing(open_cache(root)):
+        assert not list(journal.parent.iterdir())
+
+
 def test_a_journal_with_another_chunk_size_is_discarded(root: Path) -> None:
     killed(root, WRITE_THREE)
     version, data = a_file(5 * CHUNK_BYTES)

@@ -212,3 +212,26 @@ def test_an_outdated_extraction_stays_while_a_job_has_it(reopen, tmp_path, keepe
         cache.keep_limits()
 
     assert old.exists()
+
+
+def test_an_outdated_extraction_stays_for_the_minimum_age(reopen):
+    cache = reopen(min_age_s=3600)
+    old = unpacked(cache, 1)
+    (cached,) = cache.trees.disks()[0].all()
+    unpacked(cache, 2)
+    cached.record.used_s -= 600
+
+    cache.keep_limits()
+
+    assert old.exists()
+
+
+def test_an_outdated_extraction_with_a_jobs_file_stays_until_room_is_needed(reopen):
+    cache = reopen()
+    old = unpacked(cache, 1)
+    (old / "result").write_bytes(b"x")
+    unpacked(cache, 2)
+
+    cache.keep_limits()
+
+    assert (old / "result").exists()
