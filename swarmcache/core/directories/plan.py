@@ -40,7 +40,8 @@ class Clearing(Enum):
 def route_of(entry: Entry, found: Found) -> Route:
     """Choose where an entry comes from, given what is at its path in the copy.
 
-    A small file that the user got singly stays a replica, with its pins and holds.
+    A small file that the user got singly stays a replica, with its pins and holds. One that is
+    outdated and has neither counts as ``Found.OTHER``.
     """
     if entry.kind is not Kind.FILE:
         return Route.SNAPSHOT

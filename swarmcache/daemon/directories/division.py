@@ -30,8 +30,13 @@ class WantedPack(NamedTuple):
     whole: Segment
     files: Segment
     version: FileVersion
+    of_whole: FileVersion
     is_local: bool
     is_all_new: bool
+
+    def widened(self) -> WantedPack:
+        """The whole pack instead, which other nodes are far more likely to have."""
+        return self._replace(files=self.whole, version=self.of_whole)
 
 
 @dataclass(frozen=True)
@@ -82,7 +87,9 @@ class Divider:
             is_whole = pack.pack_digest == division.whole.pack_digest
             version = of_whole if is_whole else self.source.pack_version(pack)
             is_local = pack is division.local or not pack.pack_bytes
-            yield WantedPack(index, division.whole, pack, version, is_local, not is_partly_here)
+            yield WantedPack(
+                index, division.whole, pack, version, of_whole, is_local, not is_partly_here
+            )
 
     async def _ask_donors(
         self, divisions: dict[int, Division], versions: Mapping[int, FileVersion]

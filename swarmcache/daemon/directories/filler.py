@@ -128,6 +128,7 @@ class Filler:
             if served is not None:
                 self.packs.announce(served)
                 return SegmentFilled(number, reused_bytes=wanted.files.pack_bytes)
+            wanted = wanted.widened()  # a file was damaged, or evicted since the plan
 
         version = wanted.version
         reader = None if self.channel is None else partial(self._read, wanted, wanted.files)

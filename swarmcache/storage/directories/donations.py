@@ -25,26 +25,27 @@ from swarmcache.storage.directories.registry import Registry
 
 
 def offer(disks: Sequence[Registry], source: DirectorySource, wanted: Segment) -> int:
-    """Begin to serve those wanted files that one disk has. Blocks.
+    """Begin to serve the wanted files of the disk that has most of them. Blocks.
 
     Returns their mask, for ``offered_pack``.
     """
     files = with_data(wanted)
+    found: list[tuple[Digests, Registry, CachedDirectory]] = []
     for disk in disks:
         copies = overlapping_copies(disk, source)
-        digests: Digests = {}
         with suppress(LocalError):
-            digests = _digests_of(disk, copies, source, files)
-        if not digests:
-            continue
+            if digests := _digests_of(disk, copies, source, files):
+                found.append((digests, disk, copies[0]))
+    if not found:
+        return 0
 
-        mask = mask_of(place for place, file in enumerate(files) if file.name in digests)
-        pack = offered_pack(wanted, mask)
-        in_order = b"".join([digests[file.name] for file in files if file.name in digests])
-        subpack = Subpack(copies[0], source.root, pack, in_order)
-        disk.packs.add_subpack(source.pack_version(pack).version_id, subpack)
-        return mask
-    return 0
+    digests, disk, cached = max(found, key=lambda each: len(each[0]))
+    mask = mask_of(place for place, file in enumerate(files) if file.name in digests)
+    pack = offered_pack(wanted, mask)
+    in_order = b"".join([digests[file.name] for file in files if file.name in digests])
+    subpack = Subpack(cached, source.root, pack, in_order)
+    disk.packs.add_subpack(source.pack_version(pack).version_id, subpack)
+    return mask
 
 
 def _digests_of(

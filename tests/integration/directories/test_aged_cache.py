@@ -133,8 +133,7 @@ class Cluster:
         sent_bytes = after["read_bytes"] - before["read_bytes"]
         assert not (has_peer and sent_bytes)
         if after["evictions"] == before["evictions"]:  # or it may have lost files to make room
-            # A changed file that was once requested by name is read for its pack too.
-            assert sent_bytes <= 2 * lacked_bytes
+            assert sent_bytes <= lacked_bytes
 
 
 def take_step(cluster, datasets, rng):

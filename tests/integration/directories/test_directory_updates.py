@@ -190,7 +190,7 @@ def test_a_pack_with_a_former_single_file_is_served_after_an_update(cluster, tre
 
     put(files[3], SIZE + 1)
 
-    assert sent_for(holder, tree) <= 2 * (SIZE + 1)  # for its pack, and as a single file
+    assert sent_for(holder, tree) == SIZE + 1
     assert sent_for(new, tree) == 0
 
 
@@ -282,3 +282,14 @@ def test_a_stopped_donor_is_asked_only_once(tmp_path):
             node.get(put(tmp_path / "set" / name / "file", SIZE).parent)
 
         assert node.said().count("offers none of its cached files") == 1
+
+
+@pytest.mark.slow
+def test_a_damaged_file_is_restored_from_a_peer_in_an_update(cluster, tree):
+    first, second, _ = cluster.clients
+    files = [put(tree / f"{number:02}", SIZE) for number in range(10)]
+    first.get(tree, strict=True)
+    edit(Path(second.get(tree, strict=True)) / "05", "hide")
+    files[3].unlink()
+
+    assert (sent_for(first, tree), sent_for(second, tree)) == (0, 0)
