@@ -122,8 +122,9 @@ class Record(Struct, omit_defaults=True):
     checksums: dict[int, Digest] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
-    # The names that the builds of overlapping copies have replaced or removed since its own.
-    replaced: set[bytes] = set()
+    # The names that the builds of overlapping copies have replaced or removed since its own, each
+    # with the latest ctime that this can have given it.
+    replaced: dict[bytes, int] = {}
     # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
     # is empty for a pack that an earlier release has assembled unverified, which is not served.
     pack_digests: dict[int, Digest] = {}
@@ -211,7 +212,7 @@ class Record(Struct, omit_defaults=True):
 
     def was_replaced(self, name: bytes) -> bool:
         """Whether another copy's build has replaced or removed an entry, or a directory above."""
-        return not self.replaced.isdisjoint(with_ancestors(name))
+        return not self.replaced.keys().isdisjoint(with_ancestors(name))
 
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy: a lock file, or a match of ``--writable``."""

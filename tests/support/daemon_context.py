@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 from swarmcache.config import load
 from swarmcache.daemon.context import Context, Threads
@@ -11,10 +12,11 @@ from swarmcache.protocol.control import NodeAddress
 
 
 def a_context(submit=None, *, spawn=asyncio.create_task, session=None, **parts) -> Context:
-    """``parts`` are further fields. The cache, examiner and state are None unless given."""
+    """``parts`` are further fields. The cache and state are None unless given."""
     address = NodeAddress("127.0.0.1:1", 2, "here")
     defaults = {
-        **dict.fromkeys(["keyring", "cache", "examiner", "state"]),
+        **dict.fromkeys(["keyring", "cache", "state"]),
+        "examiner": SimpleNamespace(volume_of=lambda _: ""),
         "config": load({}, {}, Path("/dev/null")),
         "address": address,
         "threads": Threads(),

@@ -669,7 +669,8 @@ def _note_replaced(disk: Registry, other: CachedDirectory, paths: list[bytes]) -
         names = {record.name_of(path) or b"" for path in paths if other.entry_at(path)}
         if names:
             with disk.lock:
-                record.replaced = record.replaced | names  # a new set, since a thread may save it
+                # A new dict, since another thread may be saving the old one.
+                record.replaced = record.replaced | dict.fromkeys(names, time.time_ns())
                 other.saved = False
 
 

@@ -26,7 +26,7 @@ from swarmcache.fs.disk_calls import Stamp, disk_errors
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.directories.user_files import UserFiles, is_directory, is_writable
+from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.ledgers.claims import Remains, has_original
 
@@ -162,8 +162,7 @@ class DirectoryRemains:
         if status.st_size == entry.size_bytes and has_mtime(status.st_mtime_ns, entry.mtime_ns):
             return True
         # An overlapping copy, which is gone, may have put a later state of the file here.
-        is_daemons = status.st_uid == os.geteuid() and not is_writable(status)
-        return is_daemons and self._record.was_replaced(entry.name)
+        return status.st_ctime_ns <= self._record.replaced.get(entry.name, 0)
 
     def charge(self) -> None:
         """Charge the user for what is left, once the copy is gone."""

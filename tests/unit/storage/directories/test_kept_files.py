@@ -242,7 +242,8 @@ def test_verify_knows_of_an_update_by_a_copy_that_is_gone(open_cache):
     assert verdicts == {b"/data/set/b": Verdict.REPLACED}
 
 
-def test_eviction_links_a_claimed_file_that_a_copy_which_is_gone_has_updated(open_cache):
+@pytest.mark.parametrize(("edited", "linked"), [("c", "abd"), ("b", "acd")])
+def test_eviction_links_a_claimed_file_that_another_copy_has_updated(open_cache, edited, linked):
     cache = open_cache()
     copy = Tree(ROOT, FILES).get(cache)
     disk, cached = only_copy(cache)
@@ -250,12 +251,13 @@ def test_eviction_links_a_claimed_file_that_a_copy_which_is_gone_has_updated(ope
     Tree("/data", {f"set/{name}": data for name, data in CHANGED.items()}).get(cache)
     (parent,) = (other for other in disk.all() if other is not cached)
     disk.remove(disk.acquire(parent.record))
-    (copy / "c").unlink(), (copy / "c").write_bytes(b"a job's")
+    (copy / edited).unlink(), (copy / edited).write_bytes(b"a job's"), (copy / edited).chmod(0o444)
+    touch(copy / edited)
     cache.claim(Job(ME.uid, "1"), ME, [bytes(copy)], is_directory=True, keeps=False)
 
     DirectoryRemains(disk, cached).replace_files()
 
-    assert sorted(path.name for path in copy.iterdir() if path.is_symlink()) == ["a", "b", "d"]
+    assert sorted(path.name for path in copy.iterdir() if path.is_symlink()) == list(linked)
 
 
 def test_an_aborted_build_is_charged_for_the_subpacks_that_it_has_written(open_cache):
