@@ -3,7 +3,7 @@
 A batch begins after all of its calls, so each call's source is checked during that call.
 ``small_batches.py`` has the rules by which a call leaves its batch.
 
-Invariant: a batch is cancelled as soon as no call waits for it.
+Invariant: a batch is cancelled as soon as all of its calls have ended, and no earlier.
 """
 
 from __future__ import annotations
@@ -22,40 +22,59 @@ from swarmcache.client.files.exchanges import LOOK_UP_FILES, LOOK_UPS_MAX
 from swarmcache.client.request import Request
 from swarmcache.client.small_batches import PATIENCE_S, TIMEOUT_SHARE, Outcomes, SmallBatch
 
-OPEN_FILES_MAX = LOOK_UPS_MAX * LOOK_UP_FILES  # in the running batches, as in one ``get_many``
+# In the running batches, as in one ``get_many``. A batch counts for ``PATIENCE_S`` at most, since
+# it may wait hours for a slot, and the calls behind it may be hits.
+OPEN_FILES_MAX = LOOK_UPS_MAX * LOOK_UP_FILES
 THREADS_MAX = 32  # one for each batch of the process, including those that hang
-
-_Waiting = tuple[bytes, "asyncio.Future[Answer | None]"]
 
 _threads: set[_Batch] = set()
 os.register_at_fork(after_in_child=_threads.clear)
 
 
+class Member:
+    """One call's share of a batch. The call closes it at its end, after any request of its own."""
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.outcome: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        self.batch: _Batch | None = None
+
+    async def answer(self, timeout_s: float | None) -> Answer | None:
+        """The copy of a small file. None if the caller must request the path alone."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s and TIMEOUT_SHARE * timeout_s):
+                return await self.outcome
+        return None
+
+    def close(self) -> None:
+        batch, self.batch = self.batch, None
+        if batch is not None:
+            batch.release(self)
+
+
 class Gatherer:
-    """The waiting calls of one event loop. ``on_idle`` is called when none is left."""
+    """The queued calls of one event loop. ``on_idle`` is called when a new one need not wait."""
 
     def __init__(self, connections: Connections, on_idle: Callable[[], object]) -> None:
         self._connections = connections
         self._on_idle = on_idle
-        self._queue: deque[_Waiting] = deque()
+        self._queue: deque[Member] = deque()
         self._open_files = 0
         self._is_scheduled = False
+        self._loop = asyncio.get_running_loop()
 
-    async def get(self, name: bytes, timeout_s: float | None) -> Answer | None:
-        """The copy of a small file. None if the caller must request the path alone."""
-        outcome: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
-        self._queue.append((name, outcome))
+    def join(self, name: bytes) -> Member:
+        """Queue a call for the next batch."""
+        member = Member(name)
+        self._queue.append(member)
         self._schedule()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s and TIMEOUT_SHARE * timeout_s):
-                return await outcome
-        return None
+        return member
 
     def _schedule(self) -> None:
         """Start batches once the other tasks that are ready have made their calls."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._start_batches)
+            self._loop.call_soon(self._start_batches)
 
     def _start_batches(self) -> None:
         self._is_scheduled = False
@@ -64,37 +83,40 @@ class Gatherer:
             if self._open_files + count > OPEN_FILES_MAX:
                 return
             taken = (self._queue.popleft() for _ in range(count))
-            calls = [(name, outcome) for name, outcome in taken if not outcome.done()]
-            if calls:
-                self._open_files += len(calls)
-                _Batch(self._connections, calls, self._note_ended).start()
+            members = [member for member in taken if not member.outcome.done()]
+            if members:
+                self._open_files += len(members)
+                _Batch(self._connections, members, self._free).start()
 
         if not self._open_files:
             self._on_idle()
 
-    def _note_ended(self, files: int) -> None:
+    def _free(self, files: int) -> None:
         self._open_files -= files
         self._schedule()
 
 
 class _Batch:
-    """Runs a ``SmallBatch`` in a thread, and watches it from the event loop."""
+    """Runs a ``SmallBatch`` in a thread, and watches it from the event loop.
+
+    ``free`` gets the number of its files once they no longer count towards ``OPEN_FILES_MAX``.
+    """
 
     def __init__(
-        self, connections: Connections, calls: list[_Waiting], on_ended: Callable[[int], None]
+        self, connections: Connections, members: list[Member], free: Callable[[int], None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._request = Request(connections, [name for name, _ in calls])
-        self._outcomes = [outcome for _, outcome in calls]
-        self._waiting = len(calls)
-        self._on_ended = on_ended
+        self._request = Request(connections, [member.name for member in members])
+        self._outcomes = [member.outcome for member in members]
+        self._members = set(members)  # those whose calls have not ended
+        self._free: Callable[[int], None] | None = free
         self._call = Call()
         self._files: SmallBatch | None = None
         self._timer = self._loop.call_later(PATIENCE_S, self._watch)
 
     def start(self) -> None:
-        for outcome in self._outcomes:
-            outcome.add_done_callback(self._note_done)
+        for member in self._members:
+            member.batch = self
 
         _threads.add(self)
         is_worthwhile = len(self._outcomes) > 1 and len(_threads) <= THREADS_MAX
@@ -102,14 +124,21 @@ class _Batch:
             _threads.discard(self)
             self._dissolve()
 
-    def _note_done(self, _: object) -> None:
-        self._waiting -= 1
-        if not self._waiting:
+    def release(self, member: Member) -> None:
+        """Note the end of a call. With the last, the downloads end."""
+        self._members.remove(member)
+        if not self._members:
             self._call.cancel()
             self._timer.cancel()
-            self._on_ended(len(self._outcomes))
+            self._stop_counting()
+
+    def _stop_counting(self) -> None:
+        free, self._free = self._free, None
+        if free is not None and not self._loop.is_closed():
+            free(len(self._outcomes))
 
     def _watch(self) -> None:
+        self._stop_counting()
         left_s = self._files.advanced_s + PATIENCE_S - time.monotonic() if self._files else 0.0
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._watch)
@@ -117,6 +146,7 @@ class _Batch:
             self._dissolve()
 
     def _dissolve(self) -> None:
+        self._stop_counting()
         self._deliver(dict.fromkeys(range(len(self._outcomes))))
 
     def _deliver(self, outcomes: Outcomes) -> None:

@@ -3,7 +3,10 @@
 A file costs a tenth as much in a batch. But the batch is only an optimisation: whatever it does not
 answer, its caller requests alone, and that request explains any failure. The daemon replies to a
 batch as a whole, so the files that it need not fetch *leave* a slow one, and all leave one that has
-*stalled*.
+*stalled*: an ``open`` hangs, or the daemon is silent.
+
+A batch goes on when files leave it, and their own requests wait for its downloads. Cancelling those
+would discard the reads under way, and a slow server would have to send the same bytes again.
 """
 
 from __future__ import annotations
@@ -18,8 +21,11 @@ from swarmcache.client.files.messages import Exchange, LookUp
 from swarmcache.client.request import Request, SiblingCheck
 from swarmcache.core.size_classes import size_class
 
-# The longest that a file waits for the others, unless it needs the same slot of a file server.
+# The longest that a file waits for the others, unless it is downloaded together with them.
 PATIENCE_S = 1.0
+# A read that hangs delays such files by ``HUNG_S`` (``core/node/leases.py``). A shorter timeout
+# than this might pass because of another caller's file.
+TIMEOUT_MIN_S = 30.0
 # A caller with a timeout gives a batch this share of it, and keeps the rest for its own request.
 TIMEOUT_SHARE = 0.5
 FILE_MAX_BYTES = 4 << 20  # a larger file takes longer to copy than its own request does
@@ -29,7 +35,7 @@ Outcomes = dict[int, Answer | None]  # by index; None for a file that has left
 
 def has_time_for_batch(timeout_s: float | None) -> bool:
     """Whether a caller with this timeout can afford a batch that stalls."""
-    return timeout_s is None or TIMEOUT_SHARE * timeout_s >= 2 * PATIENCE_S
+    return timeout_s is None or timeout_s >= TIMEOUT_MIN_S
 
 
 class SmallBatch(Exchanges):
@@ -45,7 +51,7 @@ class SmallBatch(Exchanges):
 
     @property
     def advanced_s(self) -> float:
-        """When its slowest part last made progress, by ``time.monotonic``. Thread-safe."""
+        """When its slowest part last showed a sign of life, by ``time.monotonic``. Thread-safe."""
         running = list(self._look_ups.values())
         return min((look_up.advanced_s for look_up in running), default=self._heard_s)
 

@@ -83,16 +83,13 @@ class StreamBatch:
         """Whether the batch has the copy of a file, or may yet get it."""
         return self._is_usable and (self._found is None or self._found.copies[place] is not None)
 
-    def wait(self, place: int, gives_up: Callable[[], bool]) -> None:
-        """Wait for the reply, for as long as a file has not left the batch."""
+    def wait(self, is_interrupted: Callable[[], bool]) -> None:
+        """Wait for the reply, unless the batch is slow. It goes on; see ``small_batches.py``."""
         wait_s = 0.0
         while self._is_pending:
             self._receive(wait_s)
-            wait_s, now_s = POLL_S, time.monotonic()
-            if self._found is None and now_s >= self._look_up.advanced_s + PATIENCE_S:
-                self._end()
-            is_slow = now_s >= self._began_s + PATIENCE_S
-            if gives_up() or (is_slow and place not in self._look_up.awaited):
+            wait_s = POLL_S
+            if is_interrupted() or time.monotonic() >= self._began_s + PATIENCE_S:
                 return
 
     @property

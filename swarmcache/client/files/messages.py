@@ -113,7 +113,7 @@ class LookUp:
     """A batch of files whose copies are looked up in one request.
 
     ``awaited``: the positions of the files that the daemon may still be fetching. ``advanced_s``:
-    when one last arrived, or all were seen to wait for a slot, by ``time.monotonic``.
+    when the daemon last sent a line, by ``time.monotonic``.
     """
 
     __slots__ = (
@@ -146,8 +146,8 @@ class LookUp:
             if message["answer"] == "failed":
                 busy = message.get("busy") is True
                 raise (DaemonBusy if busy else DaemonRefused)("the daemon has refused a lookup")
+            self.advanced_s = time.monotonic()
             if message["answer"] != "progress":
-                self.advanced_s = time.monotonic()
                 return Found(message, len(self.files))
             self._note(message)
             if reports is not None:
@@ -162,8 +162,6 @@ class LookUp:
             self.awaited.discard(progress["index"])
         else:
             self.awaited = set(awaited)
-        if awaited is None or progress.get("waiting_for_slot") is True:
-            self.advanced_s = time.monotonic()
 
 
 class Found:
@@ -171,8 +169,8 @@ class Found:
 
     The sets hold positions in the batch: the files that were ``fetched`` for this request, those
     ``read`` from the file server (``read_bytes`` of each, if known), and those that ``timed_out``,
-    for ``reason``. ``replied_ns``: see ``protocol/local.py``.
     for ``reason``. Those that have ``joined`` another request's download count as no transfer.
+    ``replied_ns``: see ``protocol/local.py``.
     """
 
     __slots__ = (

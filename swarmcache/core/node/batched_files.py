@@ -109,7 +109,6 @@ class BatchedFiles:
         """End a batch and its groups. Files that others have requested become single downloads."""
         for version_id in self.batches.cancel(request, now_s, effects):
             if self._wanted[version_id].phase is not Phase.PUBLISHING:
-                self._downloads.detach_readers(version_id, effects)
                 self._downloads.abandon(version_id, "the request was cancelled", now_s, effects)
         self._leave_batches(now_s, effects)
 

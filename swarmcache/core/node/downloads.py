@@ -371,10 +371,6 @@ class Downloads:
         if download.held != held:
             fetching.progress.made(now_s)
 
-    def detach_readers(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
-        """Let a group end without its reads, so that a slow one holds up no other file."""
-        effects.extend(map(ev.DetachReader, self._leases.ids_for(version_id)))
-
     def end_io(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
         """One I/O operation has ended. After the last one, a blocked download starts."""
         if self.pending_io.end(version_id, effects):

@@ -46,7 +46,7 @@ class NodeLease:
     ran_out: bool = False  # it expired before it was renewed
     returned: bool = False  # the tracker no longer counts it
     hung: bool = False  # its progress timeout has passed
-    detached: bool = False  # its reader no longer uses the disk, so it is not pending I/O
+    detached: bool = False  # its hung reader no longer uses the disk, so it is not pending I/O
 
     @property
     def hung_at_s(self) -> float:
@@ -68,11 +68,7 @@ class Leases:
 
     def reads(self, version_id: VersionId) -> bool:
         """Whether this file version has a reader, hung or not."""
-        return bool(self.ids_for(version_id))
-
-    def ids_for(self, version_id: VersionId) -> list[int]:
-        """The leases of the readers of this file version."""
-        return [number for number, lease in self._leases.items() if lease.version_id == version_id]
+        return any(lease.version_id == version_id for lease in self._leases.values())
 
     def version_of(self, lease_id: int) -> VersionId | None:
         """The file version that a lease is for; None if the lease has ended."""
@@ -163,11 +159,9 @@ class Leases:
         return hung
 
     def detach(self, lease_id: int) -> NodeLease | None:
-        """Mark and return a lease, unless its reader has stopped or is detached already."""
-        lease = self._leases.get(lease_id)
-        if lease is None or lease.detached:
-            return None
-        lease.detached = True
+        """Mark and return a hung lease, unless its reader has stopped."""
+        if (lease := self._leases.get(lease_id)) is not None:
+            lease.detached = True
         return lease
 
     def expire(self) -> None:

@@ -227,7 +227,7 @@ class GroupTransfers:
         self._io.read_range(effect, read, release, self._submit_after_stores)
 
     def detach(self, effect: events.DetachReader) -> None:
-        """Keep a read from storing anything more, so that its group can end without it."""
+        """Keep a hung read from storing anything more, so that its group can end without it."""
         if (fence := self._fences.get(effect.lease_id)) is not None:
             fence.close(bind(self._submit_after_stores, events.ReaderDetached(effect.lease_id)))
 

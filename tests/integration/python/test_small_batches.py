@@ -5,12 +5,14 @@ import os
 import threading
 from collections import Counter
 from pathlib import Path
+from time import monotonic
 
 import pytest
 
 import swarmcache
 from swarmcache import aio
 from swarmcache.client import gathering, small_batches, stream_batches
+from swarmcache.client.calls.threads import POLL_S
 from swarmcache.client.connection.local_socket import Connection
 from swarmcache.filesystem import SwarmcacheFileSystem, recent
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
@@ -200,7 +202,7 @@ def hung_read(tmp_path):
 
 
 @pytest.mark.box
-async def test_a_file_whose_read_hangs_holds_up_no_other(tasks_client, hung_read):
+async def test_the_others_do_not_wait_for_the_end_of_a_hung_read(tasks_client, hung_read):
     files, answering = hung_read
 
     *others, late = (asyncio.create_task(tasks_client.get(file)) for file in files)
@@ -209,6 +211,62 @@ async def test_a_file_whose_read_hangs_holds_up_no_other(tasks_client, hung_read
     assert all(copy.cached for copy in copies) and not late.done()
     answering.set()
     assert (await late).cached
+
+
+@pytest.fixture
+def paused(tmp_path):
+    """A server that answers no read until the event is set, and files on it."""
+    answering = threading.Event()
+    with FuseServer(tmp_path / "nfs", f"{tmp_path.name}:/export", direct_io=True) as server:
+        files = [server.put(f"file-{number}", os.urandom(100)) for number in range(6)]
+        server.on_read = lambda _: answering.wait()
+        try:
+            yield server, files, answering
+        finally:
+            answering.set()
+
+
+@pytest.mark.box
+@pytest.mark.parametrize("interface", ["aio", "iter_files"])
+async def test_files_that_leave_their_batch_are_read_once(
+    client, tasks_client, paused, requests, monkeypatch, interface
+):
+    server, files, answering = paused
+    for module in (gathering, stream_batches):
+        monkeypatch.setattr(module, "PATIENCE_S", 0.2)  # less than between two progress reports
+
+    if interface == "aio":
+        copies = asyncio.gather(*(tasks_client.get(file, strict=True) for file in files))
+    else:
+        copies = asyncio.create_task(asyncio.to_thread(list, client.iter_files(files, strict=True)))
+    count = len(files) if interface == "aio" else 1
+    await asyncio.to_thread(wait_until, lambda: requests["get"] >= count, PATIENCE_S, "requests")
+    await asyncio.sleep(3 * POLL_S)  # in which a cancellation would reach the daemon
+    answering.set()
+
+    assert len(await copies) == len(files)
+    assert server.read_bytes == 100 * len(files)
+
+
+async def test_a_hit_does_not_queue_behind_batches_that_wait(tasks_client, tmp_path, monkeypatch):
+    *cold, cached = make_files(tmp_path, 3)
+    await tasks_client.get(cached)
+    answering = threading.Event()
+    monkeypatch.setattr(gathering, "OPEN_FILES_MAX", len(cold))
+    # As in the wait for a slot, the daemon reports progress and sends no reply.
+    monkeypatch.setattr(small_batches.SmallBatch, "advanced_s", property(lambda _: monotonic()))
+    monkeypatch.setattr(small_batches.SmallBatch, "receive", lambda *_: answering.wait())
+
+    waiting = asyncio.gather(*map(tasks_client.get, cold))
+    await asyncio.sleep(0.01)
+    try:
+        assert (await asyncio.wait_for(tasks_client.get(cached), PATIENCE_S)).hit
+        assert not waiting.done()
+    finally:
+        monkeypatch.undo()
+        answering.set()
+
+    assert contents(await waiting) == contents(cold)
 
 
 # --- iter_files ----------------------------------------------------------------------------------
@@ -253,13 +311,42 @@ def test_an_iterator_looks_no_further_ahead_than_its_places(client, tmp_path, re
     assert requests == {"look_up": 2}
 
 
-def test_an_iterator_takes_only_ahead_names_from_a_generator(client, tmp_path):
+class ProgressBar:
+    """Like ``tqdm``, it has the methods of a collection whatever it wraps."""
+
+    def __init__(self, items):
+        self._items = items
+
+    def __iter__(self):
+        yield from self._items
+
+    def __len__(self):
+        return 0
+
+    def __contains__(self, item):
+        return False
+
+
+@pytest.mark.parametrize("wrap", [iter, ProgressBar])
+def test_an_iterator_takes_only_ahead_names_from_a_generator(client, tmp_path, wrap):
     names = iter(make_files(tmp_path, 10))
 
-    with client.iter_files(names, ahead=2) as copies:
+    with client.iter_files(wrap(names), ahead=2) as copies:
         next(copies)
+        assert len(list(names)) == 7
 
-    assert len(list(names)) == 7
+
+def test_an_iterator_reaches_the_names_that_are_appended_to_its_list(client, tmp_path):
+    files = make_files(tmp_path, 12)
+    names = files[:8]
+
+    copies = client.iter_files(names, ahead=2, strict=True)
+    first = contents([next(copies)])
+    names += files[8:]
+
+    assert first + contents(copies) == contents(files)
+    names += files
+    assert not list(copies)
 
 
 @pytest.mark.parametrize("change", ["source", "copy", "removal"])

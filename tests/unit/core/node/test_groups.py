@@ -101,13 +101,3 @@ def test_a_hung_read_ends_the_group_and_frees_its_files_once_it_is_detached(benc
     bench.apply(events.RangeReadFailed(GROUP.version_id, 5, "too late"))
     assert not bench.state.session.hung_mounts(bench.now_s)
     assert not of(events.AnswerOriginal, bench.seen)
-
-
-def test_a_cancelled_group_frees_its_files_without_waiting_for_its_read(bench):
-    bench.lease(GROUP, 5, 0, 3)
-
-    assert events.DetachReader(5) in bench.apply(events.RequestCancelled(REQUEST, "ada"))
-    for _ in range(2):  # the reader may be detached again when it counts as hung
-        bench.apply(events.ReaderDetached(5))
-
-    assert [each.version for each in of(events.ReserveSpace, bench.seen)] == [FILES[2]]
