@@ -336,6 +336,35 @@ def call(
     return result
 
 
+def ends_within(limit_s: float, function: Callable[[], object]) -> bool:
+    """Run optional work in a new thread, also within a call, and return whether it ended in time.
+
+    If not, it is cancelled. Its exception is raised here.
+    """
+    part, ended, errors = Call(), Wakeup(), []
+
+    def work() -> None:
+        try:
+            part.run_here(function)
+        except BaseException as error:
+            errors.append(error)
+        note_exit()
+        ended.set()
+
+    if not start_thread(work):
+        return False
+
+    end_s = time.monotonic() + limit_s
+    while not ended.wait(end_s):
+        check_cancelled()
+        if time.monotonic() >= end_s:
+            part.cancel()
+            return False
+    if errors:
+        raise errors.pop()
+    return True
+
+
 def side_by_side(
     function: Callable[[Item], Result], items: Iterable[Item], calls_max: int | None = None
 ) -> list[Result]:

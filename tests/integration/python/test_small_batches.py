@@ -11,7 +11,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client import gathering, small_batches, stream_batches
+from swarmcache.client import gathering, small_batches, stream_batches, streaming
 from swarmcache.client.calls.threads import POLL_S
 from swarmcache.client.connection.local_socket import Connection
 from swarmcache.filesystem import SwarmcacheFileSystem, recent
@@ -47,7 +47,7 @@ async def tasks_client(node):
 @pytest.fixture
 def patient(monkeypatch):
     """No batch counts as slow, whatever the load."""
-    for module in (gathering, small_batches, stream_batches):
+    for module in (gathering, small_batches, stream_batches, streaming):
         monkeypatch.setattr(module, "PATIENCE_S", PATIENCE_S)
 
 
@@ -280,6 +280,21 @@ def test_an_iterator_does_not_wait_for_the_read_of_a_later_file(client, hung_rea
         assert contents(next(copies) for _ in files[:-1]) == contents(files[:-1])
         answering.set()
         assert contents(copies) == contents(files[-1:])
+
+
+@pytest.mark.parametrize("place", [10, stream_batches.BATCH_FILES_MAX])
+def test_an_iterator_does_not_wait_for_a_file_beyond_ahead(client, tmp_path, monkeypatch, place):
+    files = make_files(tmp_path, place + 4)
+    hung = HungPaths(files[place], monkeypatch.setattr)
+
+    with client.iter_files(files, ahead=2, timeout_s=PATIENCE_S, strict=True) as copies:
+        try:
+            first = contents(next(copies) for _ in range(place - 2))
+            assert len(hung.stuck) == 1
+        finally:
+            hung.answering.set()
+
+        assert first + contents(copies) == contents(files)
 
 
 def test_an_iterator_requests_small_files_in_batches(client, tmp_path, requests):
