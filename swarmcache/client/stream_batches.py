@@ -1,7 +1,7 @@
 """The batches in which ``iter_files`` requests consecutive small files.
 
 A batch has one connection, which holds its copies until all of them are released. Its reply is read
-when its first file is reached. Each file is checked again when it is reached, without the daemon.
+when its first file is near. Each file is checked again when it is reached, without the daemon.
 """
 
 from __future__ import annotations
@@ -86,17 +86,17 @@ class StreamBatch:
     def wait(self, is_interrupted: Callable[[], bool]) -> None:
         """Wait for the reply, unless the batch is slow. It goes on; see ``small_batches.py``."""
         wait_s = 0.0
-        while self._is_pending:
-            self._receive(wait_s)
+        while self.is_pending:
+            self.receive(wait_s)
             wait_s = POLL_S
             if is_interrupted() or time.monotonic() >= self._began_s + PATIENCE_S:
                 return
 
     @property
-    def _is_pending(self) -> bool:
+    def is_pending(self) -> bool:
         return self._is_usable and self._found is None
 
-    def _receive(self, wait_s: float) -> None:
+    def receive(self, wait_s: float) -> None:
         """Read all that has arrived within this time."""
         arrivals = select.poll()
         arrivals.register(self._connection.fileno(), select.POLLIN)

@@ -4,6 +4,7 @@ import asyncio
 import os
 import threading
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from time import monotonic
 
@@ -302,6 +303,26 @@ def test_an_iterator_requests_small_files_in_batches(client, tmp_path, requests)
 
     assert contents(client.iter_files(files, strict=True)) == contents(files)
     assert requests == {"look_up": 3}
+
+
+def test_an_iterator_reads_ahead_what_its_batch_does_not_bring(client, tmp_path, requests):
+    files = make_files(tmp_path, 8)
+    copy = Path(client.get_many(files)[3])
+    rewrite(files[3]), rewrite(files[7])
+    requests.clear()
+
+    with client.iter_files(files, ahead=3, strict=True) as copies:
+        next(copies)
+
+        assert requests == {"look_up": 1, "get": 1}
+        wait_until(lambda: has_copy_of(copy, files[3]), PATIENCE_S, "the changed file")
+        assert contents(copies) == contents(files[1:])
+
+
+def has_copy_of(copy, source):
+    with suppress(FileNotFoundError):
+        return not copy.is_symlink() and copy.read_bytes() == source.read_bytes()
+    return False
 
 
 def test_an_iterator_keeps_the_order_of_any_mixture(client, tmp_path):
