@@ -37,12 +37,13 @@ def affordable_requests() -> int:
     return further_request_count(_memory_bytes())
 
 
-def affordable_relays() -> int:
+def affordable_relays(daemon_requests: int) -> int:
     """Up to how many open objects a request may add batches, beyond the two that it always has.
 
+    ``daemon_requests``: the further requests that the daemon allows, whose memory each batch takes.
     This raises the soft limit of descriptors as far as they need and the hard limit allows.
     """
-    wanted = int(RELAYS_PER_REQUEST * affordable_requests())
+    wanted = int(RELAYS_PER_REQUEST * min(affordable_requests(), daemon_requests))
     needed = SPARE_DESCRIPTORS + DESCRIPTORS_PER_RELAY * wanted
     if _allows(resource.RLIMIT_NOFILE, needed) or not wanted:
         return wanted

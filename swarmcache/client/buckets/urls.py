@@ -140,8 +140,8 @@ class BucketUrl(Relayed):
     def is_same(self, source: Source) -> bool:
         return self.version is not None and source.version[2] == self.version.tag
 
-    def can_afford(self, count: int) -> bool:
-        return relay_count() + count <= affordable_relays()
+    def can_afford(self, count: int, daemon_requests: int) -> bool:
+        return relay_count() + count <= affordable_relays(daemon_requests)
 
     def note_change(self) -> None:
         self.version = None

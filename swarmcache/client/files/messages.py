@@ -113,7 +113,8 @@ class LookUp:
     """A batch of files whose copies are looked up in one request.
 
     ``awaited``: the positions of the files that the daemon may still be fetching. ``advanced_s``:
-    when the daemon last sent a line, by ``time.monotonic``.
+    when the daemon last sent a line, by ``time.monotonic``. ``further_requests``: how many the
+    daemon has said that it allows at the files' bucket.
     """
 
     __slots__ = (
@@ -123,6 +124,7 @@ class LookUp:
         "cancellable",
         "connection",
         "files",
+        "further_requests",
         "silent_at_s",
     )
 
@@ -130,6 +132,7 @@ class LookUp:
         self.files = files
         self.awaited = set(range(len(files)))
         self.advanced_s = time.monotonic()
+        self.further_requests = 0
         self.connection: Connection | None = None
         self.call: int | None = None
         self.cancellable = False
@@ -162,6 +165,7 @@ class LookUp:
             self.awaited.discard(progress["index"])
         else:
             self.awaited = set(awaited)
+            self.further_requests = int(progress.get("further_requests", 0))
 
 
 class Found:

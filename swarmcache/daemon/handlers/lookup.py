@@ -82,6 +82,7 @@ class Lookup:
         self._lent = LentFiles(connection.user, self._files, {})
         self._numbers: list[int] = []  # of the batches' requests
         self._answers: list[AnswerFiles] = []
+        self._further_requests = 0  # see ``Progress``
         self._timers: dict[str, asyncio.TimerHandle] = {}
 
     def start(self) -> None:
@@ -251,7 +252,10 @@ class Lookup:
 
         connection.on_closed[self] = self._stop_waiting
         wait_s = self._request.wait_s
-        self._after(PROGRESS_S, "progress", partial(self._send_progress, dict(self._missing)))
+        if all(is_bucket_path(version.path) for version in self._missing.values()):
+            self._further_requests = min(map(self._groups.further_requests, batches))
+        first_s = 0.0 if self._further_requests else PROGRESS_S  # the client may add a batch
+        self._after(first_s, "progress", partial(self._send_progress, dict(self._missing)))
         if wait_s is not None:
             self._after(wait_s, "deadline", partial(self._stop_waiting, late=True))
 
@@ -282,6 +286,7 @@ class Lookup:
         for index, version in unreported.items():
             lines.append(progress_of(self._context.state, version))
             lines[-1].index, lines[-1].awaited = index, list(unreported)
+            lines[-1].further_requests = self._further_requests
             break
         self._connection.send(*lines)
 

@@ -226,6 +226,10 @@ class GroupTransfers:
         read = bind(self._read, download, effect)
         self._io.read_range(effect, read, release, self._submit_after_stores)
 
+    def further_requests(self, file_server: str) -> int:
+        """How many further requests the groups of a bucket share."""
+        return self._reader.further_requests(file_server)
+
     def detach(self, effect: events.DetachReader) -> None:
         """Keep a hung read from storing anything more, so that its group can end without it."""
         if (fence := self._fences.get(effect.lease_id)) is not None:

@@ -84,7 +84,7 @@ def test_a_lone_node_has_more_small_objects_in_flight(bucket, local):
     assert THREADS_REMOTE < in_flight.peak <= 4 * THREADS_REMOTE
 
 
-def test_a_lone_node_has_more_than_two_batches_of_objects_in_flight(bucket, local):
+def has_three_batches_at_once(bucket, node, wait_s):
     for number in range(3 * FEW_FILES):
         bucket.put(f"set/{number:04}", bytes([number]) * ((1 << 20) + 1), modified_s=1000)
     batches, has_three = set(), threading.Event()
@@ -94,13 +94,28 @@ def test_a_lone_node_has_more_than_two_batches_of_objects_in_flight(bucket, loca
             batches.add(int(request.key[-4:]) // FEW_FILES)
             if len(batches) == 3:
                 has_three.set()
-            waits.append(has_three.wait(PATIENCE_S / 4))
-            has_three.set()  # so that a failure takes one wait
+            waits.append(has_three.wait(wait_s))
+            has_three.set()  # so that there is one wait at most
 
     bucket.hook, waits = await_three_batches, []
 
-    assert len(content(get(bucket, local.start_daemon(command=PROGRAM), "set/"))) == 3 * FEW_FILES
-    assert all(waits)
+    assert len(content(get(bucket, node, "set/"))) == 3 * FEW_FILES
+    return all(waits)
+
+
+def test_a_lone_node_has_more_than_two_batches_of_objects_in_flight(bucket, local):
+    assert has_three_batches_at_once(bucket, local.start_daemon(command=PROGRAM), PATIENCE_S / 4)
+
+
+@pytest.mark.parametrize("limit", ["memory", "streams"])
+def test_a_daemon_without_further_requests_gets_no_third_batch(bucket, local, limit):
+    if limit == "memory":
+        node = local.start_daemon(command=[each.replace("64 << 30", "2 << 30") for each in PROGRAM])
+    else:
+        settings = "[file_servers.default]\nstreams_max = 32"
+        node = local.start_daemon(settings=settings, command=PROGRAM)
+
+    assert not has_three_batches_at_once(bucket, node, PATIENCE_S / 15)
 
 
 def test_a_site_that_has_set_its_streams_gets_no_further_requests(bucket, local):

@@ -51,5 +51,5 @@ def test_open_objects_fit_the_limit_of_descriptors(monkeypatch, requests, hard, 
     monkeypatch.setattr(resource, "getrlimit", present.get)
     monkeypatch.setattr(resource, "setrlimit", present.__setitem__)
 
-    assert limits.affordable_relays() == relays
+    assert limits.affordable_relays(daemon_requests=48) == relays
     assert present == {resource.RLIMIT_NOFILE: (soft, hard)}
