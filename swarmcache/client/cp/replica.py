@@ -213,8 +213,12 @@ def _is_tiny(written: Written) -> bool:
 def _may_offer(run: Run, file: _Open) -> bool:
     """Whether a file needs a replica, and can have one. If it cannot, its outcome says why."""
     outcome = file.written.outcome
-    if run.fault or os.fstat(file.source_fd).st_size != outcome.size_bytes:
-        outcome.not_registered = run.fault or _CHANGED
+    try:
+        if run.fault or os.fstat(file.source_fd).st_size != outcome.size_bytes:
+            outcome.not_registered = run.fault or _CHANGED
+            return False
+    except OSError as error:  # such as a stale file on NFS; the copy itself is published
+        outcome.not_registered = f"cannot examine the source again: {reason_of(error)}"
         return False
     return outcome.size_bytes > 0
 
