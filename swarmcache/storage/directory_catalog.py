@@ -180,7 +180,7 @@ class Selected:
         """Hash the files of a page, and return those that are not intact, by path."""
         disk, record = self.directory.registry, self.record
         if record.scope is Scope.EXTRACTION:
-            return {} if verify_extraction(disk, self.cached) else {record.root: Verdict.CORRUPT}
+            return {} if verify_extraction(disk, self.cached) else {self.path: Verdict.CORRUPT}
         return verify_segment(disk, self.cached, page.segment)
 
     def remove(self) -> bool:
