@@ -327,10 +327,12 @@ def test_a_replaced_object_has_no_outdated_copy_beside_it(bucket, client, first)
 
 @pytest.mark.parametrize(("method", "status"), [("HEAD", 403), ("HEAD", 503), ("GET", 403)])
 def test_a_copy_beside_a_replaced_object_that_cannot_be_renewed_is_reported(
-    bucket, client, method, status
+    bucket, nodes, client, method, status
 ):
     store(bucket, "f/", dict.fromkeys(["ref", "small", "index"], b"v1"))
-    client.get_many(bucket.url(f"f/{name}") for name in ("ref", "small", "index"))
+    *_, index = client.get_many(bucket.url(f"f/{name}") for name in ("ref", "small", "index"))
+    # If the other tests have filled the cache, it would be the first to give up its room.
+    assert nodes[0].run("pin", os.fspath(index)).returncode == 0
     store(bucket, "f/", {"ref": b"v2", "small": b"v2", "index": bytes(MIB)})
     refusal = Refuse(status, "Refused")
     bucket.hook = lambda it: refusal if (it.method, it.key) == (method, "f/index") else None

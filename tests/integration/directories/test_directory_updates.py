@@ -1,7 +1,8 @@
 """An update takes its unchanged small files from the copy, and the server sends only the others.
 
 The model: after each change of the source, every node's copy equals it, and the server has sent the
-changed files once. A job's edit costs at most the edited file.
+changed files once. A job's edit costs at most the edited file, or its segment if several nodes
+update at once, since those may then want different subpacks.
 """
 
 import itertools
@@ -139,11 +140,12 @@ def test_the_server_sends_only_what_has_changed(cluster, tree, seed):
 
     for _ in range(5):
         clients = rng.sample(cluster.clients, 3)
-        edited = set()
+        edited = segment = set()
         if how := rng.choice([None, None, "overwrite", "hide", "remove"]):
             name = rng.choice([name for name in source.names() if source.size_of({name})])
             edit(copies[clients[0]] / name, how)
             edited = {name}
+            segment = next(set(each) for each in segments_of(source.names()) if name in each)
 
         source.changed.clear()
         for _ in range(rng.randint(1, 8)):
@@ -152,7 +154,7 @@ def test_the_server_sends_only_what_has_changed(cluster, tree, seed):
         at_once = rng.randint(1, 3)
         with ThreadPoolExecutor() as threads:
             sent = sum(threads.map(sent_for, clients[:at_once], [tree] * at_once))
-        assert sent <= source.size_of(source.changed | edited)
+        assert sent <= source.size_of(source.changed | (edited if at_once == 1 else segment))
         assert not any([sent_for(client, tree) for client in clients[at_once:]])
 
 
