@@ -122,7 +122,7 @@ class Record(Struct, omit_defaults=True):
     checksums: dict[int, Digest] = {}
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
-    # The names that the builds of overlapping copies have replaced or removed since its own, each
+    # The names that other requests have replaced or removed since its last build, each
     # with the latest ctime that this can have given it.
     replaced: dict[bytes, int] = {}
     # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
@@ -211,7 +211,7 @@ class Record(Struct, omit_defaults=True):
         return path[len(self.root) + 1 :] if is_within(path, self.root) else None
 
     def was_replaced(self, name: bytes) -> bool:
-        """Whether another copy's build has replaced or removed an entry, or a directory above."""
+        """Whether another request has replaced or removed an entry, or a directory above."""
         return not self.replaced.keys().isdisjoint(with_ancestors(name))
 
     def is_writable(self, name: bytes) -> bool:

@@ -237,6 +237,16 @@ class Registry:
                 used.saved &= now_s // USE_SAVED_S == used.record.used_s // USE_SAVED_S
                 used.record.used_s = now_s
 
+    def note_replaced(self, cached: CachedDirectory, paths: list[bytes]) -> None:
+        """Tell a copy that another request has replaced or removed what was at these paths."""
+        record = cached.record
+        with suppress(LocalError), self.gate.visit():
+            names = {record.name_of(path) or b"" for path in paths if cached.entry_at(path)}
+            if names:
+                with self.lock:  # a new dict, since another thread may be saving the old one
+                    record.replaced = record.replaced | dict.fromkeys(names, time.time_ns())
+                    cached.saved = False
+
     def invalidate(self, cached: CachedDirectory, segments: Iterable[int] = ()) -> None:
         """Stop answering with a copy before its files change; ``segments`` must be rewritten."""
         with self.lock:

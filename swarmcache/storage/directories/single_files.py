@@ -131,6 +131,8 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
             disk.claims.add_remains(Remains(user, path, 0.0, disk.link_bytes(path), inodes=1))
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
             disk.editor.replace(files, path, scratch)
+        for cached in disk.covering(user, path):
+            disk.note_replaced(cached, [path])
 
 
 def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry | None:

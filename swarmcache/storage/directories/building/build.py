@@ -190,7 +190,7 @@ class Build:
         finally:
             for other in disk.overlapping(self._cached):
                 other.overwritten_ns = time.time_ns()
-                _note_replaced(disk, other, replaced)
+                disk.note_replaced(other, replaced)
 
     @property
     def borrows(self) -> bool:
@@ -660,18 +660,6 @@ class Build:
         if self._allowance is not None:
             self._allowance.close()
         self._disk.release(self._cached)
-
-
-def _note_replaced(disk: Registry, other: CachedDirectory, paths: list[bytes]) -> None:
-    """Tell an overlapping copy that a build has replaced or removed these paths."""
-    record = other.record
-    with suppress(LocalError), disk.gate.visit():
-        names = {record.name_of(path) or b"" for path in paths if other.entry_at(path)}
-        if names:
-            with disk.lock:
-                # A new dict, since another thread may be saving the old one.
-                record.replaced = record.replaced | dict.fromkeys(names, time.time_ns())
-                other.saved = False
 
 
 def _copy(fd: int, source_fd: int) -> None:

@@ -143,7 +143,7 @@ class DirectoryRemains:
                 _put_link(files, path, text if self._lasts(path, text) else path, files.rename)
         elif editor.twin_at(files.user, path, status):
             _put_link(files, path, path, lambda new, _: editor.replace(files, path, new))
-        elif self._is_plain_copy(entry, path, status):
+        elif self._is_plain_copy(files, entry, path, status):
             is_linked = _put_link(files, path, path, files.rename)
             if not is_linked:
                 files.unlink(path)  # that may free the room
@@ -156,10 +156,15 @@ class DirectoryRemains:
         target = os.path.normpath(os.path.join(parent_of(path), text))
         return is_within(target, self._record.root) and self.has(target)
 
-    def _is_plain_copy(self, entry: Entry, path: bytes, status: os.stat_result) -> bool:
+    def _is_plain_copy(
+        self, files: UserFiles, entry: Entry, path: bytes, status: os.stat_result
+    ) -> bool:
         if self._record.is_writable(entry.name) or self._disk.editor.replica_at(path, status):
             return False
         if status.st_size == entry.size_bytes and has_mtime(status.st_mtime_ns, entry.mtime_ns):
+            return True
+        # An aborted update has left the files of the copy's earlier snapshot.
+        if self._cached.superseded and not self._disk.editor.is_of_job(files, path, status):
             return True
         # An overlapping copy, which is gone, may have put a later state of the file here.
         return status.st_ctime_ns <= self._record.replaced.get(entry.name, 0)

@@ -331,3 +331,23 @@ def test_a_donor_offers_the_files_of_a_list_only_if_they_leave_no_rest(open_cach
     Tree(ROOT, only("ab"), selection=b"list").get(cache)
 
     assert offer(cache.trees.disks(), tree.source, tree.snapshot.segments[0]) == mask
+
+
+def test_eviction_links_the_claimed_files_that_an_aborted_update_has_left(open_cache):
+    cache = open_cache()
+    copy = Tree(ROOT, FILES).get(cache)
+    Tree(ROOT, CHANGED).begin(cache).abort()
+    cache.claim(Job(ME.uid, "1"), ME, [bytes(copy)], is_directory=True, keeps=False)
+
+    DirectoryRemains(*only_copy(cache)).replace_files()
+
+    assert all(path.is_symlink() for path in copy.iterdir())
+
+
+def test_verify_does_not_miss_a_file_that_a_client_has_found_outdated(open_cache):
+    cache = open_cache()
+    path = Tree(ROOT, FILES).get(cache) / "b"
+    cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
+    path.unlink()  # as the link goes once its job has ended
+
+    assert verify_segment(*only_copy(cache), 0) == {b"/data/set/b": Verdict.REPLACED}
