@@ -436,7 +436,7 @@ class Build:
         to_write = {pack: self.written.to_write(pack, files) for pack, files in files_of.items()}
         files = list(chain.from_iterable(to_write.values()))
 
-        with self._writing() as (user_files, writer), ExitStack() as borrowings:
+        with self._writing() as (_, writer), ExitStack() as borrowings:
             linked: set[bytes] = set()
             for pack in packs:
                 index = pack.segment
@@ -448,7 +448,7 @@ class Build:
             with self._lock:
                 self._plan.fetched.update((entry.name, entry) for entry in adopted)
             served = [
-                self.written.note(user_files, pack, its_files, digests_in(data, its_files))
+                self.written.note(pack, its_files, digests_in(data, its_files))
                 for pack, its_files in files_of.items()
             ]
         return list(chain.from_iterable(served))
@@ -498,6 +498,7 @@ class Build:
         """
         disk, record = self._disk, self._record
         with self._writing() as (files, writer):
+            self.written.confirm_kept(files)
             for entry in self._plan.fetched.values():
                 self._add_large_file(writer, entry)
             # New names come first, because a link that changes may lead to one.
@@ -613,6 +614,8 @@ class Build:
         Requests are not answered with a staged copy, but it ages as if it had just been used.
         """
         record, cached = self._record, self._cached
+        with self._disk.visiting(record.user, self._doing) as files:
+            self.written.confirm_kept(files)
         if record.user.uid == SITE_UID:  # no ``get`` by root may ever follow, and commit it
             cached.awaited = {entry.real_path(record.root): entry for entry in self.large_files()}
             if not is_in_use(self._disk, cached):

@@ -55,6 +55,8 @@ class WrittenFiles:
     _plan: Plan
     _spend: Callable[[int, int], None]
     _finished: set[int] = field(default_factory=set)  # by subpacks, of which more may follow
+    # By segment with kept files: the names of the others, and when the last was written.
+    _unconfirmed: dict[int, tuple[set[bytes], int]] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def lacking(self, index: int) -> list[Entry]:
@@ -84,14 +86,12 @@ class WrittenFiles:
             return [file for file in files if not self._plan.is_replica(file[1])]
         return files
 
-    def note(
-        self, user_files: UserFiles, pack: PackAt, files: list[PackedFile], digests: list[bytes]
-    ) -> list[VersionId]:
+    def note(self, pack: PackAt, files: list[PackedFile], digests: list[bytes]) -> list[VersionId]:
         """Note the digests of a pack's files. Returns the ids of the packs that are now served."""
         index = pack.segment
         whole = self._snapshot.segments[index]
         if pack.files.pack_digest == whole.pack_digest:
-            return self._finish_segment(user_files, index, b"".join(digests), pack.digest)
+            return self._finish_segment(index, b"".join(digests), pack.digest)
 
         with self._lock:
             if index not in self._plan.unfinished:
@@ -109,7 +109,7 @@ class WrittenFiles:
 
         served = [self._serve_subpack(pack, files, digests)] if pack.files.pack_bytes else []
         if is_last:
-            served += self._finish_segment(user_files, index, bytes(unfinished.digests), UNHASHED)
+            served += self._finish_segment(index, bytes(unfinished.digests), UNHASHED)
         return served
 
     def _serve_subpack(
@@ -122,16 +122,15 @@ class WrittenFiles:
         self._disk.packs.add_subpack(version_id, subpack)
         return version_id
 
-    def _finish_segment(
-        self, user_files: UserFiles, index: int, digests: bytes, pack_digest: Digest
-    ) -> list[VersionId]:
+    def _finish_segment(self, index: int, digests: bytes, pack_digest: Digest) -> list[VersionId]:
         """Enter a written segment into the record, and return the ids of its pack."""
         record, plan = self._record, self._plan
         self._disk.records.save_digests(record, index, digests)
         written_ns = time.time_ns()
         unfinished = plan.unfinished.pop(index, None)
-        if unfinished is not None and self._has_touched_file(user_files, index, unfinished):
-            written_ns = unfinished.examined_ns  # so the next check hashes the segment
+        if unfinished is not None and unfinished.examined_ns:
+            self._unconfirmed[index] = (unfinished.unpacked, written_ns)
+            written_ns = unfinished.examined_ns  # until ``confirm_kept``
 
         with self._lock, self._disk.lock:
             record.checksums[index], record.written_ns[index] = checksum_of(digests), written_ns
@@ -151,11 +150,18 @@ class WrittenFiles:
             record.inodes += used.inodes
             self._spend(used.size_bytes, used.inodes)
 
-    def _has_touched_file(self, files: UserFiles, index: int, unfinished: Unfinished) -> bool:
-        """Whether a kept file has got a new ctime since the plan, which may be long ago."""
-        if not unfinished.examined_ns:
-            return False
-        entries = self._snapshot.segments[index].entries()
-        names = self._record.plain_among(entries) - unfinished.unpacked
-        statuses = files.statuses(self._record.root, [e for e in entries if e.name in names])
-        return not all(each and each.st_ctime_ns <= unfinished.examined_ns for each in statuses)
+    def confirm_kept(self, files: UserFiles) -> None:
+        """Spare the next check the hashing of the segments whose kept files are still untouched.
+
+        The plan may be long ago. One thread does this for all, since several would contend for the
+        GIL at each file.
+        """
+        record = self._record
+        for index, (unpacked, unpacked_ns) in sorted(self._unconfirmed.items()):
+            entries = self._snapshot.segments[index].entries()
+            kept_names = record.plain_among(entries) - unpacked
+            kept = [entry for entry in entries if entry.name in kept_names]
+            examined_ns = record.written_ns[index]
+            statuses = files.statuses(record.root, kept)
+            if all(each and each.st_ctime_ns <= examined_ns for each in statuses):
+                record.written_ns[index] = unpacked_ns
