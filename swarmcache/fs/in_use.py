@@ -23,6 +23,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import ExitStack, contextmanager, suppress
 
+from swarmcache.base.devices import device_number
 from swarmcache.base.procfs import mount_id_of, read_mountinfo
 from swarmcache.fs.disk_calls import is_full, unlink_if_there
 from swarmcache.fs.leases import NOT_OFFERED, may_have_writer, take_lease
@@ -153,7 +154,7 @@ def _seen_among(files: Iterable[FileId], scan: Scan, file_systems: Set[FileSyste
 
 
 def _as_file_system(device: int) -> FileSystem:
-    return b"%d:%d" % (os.major(device), os.minor(device))
+    return device_number(device).encode()
 
 
 def _leased(stack: ExitStack, name: str, directory_fd: int) -> bool:

@@ -145,13 +145,12 @@ class Packs:
             self._subpacks_bytes -= subpack.memory_bytes
             self._withdrawn.add(version_id)
 
-    def add_donor(self, cached: CachedDirectory) -> VersionId:
-        """Let other nodes find a copy that has been finished once. Returns the id to announce."""
+    def add_donor(self, cached: CachedDirectory) -> None:
+        """Let other nodes find a copy that has been finished once."""
         record = cached.record
         key = donor_key(record.user.uid, record.home, record.root)
         with self._lock:
             self._donor_keys[cached] = key
-        return key
 
     def forget(self, cached: CachedDirectory) -> None:
         """Withdraw the subpacks and the donor's key of a copy that is removed."""
