@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep
 
 import pytest
 
@@ -15,6 +15,7 @@ from swarmcache import aio
 from swarmcache.client import gathering, small_batches, stream_batches, streaming
 from swarmcache.client.calls.threads import POLL_S
 from swarmcache.client.connection.local_socket import Connection
+from swarmcache.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.filesystem import SwarmcacheFileSystem, recent
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
@@ -159,7 +160,9 @@ async def test_a_file_whose_open_hangs_holds_up_no_other(tasks_client, tmp_path,
 async def test_a_call_does_not_rely_on_another_for_the_index_of_its_file(
     tasks_client, tmp_path, monkeypatch, patient, is_dissolved
 ):
-    index, *files = (tmp_path / name for name in ("s1.bam.bai", "s1.bam", "other"))
+    # A new copy beside the index would turn it into a link, if that call happened to end first.
+    (tmp_path / "elsewhere").mkdir()
+    index, *files = (tmp_path / name for name in ("s1.bam.bai", "s1.bam", "elsewhere/other"))
     index.write_bytes(b"old")
     copy_of_index = Path(await tasks_client.get(index))
     for path in (index, *files):
@@ -182,6 +185,7 @@ def fails_in_a_batch():
 
     def failing(check, answers):
         if answers and not check._request.paths:
+            sleep(2 * CLOCK_TICK_MAX_NS / 1e9)  # the copies are older than the next requests
             raise OSError
         return run(check, answers)
 
