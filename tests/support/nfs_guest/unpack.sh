@@ -2,7 +2,7 @@
 # unpack.sh DIRECTORY: unpacks the guest's kernel and NFS tools there, unless that is done.
 # Installing these Debian packages would start an NFS server on this machine.
 set -euo pipefail
-PACKAGES="autofs
+PACKAGES="autofs btrfs-progs liblzo2-2
     user-mode-linux kmod libkmod2 nfs-common nfs-kernel-server rpcbind keyutils libnfsidmap1
   libevent-core-2.1-7 libtirpc3 libwrap0"
 

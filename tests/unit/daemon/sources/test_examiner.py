@@ -20,7 +20,7 @@ import pytest
 from swarmcache.base import procfs
 from swarmcache.client.calls.names import _unescaped
 from swarmcache.config import load
-from swarmcache.daemon.sources import path_check
+from swarmcache.daemon.sources import path_check, volumes
 from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
@@ -249,6 +249,24 @@ def test_non_local_file_systems_are_shared(
 
     assert source.file_server == "nfs01:/export"
     assert source.version.shared
+
+
+@pytest.mark.parametrize(
+    ("fs_type", "links", "has_volume"), [("nfs", 1, False), ("nfs4", 2, True), ("lustre", 1, True)]
+)
+def test_an_export_has_a_volume_once_it_is_known_not_to_be_btrfs(
+    examiner, file, monkeypatch, fs_type, links, has_volume
+):
+    mounted(examiner, fs_type, monkeypatch)
+    root = Mock(return_value=Mock(st_nlink=links))
+    monkeypatch.setattr(volumes, "os", Mock(stat=root))
+    assert bool(examiner.volume_of(bytes(file))) == (fs_type == "lustre")
+
+    examine(examiner, file)
+    examine(examiner, file)
+
+    assert bool(examiner.volume_of(bytes(file))) == has_volume
+    assert root.call_count == (fs_type != "lustre")
 
 
 def test_a_user_mount_cannot_impersonate_a_file_server(
