@@ -378,8 +378,9 @@ class UserFiles:
                 self._close()
         return False
 
-    def unlink(self, path: bytes) -> None:
-        self._remove(os.unlink, path)
+    def unlink(self, path: bytes) -> bool:
+        """Remove anything but a directory; whether it was removed."""
+        return self._remove(os.unlink, path)
 
     def rmdir(self, path: bytes) -> bool:
         """Remove a directory if it is empty; whether it was removed."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.core.directories.snapshot import Kind
 from swarmcache.records.record import CachedDirectory, Record, Scope
 from swarmcache.storage.directories.asides import aside_path
 from swarmcache.storage.directories.editor import TreeEditor
@@ -73,13 +73,13 @@ def remove_plain_files(editor: TreeEditor, files: UserFiles, record: Record) -> 
 def _remove_listed(
     files: UserFiles, cached: CachedDirectory, stays: Callable[[bytes], bool]
 ) -> None:
-    """Remove the files of a selection, and the directories that become empty."""
-    record, listing = cached.record, cached.listing
-    for path in map(record.path_of, reversed(record.leftovers)):
-        if not stays(path) and not files.rmdir(path):
-            files.unlink(path)
+    """Remove the files of a selection, and the directories that become empty.
 
-    for index in reversed(range(len(listing.firsts))):
-        for entry in reversed(listing.segment(index).values()):
-            if not stays(path := record.path_of(entry.name)):
-                (files.rmdir if entry.kind is Kind.DIRECTORY else files.unlink)(path)
+    An overlapping copy may have left a file where the selection lists a directory, or the reverse.
+    """
+    record, listing = cached.record, cached.listing
+    segments = map(listing.segment, reversed(range(len(listing.firsts))))
+    listed = chain.from_iterable(map(reversed, segments))
+    for path in map(record.path_of, chain(reversed(record.leftovers), listed, [b""])):
+        if not stays(path) and not files.unlink(path):
+            files.rmdir(path)
