@@ -123,8 +123,9 @@ class Record(Struct, omit_defaults=True):
     # When the files of each segment were last known to have that checksum, as a ctime.
     written_ns: dict[int, int] = {}
     # The names that other requests have replaced or removed since its last build, each
-    # with the latest ctime that this can have given it.
+    # with the latest ctime that this can have given it. ``b""`` is the whole copy.
     replaced: dict[bytes, int] = {}
+    replaced_more: bool = False  # a crash may have lost some of those names
     # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
     # is empty for a pack that an earlier release has assembled unverified, which is not served.
     pack_digests: dict[int, Digest] = {}
@@ -212,7 +213,7 @@ class Record(Struct, omit_defaults=True):
 
     def was_replaced(self, name: bytes) -> bool:
         """Whether another request has replaced or removed an entry, or a directory above."""
-        return not self.replaced.keys().isdisjoint(with_ancestors(name))
+        return not self.replaced.keys().isdisjoint([*with_ancestors(name), b""])
 
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy: a lock file, or a match of ``--writable``."""
@@ -344,6 +345,7 @@ class CachedDirectory:
     busy: bool = False  # it is being built or removed
     synced: bool = True  # the files of the copy have reached the disk
     saved: bool = True  # the record on the disk is current
+    saved_as_replaced: bool = False  # the record on the disk has ``replaced_more``
     generation: int = 0  # counts the changes to its files
     aborted_s: float = 0.0
     overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from swarmcache.base.ids import DirectoryId, VersionId
-from swarmcache.base.paths import is_within
+from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.core.directories.overlaps import Size
 from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import LocalError, NoSpace
@@ -160,6 +160,15 @@ class Registry:
             self.editor.asides.expect(record)
             if record.digest and not record.is_finished:  # it may have been answered before a crash
                 record.used_s = time.time()
+        self._note_interrupted_builds()
+
+    def _note_interrupted_builds(self) -> None:
+        """Tell the earlier copies that an unfinished build may have replaced files of theirs."""
+        for cached in self.all():
+            if cached.record.digest and not cached.record.is_finished:
+                for other in self.overlapping(cached):
+                    if other.record.scanned_s < cached.record.scanned_s:
+                        other.record.replaced_more, other.saved = True, False
 
     # --- finding copies ------------------------------------------------------------------------
 
@@ -238,14 +247,28 @@ class Registry:
                 used.record.used_s = now_s
 
     def note_replaced(self, cached: CachedDirectory, paths: list[bytes]) -> None:
-        """Tell a copy that another request has replaced or removed what was at these paths."""
+        """Tell a copy that another request has replaced or removed what was at these paths.
+
+        A path at or above its root stands for all of it.
+        """
         record = cached.record
         with suppress(LocalError), self.gate.visit():
             names = {record.name_of(path) or b"" for path in paths if cached.entry_at(path)}
+            if not set(with_ancestors(record.root)).isdisjoint(paths):
+                names.add(b"")
             if names:
                 with self.lock:  # a new dict, since another thread may be saving the old one
                     record.replaced = record.replaced | dict.fromkeys(names, time.time_ns())
                     cached.saved = False
+
+    def save_replaced(self, cached: CachedDirectory) -> None:
+        """Let the record on the disk tell that names were replaced, in case of a crash.
+
+        This one write also stands for all names that follow until the next ``flush``.
+        """
+        if not (cached.saved or cached.saved_as_replaced):
+            with suppress(LocalError), self.gate.visit():
+                self.save(cached, as_replaced=True)
 
     def invalidate(self, cached: CachedDirectory, segments: Iterable[int] = ()) -> None:
         """Stop answering with a copy before its files change; ``segments`` must be rewritten."""
@@ -258,7 +281,7 @@ class Registry:
             self.packs.update(cached)
         self.save(cached)
 
-    def save(self, cached: CachedDirectory) -> None:
+    def save(self, cached: CachedDirectory, *, as_replaced: bool = False) -> None:
         """Write a copy's record. It lists written files only once they are finished and synced."""
         with self._saving:
             with self.lock:
@@ -268,11 +291,12 @@ class Registry:
                 # A shallow copy, so that the flag cannot change while the record is written.
                 trusted = cached.synced and record.is_finished
                 record = copy(record) if trusted else record.without_written_files()
-                cached.saved = True
+                record.replaced_more |= as_replaced
+                cached.saved, cached.saved_as_replaced = not as_replaced, record.replaced_more
             try:
                 self.records.save(record)
             except LocalError:
-                cached.saved = False
+                cached.saved = cached.saved_as_replaced = False
                 raise
 
     def save_new_copies(self, user: User, path: bytes) -> None:

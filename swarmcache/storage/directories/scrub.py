@@ -13,6 +13,7 @@ from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.file_digests import stored_digests
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.surplus import is_of_single_request
+from swarmcache.storage.directories.user_files import UserFiles
 
 
 class Verdict(Enum):
@@ -55,7 +56,15 @@ def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[
 
         if listing.lost or len(replaced) < len(changed):
             disk.invalidate(cached, [index])
+        if record.replaced_more:  # these may be damaged as well, so they are rewritten all the same
+            replaced.update(path for path in changed if _is_touched(check, index, files, path))
     return dict.fromkeys(changed, Verdict.CORRUPT) | dict.fromkeys(replaced, Verdict.REPLACED)
+
+
+def _is_touched(check: CopyCheck, index: int, files: UserFiles, path: bytes) -> bool:
+    """Whether a file was removed or written, as opposed to having decayed on the disk."""
+    status = files.status(path)
+    return status is None or not check.is_untouched(index, status)
 
 
 def _has_other_state(other: CachedDirectory, path: bytes, entry: Entry) -> bool:

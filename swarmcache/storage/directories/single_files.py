@@ -15,7 +15,7 @@ from swarmcache.base.locations import LINK_MTIME_NS
 from swarmcache.base.paths import is_below, is_within, parent_of, with_ancestors
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.core.directories.reuse import is_version
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry
+from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import CachedDirectory, Scope
@@ -131,8 +131,12 @@ def replace_outdated(disk: Registry, path: bytes, inodes: Collection[int], user:
             disk.claims.add_remains(Remains(user, path, 0.0, disk.link_bytes(path), inodes=1))
         with files.new_symlink(path, LINK_MTIME_NS, give=True) as scratch:
             disk.editor.replace(files, path, scratch)
-        for cached in disk.covering(user, path):
+        owners = [cached for cached in disk.covering(user, path) if cached.owns(path)]
+        for cached in owners:
             disk.note_replaced(cached, [path])
+
+    for cached in owners:  # the client removes the link if the source is gone
+        disk.save_replaced(cached)
 
 
 def _plain_entry(disk: Registry, cached: CachedDirectory, path: bytes) -> Entry | None:
@@ -264,6 +268,8 @@ def _clear(disk: Registry, user: User, path: bytes, owner: CachedDirectory | Non
         status = files.status(path)
         if owner is not None and is_directory(status):
             disk.editor.link_to_original(files, owner.record, path, path)
+            for cached in (owner, *disk.overlapping(owner)):
+                disk.note_replaced(cached, [path])
 
         record = disk.replicas.copies.declaring_writable(user, path)
         if record is not None and disk.editor.is_work_file(files, path, status):
@@ -291,6 +297,9 @@ def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> N
         if owners:
             disk.owners.mark(user, parent)
             disk.editor.make_skeleton(files, owners[0].record, parent, ())
+        for cached in owners:
+            if (entry := cached.entry_at(parent)) and entry.kind is not Kind.DIRECTORY:
+                disk.note_replaced(cached, [parent])
         return
 
 
