@@ -740,7 +740,8 @@ class Evictor:
                 if if_outdated:
                     with self._store.lock:  # waits for a lookup that is making a link
                         protected |= set(leaving) - self._index.outdated.unlinked_among(leaving)
-                going = [version_id for version_id in leaving if version_id not in protected]
+                here = self._index.listed_among(leaving)  # a copy holds files on other disks too
+                going = [key for key in leaving if key in here and key not in protected]
 
                 # A pack that a copy can still assemble is not lost to the peers.
                 lost = [key for key in going if self._registry.packs.find(key) is None]
