@@ -285,10 +285,10 @@ class DirectoryEviction:
         return found
 
     def remove_abandoned(self, newest_s: float) -> None:
-        """Remove the idle extractions that were superseded or never committed.
+        """Remove the idle copies that no request will be answered with.
 
-        One that was committed but not synced before a crash is not answered again. A job may have
-        its path, so it is left to eviction.
+        An extraction that was committed but not synced before a crash is not answered again. A job
+        may have its path, so it is left to eviction.
         """
         abandoned = [
             cached.record.directory_id
@@ -297,17 +297,21 @@ class DirectoryEviction:
             if not Guard(self._registry).keeps_directory(cached.record.directory_id)
         ]
         for directory_id in set(abandoned) - self._protection.in_use(abandoned):
-            self.evict(directory_id, newest_s)
+            self.evict(directory_id, newest_s, leaves_links=True)
 
 
 def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:
-    """Whether a copy is an idle, unpinned extraction that is superseded or was never committed."""
+    """Whether a copy is idle and unpinned, and of no further use.
+
+    That is an extraction that is superseded or was never committed, or a copy whose root another
+    request has removed since its last use. The latter would still be charged for its files.
+    """
     record = cached.record
-    if record.scope is not Scope.EXTRACTION or cached.busy or record.complete:
+    if cached.busy or record.pinned_by or record.used_s > newest_s:
         return False
-    if record.pinned_by or record.used_s > newest_s:
-        return False
-    return record.superseded or not record.used_s
+    if record.scope is Scope.EXTRACTION:
+        return not record.complete and (record.superseded or not record.used_s)
+    return record.replaced.get(b"", 0) > record.used_s * 10**9
 
 
 def _is_shared(path: bytes, others: Iterable[CachedDirectory]) -> bool:

@@ -172,6 +172,24 @@ def test_a_list_is_removed_with_what_has_taken_its_names(open_cache, tmp_path, o
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.parametrize("why", ["", "pinned", "used since"])
+def test_a_copy_goes_once_an_update_has_removed_its_directory(open_cache, why):
+    cache, files = open_cache(), {"a": bytes(MIB)}
+    Tree("/data/old", files).get(cache)
+    disk = only_disk(cache)
+    (cached,) = disk.all()
+    cached.record.pinned_by = [ME.uid] if why == "pinned" else []
+    Tree("/data", {"new/a": files["a"]}).get(cache)
+    if why == "used since":
+        Tree("/data", {"old/a": files["a"]}).get(cache)
+        assert Tree("/data/old", files).is_hit(cache)
+
+    cache.all_directories[0].flush()
+
+    assert (cached in disk.all()) == bool(why)
+    assert why or cache.status().used_bytes < 2 * MIB
+
+
 def change(files, rng):
     """Write or remove a file, in place of whatever is above or below its path."""
     path = "/data/" + "/".join(rng.choices("ab", k=rng.randint(1, 3)))
