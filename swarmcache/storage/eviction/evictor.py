@@ -648,7 +648,7 @@ class Evictor:
             return self._choose_guarded(search, wanted, goal, skip)
         except NoSpace:
             asker = self.hooks.asker(goal.demand.user) if goal.demand else None
-            if asker is None:
+            if asker is None or asker.job not in search.guard.keepers:
                 raise
 
         search.guard = Guard(self._registry, asker)

@@ -24,6 +24,7 @@ class Guard:
         self._disk = disk
         self._asker = asker
         self._has_process: Callable[[Job], bool] = cache(disk.replicas.hooks.has_process)
+        self.keepers: set[Job] = set()  # the jobs with a claim on a copy that it was asked about
 
     def keeps_directory(self, directory_id: DirectoryId) -> bool:
         cached = self._disk.get(directory_id)
@@ -44,6 +45,7 @@ class Guard:
 
     def _keeps(self, user: User, path: bytes) -> bool:
         jobs = self._disk.claims.keepers_of(user, path)
+        self.keepers |= jobs
         if self._asker and (self._asker.has_no_fallback or has_original(path)):
             jobs.discard(self._asker.job)
         return any(map(self._has_process, jobs))

@@ -15,8 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.base.locations import BUCKETS_ROOT
 from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
+from swarmcache.core.claims import Asker, Job
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.fs import disk_calls
 from swarmcache.storage import partial_store
@@ -92,6 +94,33 @@ def test_the_least_recently_used_file_is_evicted_completely(
     assert not object_of(root, versions[0]).with_suffix(".manifest").exists()
     assert cache.lookup(versions[0], ME) is None
     assert cache.status().used_bytes == 3 * (SIZE_BYTES + 4096)
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_a_refusal_looks_at_another_jobs_objects_once_and_at_held_ones_never(
+    root, monkeypatch, is_held
+):
+    objects = [a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/%d" % n, n) for n in range(3)]
+    versions, asked = [version for version, _ in objects], []
+    with closing(small_cache(root, 3)) as cache:
+        for version, data in objects:
+            publish(cache, version, data)
+            cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [version.path])
+            if is_held:
+                cache.hold(version.version_id)
+        make_old(root, *versions)
+        cache.evictor.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
+        keepers_of = cache.registry.claims.keepers_of
+        monkeypatch.setattr(
+            cache.registry.claims,
+            "keepers_of",
+            lambda user, path: asked.append(path) or keepers_of(user, path),
+        )
+
+        with pytest.raises(NoSpace, match="in use"):
+            begin(cache)
+
+    assert sorted(asked) == ([] if is_held else [version.path for version in versions])
 
 
 def test_a_full_cache_does_not_fill_the_log(
