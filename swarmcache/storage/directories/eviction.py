@@ -26,7 +26,7 @@ from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.directories.lifetime.protection import Look
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import sees
-from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.storage.directories.user_files import UserFiles, is_directory
 from swarmcache.storage.ledgers.claims import has_original
 
 log = logging.getLogger(__name__)
@@ -294,10 +294,37 @@ class DirectoryEviction:
             cached.record.directory_id
             for cached in self._registry.all()
             if _is_abandoned(cached, newest_s)
+            if cached.record.scope is Scope.EXTRACTION or self._has_nothing_left(cached)
             if not Guard(self._registry).keeps_directory(cached.record.directory_id)
         ]
         for directory_id in set(abandoned) - self._protection.in_use(abandoned):
-            self.evict(directory_id, newest_s, leaves_links=True)
+            if (cached := self._registry.get(directory_id)) is None:
+                continue
+            if cached.record.scope is Scope.EXTRACTION:
+                self.evict(directory_id, newest_s)
+            else:
+                self._drop_record(directory_id, newest_s)
+
+    def _has_nothing_left(self, cached: CachedDirectory) -> bool:
+        """Whether a copy's root is missing, or is a file or link of another copy."""
+        record = cached.record
+        with self._registry.visiting(record.user, f"look at {os.fsdecode(record.root)}") as files:
+            status = files.status(record.root)
+        if status is None:
+            return True
+        others = self._registry.overlapping(cached)
+        return not is_directory(status) and any(other.owns(record.root) for other in others)
+
+    def _drop_record(self, directory_id: DirectoryId, newest_s: float) -> None:
+        """``evict`` a copy that has nothing left. What appears at its names meanwhile stays."""
+        cached = self._protection.seize(directory_id, newest_s, even_pinned=False)
+        if cached is None:
+            return
+        try:
+            self._registry.withdraw(cached)
+            self._registry.remove_withdrawn(cached, is_claimed=lambda _: True)
+        finally:
+            self._registry.release(cached)
 
 
 def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:

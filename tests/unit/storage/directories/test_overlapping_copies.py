@@ -190,6 +190,50 @@ def test_a_copy_goes_once_an_update_has_removed_its_directory(open_cache, why):
     assert why or cache.status().used_bytes < 2 * MIB
 
 
+@pytest.mark.parametrize("name", ["out", "out/a"])
+@pytest.mark.parametrize("form", [Tree, listed])
+def test_a_removed_directory_takes_no_later_result_with_it(open_cache, form, name):
+    cache = open_cache()
+    form("/data/out", {"a": b"old"}).get(cache)
+    result = Tree("/data", {"in": b"in"}).get(cache) / name
+    result.parent.mkdir(exist_ok=True)
+    result.write_bytes(b"result")
+
+    cache.all_directories[0].flush()
+
+    assert result.read_bytes() == b"result"
+    assert len(only_disk(cache).all()) == 2
+
+
+def test_a_removed_directory_spares_a_result_that_appears_while_it_goes(open_cache, monkeypatch):
+    cache = open_cache()
+    disk = only_disk(cache)
+    Tree("/data/out", {"a": b"old"}).get(cache)
+    result = Tree("/data", {"in": b"in"}).get(cache) / "out"
+    monkeypatch.setattr(disk, "withdraw", lambda _: result.mkdir())
+
+    cache.all_directories[0].flush()
+
+    assert result.is_dir() and len(disk.all()) == 1
+
+
+@pytest.mark.parametrize("stays", [False, True])
+def test_a_removed_directory_leaves_no_file_that_took_its_place(open_cache, tmp_path, stays):
+    cache = open_cache()
+    disk = only_disk(cache)
+    Tree("/data/old", {"a": b"old"}).get(cache)
+    Tree("/data", {"old": b"new"}).get(cache)
+    if not stays:
+        remove(disk, b"/data")
+
+    cache.all_directories[0].flush()
+
+    (cached,) = disk.all()
+    assert cached.record.root == (b"/data" if stays else b"/data/old")
+    remove(disk, cached.record.root)
+    assert left_behind(tmp_path) == []
+
+
 def change(files, rng):
     """Write or remove a file, in place of whatever is above or below its path."""
     path = "/data/" + "/".join(rng.choices("ab", k=rng.randint(1, 3)))
