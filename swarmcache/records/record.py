@@ -211,9 +211,9 @@ class Record(Struct, omit_defaults=True):
         """The inverse of ``path_of``; None for a path outside the root."""
         return path[len(self.root) + 1 :] if is_within(path, self.root) else None
 
-    def was_replaced(self, name: bytes) -> bool:
-        """Whether another request has replaced or removed an entry, or a directory above."""
-        return not self.replaced.keys().isdisjoint([*with_ancestors(name), b""])
+    def replaced_ns(self, name: bytes) -> int:
+        """When another request last replaced or removed an entry, or a directory above; or 0."""
+        return max(self.replaced.get(each, 0) for each in [*with_ancestors(name), b""])
 
     def is_writable(self, name: bytes) -> bool:
         """Whether a file is a private copy: a lock file, or a match of ``--writable``."""

@@ -42,7 +42,7 @@ def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[
         later_copies = [other for other in overlapping if other.record.scanned_s > record.scanned_s]
 
         def is_replaced(path: bytes) -> bool:
-            if record.was_replaced(changed[path].name):
+            if record.replaced_ns(changed[path].name):
                 return True
             if is_of_single_request(disk, path, files.status(path)):
                 return True

@@ -29,6 +29,11 @@ def remove_copy(
     record = cached.record
     roots = [other.record.root for other in others if other.record.scope is Scope.DIRECTORY]
 
+    def is_later_result(path: bytes, status: os.stat_result) -> bool:
+        """Whether a job has written a file after another request removed the copy's own."""
+        replaced_ns = record.replaced_ns(record.name_of(path) or b"")
+        return 0 < replaced_ns < status.st_ctime_ns and editor.is_of_job(files, path, status)
+
     def stays(path: bytes) -> bool:
         if is_claimed(path):
             return True
@@ -36,7 +41,7 @@ def remove_copy(
         if status is None or editor.replica_at(path, status) or any(o.owns(path) for o in others):
             return True
         if any(is_within(path, root) for root in roots):
-            return not cached.owns(path)
+            return not cached.owns(path) or is_later_result(path, status)
         added = status.st_ctime >= record.created_s - 1  # file times lag behind the clock
         return not (added or is_directory(status) or cached.owns(path))
 

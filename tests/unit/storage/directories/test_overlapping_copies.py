@@ -4,6 +4,7 @@
 """
 
 import random
+import time
 from contextlib import suppress
 
 import pytest
@@ -203,6 +204,21 @@ def test_a_removed_directory_takes_no_later_result_with_it(open_cache, form, nam
 
     assert result.read_bytes() == b"result"
     assert len(only_disk(cache).all()) == 2
+
+
+@pytest.mark.parametrize("name", ["out", "out/a"])
+@pytest.mark.parametrize("form", [Tree, listed])
+def test_the_eviction_of_a_removed_directory_leaves_a_later_result(open_cache, form, name):
+    cache = open_cache()
+    form("/data/out", {"a": b"old"}).get(cache)
+    result = Tree("/data", {"in": b"in"}).get(cache) / name
+    time.sleep(0.02)  # file times lag behind the clock
+    result.parent.mkdir(exist_ok=True)
+    result.write_bytes(b"result")
+
+    remove(only_disk(cache), b"/data/out")
+
+    assert result.read_bytes() == b"result"
 
 
 def test_a_removed_directory_spares_a_result_that_appears_while_it_goes(open_cache, monkeypatch):
