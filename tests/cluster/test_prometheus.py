@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from testbed.box import wait_until
-from tests.integration.daemon.test_metrics import SMALL_CACHE_WITH_METRICS, metrics_url, too_large
+from tests.support.engine.daemon.metrics import SMALL_CACHE_WITH_METRICS, metrics_url, too_large
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 
 pytestmark = pytest.mark.box

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from tests.integration.run.test_run_inputs import run
-from tests.integration.run.test_run_report import closing_lines, write
-from tests.support.closing_report import age
 from tests.support.hanging_disks import served_directory
 from tests.support.patient_command import PATIENT_WORDS
+from tests.support.run.jobs import run
+from tests.support.run.reports import closing_lines, write
+from tests.support.trees import age
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

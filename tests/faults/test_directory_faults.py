@@ -20,17 +20,16 @@ from swarmcache.errors import LocalError
 from swarmcache.fs import disk_calls
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.directories.lifetime import trash
-from tests.faults import test_power_cuts
-from tests.faults.test_disk_faults import ALL_FAULTS
-from tests.faults.test_power_cuts import SEED, STATES
 from tests.support.crash_states import Disk, Recorder, in_order
 from tests.support.descriptors import open_descriptors
+from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content
+from tests.support.engine.store.fault_sweeps import ALL_FAULTS, SEED, STATES, place
 from tests.support.faulty_disk import FAULTS, CallCounter, FaultyDisk, KilledAt
 from tests.support.watched_disk import watched
-from tests.unit.storage.directories.test_directories import ME, MIB, Link, Tree, content
+
+__all__ = ["place"]  # fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
-place = test_power_cuts.place
 
 SAMPLE = 6  # calls for each fault, unless FAULTS=all
 LARGE = bytes(MIB + 1)

@@ -31,6 +31,7 @@ from tests.support.disk_helpers import (
     small_file,
     write,
 )
+from tests.support.engine.store.fault_sweeps import ALL_FAULTS
 from tests.support.faulty_disk import FAULTS, Call, CallCounter, Fault, FaultyDisk, KilledAt
 from tests.support.watched_disk import Watcher, watched
 
@@ -38,9 +39,6 @@ SIZE_BYTES = 3 * CHUNK_BYTES + 1
 ROOM_BYTES = 6 * (SIZE_BYTES + 4 * CHUNK_BYTES)  # some files, with their overhead
 OTHER = User(os.geteuid(), "other")
 
-# Each call site fails at most twice. If that still leaves many calls, each fault takes a different
-# ninth of them. FAULTS=all takes all (some minutes).
-ALL_FAULTS = os.environ.get("FAULTS") == "all"
 SAME_PLACE_MAX = 2
 MANY = 40
 EVERY = 9

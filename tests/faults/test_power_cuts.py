@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -33,11 +32,11 @@ from tests.support.disk_helpers import (
     publish,
     write,
 )
+from tests.support.engine.store.fault_sweeps import SEED, STATES, place
 from tests.support.watched_disk import watched
 
-SEED = 20_141_006
-# States of each scenario in each model, chosen at random; CRASH_STATES=all takes all (an hour).
-STATES = os.environ.get("CRASH_STATES", "20")
+__all__ = ["place"]  # fixture
+
 
 OTHER = User(os.geteuid(), "other")
 SIZE_BYTES = CHUNK_BYTES + 1
@@ -231,15 +230,6 @@ def marks(records: list[Record]) -> tuple[set[object], set[object]]:
             case Mark(("dropped", what)):
                 promised.discard(what)
     return promised, may_be_trusted
-
-
-@pytest.fixture
-def place() -> Iterator[Path]:
-    """A directory to build states in, on a tmpfs if possible."""
-    above = "/dev/shm" if os.access("/dev/shm", os.W_OK) else "/var/tmp"
-    place = Path(tempfile.mkdtemp(dir=above, prefix="swarmcache-test-"))
-    yield place
-    shutil.rmtree(place)
 
 
 def record(root: Path, scenario: Callable[[Path, Say], None]) -> Recorder:

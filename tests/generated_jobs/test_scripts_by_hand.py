@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.generated_jobs.by_hand import generate
-from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.support.run.jobs import SWARMCACHE
 from tests.support.tools import installed
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]

@@ -6,7 +6,7 @@ import pytest
 
 from testbed.modelled_bytes.cluster import make_file, make_shards
 from testbed.modelled_bytes.hardware import GB, GBIT, Hardware
-from tests.large.outcomes import succeed
+from tests.support.outcomes import succeed
 from tests.support.users import ANN
 
 pytestmark = pytest.mark.timeout(300)

@@ -13,7 +13,7 @@ from swarmcache.core.node.fetching import DISK_TIMEOUT_FACTOR
 from testbed.box import wait_until
 from testbed.modelled_bytes.cluster import make_file, make_shards
 from testbed.modelled_bytes.hardware import GB, Hardware
-from tests.large.outcomes import succeed
+from tests.support.outcomes import succeed
 
 SIZE_BYTES, STALL_S = (500 * GB, 5) if os.environ.get("LARGE_FULL_SIZE") else (20 * GB, 2)
 SETTINGS = {"get.stall": f"{STALL_S}s"}

@@ -7,7 +7,7 @@ import pytest
 from testbed.modelled_bytes.cluster import make_file, make_shards
 from testbed.modelled_bytes.hardware import GB, Devices, Hardware
 from testbed.modelled_bytes.replacements import ModelOutdated, replace
-from tests.large.outcomes import succeed
+from tests.support.outcomes import succeed
 
 
 def test_the_server_a_link_and_a_disk_each_limit_a_download(cluster):

@@ -10,7 +10,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import CLAIM_WAIT_S
 from swarmcache.core.node.groups import SERVED_S
 from swarmcache.core.node.leases import HUNG_S
-from tests.simulation.test_torrents import MIB, Site
+from tests.support.engine.daemon.simulated_site import MIB, Site
 
 COUNT, FILE_BYTES = 24, 3 * MIB // 2
 PATHS = [b"/export/shard %02d" % number for number in range(COUNT)]

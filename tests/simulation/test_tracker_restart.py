@@ -7,8 +7,8 @@ import pytest
 from simulations.campaign.planted_bugs import PlantedBug, planted
 from simulations.engine.event_queue import SimulationFailed
 from simulations.model.faults import Fault, Faults
-from tests.simulation.test_pack_groups import Directory
-from tests.simulation.test_torrents import MIB, Site
+from tests.support.directories.simulated_packs import Directory
+from tests.support.engine.daemon.simulated_site import MIB, Site
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,5 @@
 """Separates the closing report of `run` from the rest of a job's output."""
 
-import os
 import re
 
 _OTHER_READS = re.compile(r"swarmcache: (also )?read from the file server: .*\n")
@@ -8,12 +7,6 @@ _USE_OF_INPUTS = re.compile(
     r"swarmcache: (the job waited |.*: (opened \w|no cached file was|the originals of mounted)).*\n"
 )
 _PROGRESS = re.compile(r"swarmcache: copying to \d+ node.*\n")  # on a slow machine
-
-
-def age(top):
-    """Make a tree older than recent work, so that the report may offer it."""
-    for path in (top, *top.rglob("*")):
-        os.utime(path, (1e9, 1e9))
 
 
 def without_other_reads(text):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from testbed.box import wait_until
-from tests.cluster.disks.test_lost_disks import MIB, PATIENCE_S, Setting, finish
+from tests.support.engine.store.real_disks import MIB, PATIENCE_S, Setting, finish
 from tests.support.hanging_disks import HangingDisk, hanging_disk
 from tests.support.loop_disks import loop_disk
 

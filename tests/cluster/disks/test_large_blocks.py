@@ -9,10 +9,11 @@ import pytest
 
 from swarmcache.client.connection.cache_client import space_at
 from swarmcache.client.daemon_client import Client
-from tests.cluster.disks.test_lost_disks import MIB, setting
-from tests.integration.run.test_run_mount import age, originals_under, put
+from tests.support.engine.store.real_disks import MIB, setting
+from tests.support.inputs.unpacked_trees import unpack
 from tests.support.loop_disks import loop_disk
-from tests.unit.client.archives.trees import unpack
+from tests.support.run.mounts import originals_under, put
+from tests.support.trees import age
 
 BLOCK_BYTES = 64 << 10
 

@@ -3,9 +3,8 @@
 import pytest
 
 from testbed.box import wait_until
-from tests.cluster.disks.test_lost_disks import MIB, PATIENCE_S, setting
-from tests.integration.run.test_run_mount import crowd, originals_under, put
-from tests.integration.run.test_run_watch import started
+from tests.support.engine.store.real_disks import MIB, PATIENCE_S, setting
+from tests.support.run.mounts import crowd, originals_under, put, started
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

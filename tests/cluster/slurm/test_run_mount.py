@@ -8,9 +8,10 @@ import pytest
 
 from swarmcache.core.run.mounts import BUDGET
 from testbed.slurm import UID
-from tests.support.closing_report import age, without_report
+from tests.support.closing_report import without_report
 from tests.support.patient_command import PATIENT
 from tests.support.run_site import site_with, wait_for_text
+from tests.support.trees import age
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -18,26 +18,11 @@ from swarmcache import Client, aio
 from swarmcache.client.buckets.siblings import ObjectSiblings
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from testbed.box import wait_until
+from tests.support.inputs.buckets import FILES, MIB, content, store
 from tests.support.local_daemons import COMMAND, LocalDaemons
 from tests.support.mock_bucket import Pause, Refuse
 
 pytestmark = pytest.mark.slow
-
-MIB = 1 << 20
-FILES = {"large": os.urandom(3 * MIB), "d/small": b"small", "d/e/empty": b"", "a b+%20é": b"odd"}
-
-
-def store(bucket, prefix, files=FILES):
-    for name, data in files.items():
-        bucket.put(prefix + name, data, modified_s=1000)
-
-
-def content(path):
-    path = Path(path)
-    if path.is_file():
-        return path.read_bytes()
-    names = [each for each in path.rglob("*") if not each.is_dir()]
-    return {str(each.relative_to(path)): each.read_bytes() for each in names}
 
 
 def start_get(node, *words, **options):

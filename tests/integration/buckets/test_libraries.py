@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.integration.run.test_run_inputs import SWARMCACHE, run
 from tests.support import mock_bucket
+from tests.support.run.jobs import SWARMCACHE, run
 
 pytestmark = pytest.mark.slow
 

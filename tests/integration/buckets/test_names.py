@@ -10,10 +10,10 @@ import pytest
 
 from swarmcache import Client, aio
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
-from tests.integration.buckets.test_get import MIB, content, store
-from tests.integration.run.test_run_inputs import run
 from tests.support import mock_bucket
+from tests.support.inputs.buckets import MIB, content, store
 from tests.support.local_daemons import COMMAND
+from tests.support.run.jobs import run
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.integration.run.test_run_inputs import pack, run
+from tests.support.run.jobs import pack, run
 
 pytestmark = pytest.mark.slow
 

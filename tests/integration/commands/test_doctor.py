@@ -24,6 +24,7 @@ from swarmcache.disk import Cache
 from swarmcache.protocol.local import Failed, NodeStatus
 from swarmcache.run.workspace.places import Place
 from testbed.box import wait_until
+from tests.support.directories.cached_trees import Tree
 from tests.support.disk_helpers import (
     ME,
     a_file,
@@ -36,7 +37,6 @@ from tests.support.disk_helpers import (
 from tests.support.local_daemons import COMMAND_AS, LocalDaemons
 from tests.support.loop_disks import missing
 from tests.support.scripted_daemon import HANG_UP, EndingDaemons, ScriptedDaemon
-from tests.unit.storage.directories.test_directories import Tree
 
 needs_disk = pytest.mark.skipif(bool(missing()), reason="mounting is not possible here")
 

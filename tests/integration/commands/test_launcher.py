@@ -4,29 +4,12 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
-import venv
 
 import pytest
 
+from tests.support.launcher import install
 from tests.support.local_daemons import PACKAGE_PARENT
-
-
-def install(prefix, *, editable=False):
-    """Lay out a venv as pip does. Its dependencies come from this one, through a .pth file."""
-    venv.create(prefix, symlinks=True)
-    packages = prefix / "lib/python{}.{}/site-packages".format(*sys.version_info)
-    (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    if editable:
-        (packages / "_swarmcache.pth").write_text(str(PACKAGE_PARENT))
-    else:
-        (packages / "swarmcache").symlink_to(PACKAGE_PARENT / "swarmcache")
-    return shutil.copy(PACKAGE_PARENT / "bin/swarmcache", prefix / "bin")
-
-
-def write_program(path, text):
-    path.write_text(text)
-    path.chmod(0o755)
+from tests.support.programs import write_program
 
 
 @pytest.fixture

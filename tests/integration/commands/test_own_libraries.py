@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.commands.test_launcher import install, write_program
+from tests.support.launcher import install
+from tests.support.programs import write_program
 from tests.support.users import ANN, BEN
 
 pytestmark = pytest.mark.slow

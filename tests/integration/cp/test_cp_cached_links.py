@@ -15,7 +15,7 @@ from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.link_targets import ONLY_IN_CACHE, UNEDITED
 from swarmcache.client.daemon_client import Client as DaemonClient
 from swarmcache.client.views import link_into_view, reset_view
-from tests.integration.cp.test_cp_checkpoints import cp, errors, replace, visible
+from tests.support.cp.copies import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -17,46 +17,23 @@ import pytest
 import swarmcache
 from swarmcache.base.locations import COPY_PREFIX
 from swarmcache.client.cp import publication, source_changes, staging, temp_files
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.source_changes import GROWN, MARKER_MAX_BYTES
-from swarmcache.client.daemon_client import Client
+from swarmcache.client.cp.source_changes import GROWN
 from swarmcache.commands.cp.main import run_cp
 from swarmcache.commands.doctor.clean import clean
+from tests.support.cp.copies import (
+    SHARD_BYTES,
+    append,
+    cp,
+    errors,
+    hidden,
+    keep_growing,
+    once_at,
+    replace,
+    save,
+    visible,
+)
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
-
-SHARD_BYTES = MARKER_MAX_BYTES + 1
-SECOND_NS = 10**9
-
-
-def save(run, step):
-    """Write a checkpoint as DeepSpeed and PyTorch do: the markers come last."""
-    directory = run / f"step{step}"
-    (directory / "shards").mkdir(parents=True)
-    written = [directory / "shards" / "0", directory / "shards" / "1"]
-    for shard in written:
-        shard.write_bytes(bytes([step]) * SHARD_BYTES)
-    written += [directory / ".metadata", directory / "shards", directory, run / "latest"]
-    (directory / ".metadata").write_text("2 shards")
-    (run / "latest").write_text(directory.name)
-    (run / "best").unlink(missing_ok=True)
-    (run / "best").symlink_to(directory.name)
-    for index, path in enumerate(written):
-        os.utime(path, ns=(0, (100 * step + 4 * index) * SECOND_NS))
-
-
-def visible(top):
-    return {
-        str(path.relative_to(top)): (
-            os.readlink(path) if path.is_symlink() else path.is_file() and path.read_bytes()
-        )
-        for path in top.rglob("*")
-        if COPY_PREFIX not in str(path)
-    }
-
-
-def hidden(top):
-    return [path for path in top.rglob(f"{COPY_PREFIX}*") if COPY_PREFIX not in str(path.parent)]
 
 
 def assert_resumable(run):
@@ -65,16 +42,6 @@ def assert_resumable(run):
         assert (run / step / ".metadata").exists()
         for shard in "01":
             assert (run / step / "shards" / shard).stat().st_size == SHARD_BYTES
-
-
-def cp(*paths, **options):
-    *sources, destination = map(os.fsencode, paths)
-    client = Client(b"/nonexistent/daemon.sock")
-    return list(copy_files(client, sources, destination, recursive=True, **options))
-
-
-def errors(outcomes):
-    return {os.path.basename(each.source).decode(): each.error for each in outcomes if each.error}
 
 
 @pytest.fixture
@@ -88,11 +55,6 @@ def local(tmp_path):
 def remote(tmp_path):
     save(tmp_path / "server" / "run", 1)
     return tmp_path / "server" / "run"
-
-
-def keep_growing(file, pauses):
-    append(file, b"\0")
-    pauses.append(lambda: append(file, b"\0"))
 
 
 @pytest.fixture
@@ -215,12 +177,6 @@ def test_an_interruption_changes_nothing(local, remote):
         assert (visible(remote.parent), hidden(remote.parent)) == (before, [])
 
 
-def once_at(suffix, action):
-    """A progress callback that runs ``action`` when a file with this suffix is first copied."""
-    pending = [action]
-    return lambda progress: progress.source.endswith(suffix) and pending and pending.pop()()
-
-
 @pytest.mark.usefixtures("one_at_a_time")
 def test_a_checkpoint_that_is_removed_during_the_copy_does_not_appear(local, remote):
     rotate = once_at(b"step3/.metadata", lambda: shutil.rmtree(local / "step2"))
@@ -272,11 +228,6 @@ def test_a_save_during_overlapping_reads_leaves_a_resumable_destination(local, r
     assert_resumable(remote)
 
 
-def replace(path, content):
-    path.with_name("temporary").write_bytes(content)
-    path.with_name("temporary").rename(path)
-
-
 @pytest.mark.parametrize("size_bytes", [1, SHARD_BYTES])
 @pytest.mark.usefixtures("one_at_a_time", "pauses")
 def test_a_checkpoint_that_is_replaced_during_the_copy_is_not_mixed(local, remote, size_bytes):
@@ -322,11 +273,6 @@ def test_a_growing_log_and_a_moved_marker_withhold_nothing(local, remote):
 
     assert errors(cp(local, remote.parent, on_progress=once_at(b"2/shards/0", go_on))) == {}
     assert (remote / "latest").read_text() == "step3"
-
-
-def append(path, content):
-    with path.open("ab") as file:
-        file.write(content)
 
 
 LOGS = {

@@ -15,7 +15,7 @@ from swarmcache.client.cp.link_targets import LINKED
 from swarmcache.client.cp.tree.stager import LINK_OVER_DIRECTORY
 from swarmcache.client.daemon_client import Client
 from swarmcache.commands.cf import actions
-from tests.integration.cp.test_cp_checkpoints import cp, errors, hidden
+from tests.support.cp.copies import cp, errors, hidden
 
 NO_DAEMON = "/nonexistent/daemon.sock"
 INPUT = "the only copy"

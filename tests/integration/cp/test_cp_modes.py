@@ -10,7 +10,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.cp.modes import PRIVATE
-from tests.integration.cp.test_cp_checkpoints import cp
+from tests.support.cp.copies import cp
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from swarmcache.client.cp.target import WRITE_PROTECTED
 from swarmcache.fs.user_tree import acl_for
-from tests.integration.cp.test_cp_checkpoints import cp, errors
+from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
 
 each_form = pytest.mark.parametrize("source", ["out/file", "out/."])

@@ -13,7 +13,7 @@ import pytest
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.tree import listing
 from swarmcache.core.copy_passes import PAUSES_MAX
-from tests.integration.cp.test_cp_checkpoints import (
+from tests.support.cp.copies import (
     SHARD_BYTES,
     append,
     cp,

@@ -22,15 +22,7 @@ from swarmcache.client.cp.tree import listing
 from swarmcache.client.cp.tree.unfinished import is_unfinished_copy
 from swarmcache.client.cp.updates import NEWER, earlier_mtime_ns, is_up_to_date
 from swarmcache.commands import fast_parser
-from tests.integration.cp.test_cp_checkpoints import (
-    append,
-    cp,
-    errors,
-    hidden,
-    once_at,
-    save,
-    visible,
-)
+from tests.support.cp.copies import append, cp, errors, hidden, once_at, save, visible
 
 NO_DAEMON = "/nonexistent/daemon.sock"
 SECOND_NS = 10**9

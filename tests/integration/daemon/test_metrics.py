@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import urllib.request
 from collections.abc import Iterator
@@ -11,7 +10,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 from prometheus_client.core import GaugeMetricFamily, Metric
-from prometheus_client.parser import text_string_to_metric_families
 
 from swarmcache.base.clock import now_s
 from swarmcache.base.units import HostPort
@@ -19,36 +17,10 @@ from swarmcache.commands.app import run
 from swarmcache.errors import LocalError
 from swarmcache.net.metrics import CACHE_S, serving_metrics
 from testbed.box import wait_until
-from tests.support.local_daemons import LocalDaemons, Server
+from tests.support.engine.daemon.metrics import SECRET_NAME, figures, metrics_url
+from tests.support.local_daemons import LocalDaemons
 from tests.support.metrics_reference import MONITORING
 from tests.support.reference import DOCS
-
-SECRET_NAME = "the-name-of-a-source"
-SMALL_CACHE_WITH_METRICS = "[daemon]\nmetrics = '127.0.0.1:0'\n[cache]\nmax_usage = '32MB'\n"
-
-
-def too_large(path: Path) -> Path:
-    """Make a file that does not fit into that cache."""
-    with path.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, 33_000_000)
-    return path
-
-
-def metrics_url(server: Server) -> str:
-    """The URL that the server printed on stderr."""
-    return server.said().partition(" metrics at ")[2].splitlines()[0]
-
-
-def figures(server: Server) -> dict[str, float]:
-    """The samples, keyed by name and label values."""
-    with urllib.request.urlopen(metrics_url(server), timeout=30) as answer:
-        text = answer.read().decode()
-    assert SECRET_NAME not in text
-    return {
-        " ".join([sample.name, *sample.labels.values()]): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
 
 
 def family_names(server):

@@ -21,9 +21,9 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.local import Pin
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import put
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode
+from tests.support.trees import put
 
 pytestmark = [needs_root, pytest.mark.slow]
 

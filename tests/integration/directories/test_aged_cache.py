@@ -17,9 +17,9 @@ from swarmcache.client import route
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX
 from swarmcache.records.manifest_files import SUFFIX
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import contents, put
-from tests.integration.directories.test_directory_updates import some_names
+from tests.support.directories.snapshots import some_names
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+from tests.support.trees import contents, put
 
 pytestmark = pytest.mark.long
 

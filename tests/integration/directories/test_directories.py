@@ -34,6 +34,7 @@ from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
 from tests.support.no_threads import refuse_call_threads
+from tests.support.trees import contents, put
 from tests.support.users import OWN_NAME
 
 LARGE = PACKED_FILE_MAX_BYTES + 1
@@ -69,17 +70,6 @@ def scans(monkeypatch):
         lambda root, *rest: roots.append(root.path) or scan_directory(root, *rest),
     )
     return roots
-
-
-def put(path, data=b"x"):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_bytes(os.urandom(data) if isinstance(data, int) else data)
-    return path
-
-
-def contents(directory):
-    files = (Path(top, name) for top, _, names in os.walk(directory) for name in names)
-    return {str(file.relative_to(directory)): file.read_bytes() for file in files}
 
 
 def after_each_scan(monkeypatch, action):

@@ -1,33 +1,16 @@
 """The commands about the cache, applied to cached directories on two real nodes."""
 
-import json
 import os
 import subprocess
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from types import SimpleNamespace
 
 import pytest
 
 from swarmcache import Client
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
-from tests.integration.directories.test_directories import contents, put
-from tests.support.local_daemons import LocalDaemons
+from tests.support.directories.two_nodes import LARGE, OTHER, USER, cluster, get, run
+from tests.support.trees import contents, put
 
-LARGE = PACKED_FILE_MAX_BYTES + 1
-USER, OTHER = 54321, 54322
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    # Other users cannot enter pytest's directories.
-    with TemporaryDirectory(dir="/var/tmp") as name, LocalDaemons(Path(name)) as daemons:
-        directory = Path(name)
-        directory.chmod(0o755)
-        settings = f'[file_servers.nfs]\npaths = ["{name}/sources"]\n[cache]\nmin_age = "0s"\n'
-        daemons.start_tracker()
-        a, b = (daemons.start_daemon(name, settings) for name in "ab")
-        yield SimpleNamespace(sources=directory / "sources", a=a, b=b)
+__all__ = ["cluster"]  # fixture
 
 
 @pytest.fixture
@@ -37,16 +20,6 @@ def model(cluster, request):
     put(top / "r1/config", b"small"), put(top / "r1/sub/vocab", 100), put(top / "r1/bin", LARGE)
     (top / "r1/weights").symlink_to(put(top / "blobs/9f", LARGE))
     return top / "r1"
-
-
-def get(node, path, uid=None):
-    return Path(os.fsdecode(node.get(path, uid=uid)[0]))
-
-
-def run(node, *arguments, code=0):
-    done = node.run(*arguments, "--json")
-    assert done.returncode == code, done.stderr
-    return json.loads(done.stdout)
 
 
 def names(lines):

@@ -29,9 +29,9 @@ from swarmcache.protocol.directories import (
     encode_frame,
 )
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import LocalDaemons
 from tests.support.scripted_daemon import HELLO
+from tests.support.trees import contents, put
 
 pytestmark = pytest.mark.slow
 

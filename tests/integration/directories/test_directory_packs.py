@@ -17,8 +17,8 @@ from swarmcache.client.directories import trees
 from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+from tests.support.trees import contents, put
 from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client import route
-from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import LocalDaemons
+from tests.support.trees import contents, put
 
 SIZE = 100
 LISTED_MIN = 8

@@ -10,8 +10,8 @@ from swarmcache import Client
 from swarmcache.commands.status.tables import Limits, status_lines
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import put
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+from tests.support.trees import put
 
 LARGE = PACKED_FILE_MAX_BYTES + 1
 # The read of the file "z" waits while the file "pause" exists.

@@ -5,7 +5,6 @@ changed files once. A job's edit costs at most the edited file, or its segment i
 update at once, since those may then want different subpacks.
 """
 
-import itertools
 import os
 import random
 import shutil
@@ -21,14 +20,11 @@ import pytest
 from swarmcache import Client
 from swarmcache.core.directories.snapshot import (
     PACKED_FILE_MAX_BYTES,
-    Entry,
-    Kind,
-    Snapshot,
-    encode_snapshot,
 )
 from swarmcache.fs.mount_table import MountTable, find_mount
-from tests.integration.directories.test_directories import contents, put
+from tests.support.directories.snapshots import segments_of, some_names
 from tests.support.local_daemons import LocalDaemons
+from tests.support.trees import contents, put
 
 SIZE = 3000
 
@@ -47,22 +43,6 @@ def cluster(tmp_path_factory):
 @pytest.fixture
 def tree(cluster, request):
     return cluster.sources / request.node.name
-
-
-def segments_of(names):
-    """The names in each segment of a directory that has only these small files."""
-    entries = [Entry(name.encode(), Kind.FILE) for name in sorted(names)]
-    segments = Snapshot(encode_snapshot(entries)).segments
-    return [[entry.name.decode() for entry in segment.entries()] for segment in segments]
-
-
-def some_names(boundaries, between):
-    """Sorted names, of which ``boundaries`` end a segment, with ``between`` others before each."""
-    segments = segments_of(f"{number:06}" for number in range(1000 * boundaries + 3000))
-    runs = (
-        each for each in segments if len(each) > between and len(segments_of([each[-1], "z"])) == 2
-    )
-    return [run[-between - 1 :] for run in itertools.islice(runs, boundaries)]
 
 
 def sent_for(client, tree):

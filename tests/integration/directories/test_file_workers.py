@@ -17,9 +17,9 @@ from swarmcache.protocol.directories import Scan
 from swarmcache.runtime.buffers import shared_place
 from swarmcache.runtime.file_workers import operations
 from swarmcache.runtime.file_workers.pool import START_FILES
-from tests.integration.directories.test_directories import contents
 from tests.support.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+from tests.support.trees import contents
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.disk import Cache
 from testbed.box import wait_until
 from testbed.fork_server import Forked
-from tests.integration.directories.test_directories import contents, put
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.tight_disk import TightDisk
+from tests.support.trees import contents, put
 from tests.support.users import OWN_NAME
 
 pytestmark = pytest.mark.slow

@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from tests.integration.directories import test_directory_commands
-from tests.integration.directories.test_directories import put
-from tests.integration.directories.test_directory_commands import LARGE, USER, run
+from tests.support.directories import two_nodes
+from tests.support.directories.two_nodes import LARGE, USER, cluster, run
 from tests.support.local_daemons import LocalDaemons
+from tests.support.trees import put
 
-cluster = test_directory_commands.cluster
+__all__ = ["cluster"]  # fixture
+
 
 LINKS = {
     "file": "../b/small",
@@ -47,7 +48,7 @@ def seen(directory):
 
 def get(node, path, uid=None):
     if uid is not None:
-        return test_directory_commands.get(node, path, uid)
+        return two_nodes.get(node, path, uid)
     with Client(node.socket) as client:
         return Path(client.get(path, strict=True))
 

@@ -15,9 +15,9 @@ import swarmcache
 from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, encode_snapshot
 from swarmcache.fs.attributes import ACL_NAME, read_acl
 from swarmcache.fs.user_tree import acl_for
-from tests.integration.directories.test_directories import put
-from tests.integration.directories.test_site_copies import CLIENT, LIES
+from tests.support.directories.site_copies import CLIENT, LIES
 from tests.support.local_daemons import LocalDaemons
+from tests.support.trees import put
 from tests.support.users import ANN, BEN
 
 LARGE = PACKED_FILE_MAX_BYTES + 1

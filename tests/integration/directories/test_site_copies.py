@@ -4,7 +4,6 @@ import json
 import math
 import os
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,30 +14,16 @@ from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories.root import Root
 from swarmcache.client.directories.scan import scan_directory
 from swarmcache.protocol.directories import Scan
-from testbed import fork_server
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import contents, put
+from tests.support.directories.site_copies import CLIENT, LIES, get
 from tests.support.local_daemons import LocalDaemons
+from tests.support.trees import contents, put
 from tests.support.users import ANN, BEN
 
 pytestmark = [pytest.mark.as_root, pytest.mark.slow]
 
 SIZE = 1000
 SECRET = b"not for ann".ljust(SIZE)
-CLIENT = """
-import json, sys
-from swarmcache import Client
-copy = Client(sys.argv[1]).get(sys.argv[2], strict=True)
-print(json.dumps([copy, copy.from_file_server_bytes + copy.from_peers_bytes]))
-"""
-# Makes a client pass the snapshot on its stdin off as its scan, and answer each read with zeros.
-LIES = """
-import sys
-from swarmcache.client.directories import trees
-snapshot = sys.stdin.buffer.read()
-trees.scan_directory = lambda *_: snapshot
-trees.read_pack = lambda root, pack, *_: pack.data
-"""
 
 
 @pytest.fixture(scope="module")
@@ -65,15 +50,6 @@ def tree(site, request):
 def prefetch(site, tree):
     done = site.a.run("prefetch", "--all", tree)
     assert done.returncode == 0, done.stderr
-
-
-def get(node, tree, uid, client=CLIENT, stdin=b""):
-    """The copy, and the bytes that were transferred for it."""
-    command = [sys.executable, "-c", client, node.socket, tree]
-    done = fork_server.run(command, input=stdin, user=uid, capture_output=True, cwd="/")
-    assert done.returncode == 0, done.stderr
-    path, moved_bytes = json.loads(done.stdout)
-    return Path(path), moved_bytes
 
 
 def shared_names(node, copy, tree):

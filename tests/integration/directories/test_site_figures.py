@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import put
-from tests.integration.directories.test_site_copies import get
-from tests.integration.directories.test_site_list import Site, wait_for_log
+from tests.support.directories.site_copies import get
+from tests.support.directories.site_list import Site, wait_for_log
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
+from tests.support.trees import put
 from tests.support.users import ANN
 
 pytestmark = [pytest.mark.as_root, pytest.mark.slow]

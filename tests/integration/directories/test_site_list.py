@@ -1,80 +1,28 @@
 """Each daemon keeps the paths of ``site.paths`` cached and pinned."""
 
-import json
 import os
 import re
 import shutil
 import signal
-import tempfile
-from pathlib import Path
 
 import pytest
 
-from swarmcache.base.path_expansion import user_name
 from testbed import fork_server
 from testbed.box import wait_until
-from tests.integration.directories.test_directories import contents, put
-from tests.integration.directories.test_site_copies import get
+from tests.support.directories.site_copies import get
+from tests.support.directories.site_list import LIST, ME, copy_of, pins, site, wait_for_log
 from tests.support.fuse_server import FuseServer
-from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.local_daemons import COMMAND, PATIENCE_S
+from tests.support.trees import contents, put
 from tests.support.users import ANN, BEN
 
+__all__ = ["site"]  # fixture
+
 pytestmark = pytest.mark.slow
-
-ME = user_name(os.geteuid())
-LIST = "site.paths"
-
-
-class Site:
-    """A tracker, and daemons that share the directory ``sources``."""
-
-    def __init__(self, directory, daemons):
-        self.directory, self.daemons = directory, daemons
-        self.sources = directory / "sources"
-
-    def settings(self, paths, interval="1h", more=""):
-        return (
-            f'[file_servers.nfs]\npaths = ["{self.sources}"]\n'
-            f'[site]\npaths = {json.dumps(list(map(str, paths)))}\ninterval = "{interval}"\n{more}'
-        )
-
-    def start(self, name, *paths, **options):
-        return self.daemons.start_daemon(name, self.settings(paths, **options))
-
-    def reload(self, node, name, settings):
-        (self.directory / f"config-{name}.toml").write_text(settings)
-        node.process.send_signal(signal.SIGHUP)
-
-    def tree(self, name):
-        for number in range(4):
-            put(self.sources / name / "small" / str(number), 1000)
-        put(self.sources / name / "large", 2 << 20)
-        return self.sources / name
-
-
-@pytest.fixture
-def site():
-    with tempfile.TemporaryDirectory() as name, LocalDaemons(Path(name)) as daemons:
-        Path(name).chmod(0o755)
-        daemons.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
-        yield Site(Path(name), daemons)
-
-
-def copy_of(node, path):
-    return node.cache_dir / ME / path.relative_to("/")
-
-
-def pins(node):
-    """The owners of the pins of each pinned file and directory."""
-    return {Path(it["path"]): it["pinned_by"] for it in node.listed("-d") if it["pinned_by"]}
 
 
 def wait_for_pins(node, expected):
     wait_until(lambda: pins(node) == expected, PATIENCE_S, f"the pins {expected}")
-
-
-def wait_for_log(node, text, count=1):
-    wait_until(lambda: node.said().count(text) >= count, PATIENCE_S, repr(text))
 
 
 @pytest.mark.smoke

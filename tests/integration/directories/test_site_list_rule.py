@@ -19,14 +19,14 @@ from random import Random
 import pytest
 
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.integration.directories import test_site_list
-from tests.integration.directories.test_directories import contents, put
-from tests.integration.directories.test_site_list import LIST, copy_of, pins
+from tests.support.directories.site_list import LIST, copy_of, pins, site
 from tests.support.local_daemons import COMMAND
+from tests.support.trees import contents, put
 from tests.support.users import ANN
 
+__all__ = ["site"]  # fixture
+
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.as_root]
-site = test_site_list.site
 
 SEEDS = range(*map(int, os.environ.get("SITE_SEEDS", "0:2").split(":")))
 DAEMON = [os.environ["SITE_COMMAND"]] if "SITE_COMMAND" in os.environ else COMMAND

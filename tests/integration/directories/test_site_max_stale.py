@@ -9,13 +9,14 @@ import sys
 import pytest
 
 from swarmcache.core.run.mounts import BUDGET
-from tests.integration.commands.test_launcher import write_program
-from tests.integration.directories.test_directories import put
-from tests.integration.directories.test_site_list import site, wait_for_log  # noqa: F401
+from tests.support.directories.site_list import site, wait_for_log
 from tests.support.local_daemons import COMMAND
+from tests.support.programs import write_program
+from tests.support.trees import put
 from tests.support.users import ANN
 
-# ruff: noqa: F811 (the fixture is imported)
+__all__ = ["site"]  # fixture
+
 pytestmark = pytest.mark.slow
 
 EARLIER_STATE = re.compile(r"using its state of \d+s ago, as site.max_stale allows")

@@ -19,17 +19,12 @@ from swarmcache.client.files import exchanges
 from swarmcache.client.request import Held, Request
 from swarmcache.protocol.directories import Open
 from testbed.box import wait_until
+from tests.support.engine.client.tight_cache import TIGHT
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.swarm_helpers import MIB
+from tests.support.trees import put
 
 pytestmark = pytest.mark.slow
-
-MIB = 1 << 20
-TIGHT = """
-[cache]
-max_usage = "18MiB"  # of which 8 MiB are headroom
-min_free = "1MiB"
-min_age = "0s"
-"""
 
 
 @pytest.fixture(scope="module")
@@ -52,19 +47,13 @@ def client(node):
         yield client
 
 
-def make_file(path, size_bytes=3 * MIB):
-    path.parent.mkdir(exist_ok=True)
-    path.write_bytes(os.urandom(size_bytes))
-    return path
-
-
 def make_directory(path):
-    make_file(path / "small", 1000)
-    return make_file(path / "large").parent
+    put(path / "small", 1000)
+    return put(path / "large", 3 * MIB).parent
 
 
 def make_files(directory, file_count):
-    return [make_file(directory / f"file-{number}") for number in range(file_count)]
+    return [put(directory / f"file-{number}", 3 * MIB) for number in range(file_count)]
 
 
 def make_mixture(directory):
@@ -199,7 +188,7 @@ def test_directories_keep_no_connection_open_but_that_of_their_hold(
 
 def test_large_files_do_not_evict_the_selection_of_their_list(node, client, tmp_path, monkeypatch):
     monkeypatch.setattr(route, "SELECTION_FILES_MIN", 4)
-    small = [make_file(tmp_path / f"small-{number}", MIB // 2) for number in range(4)]
+    small = [put(tmp_path / f"small-{number}", MIB // 2) for number in range(4)]
 
     answers = client.get_many([*small, *make_files(tmp_path, 3)])
 
@@ -249,7 +238,7 @@ def test_the_copies_can_be_evicted_once_the_call_has_returned(node, client, tmp_
 
 
 def test_the_hold_of_a_killed_client_ends(node, tmp_path):
-    sources = [make_file(tmp_path / name, 1000) for name in ("first", "second")]
+    sources = [put(tmp_path / name, 1000) for name in ("first", "second")]
     many = [*sources] * 400  # their paths overfill the pipe, so the call cannot return
     command = [*COMMAND, "get", f"--socket={node.socket}", *many]
     node.get(*sources)
@@ -266,8 +255,8 @@ def test_the_hold_of_a_killed_client_ends(node, tmp_path):
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_file_does_not_block_the_update_of_its_directory(node, client, tmp_path, is_async):
-    old = make_file(tmp_path / "model/old", 6 * MIB)
-    small = make_file(tmp_path / "model/below/small", 1000)
+    old = put(tmp_path / "model/old", 6 * MIB)
+    small = put(tmp_path / "model/below/small", 1000)
     cached_beforehand(node, [old.parent])
     old.rename(old.with_name("new"))
     paths = [small, f"{old.parent}/"]

@@ -5,8 +5,10 @@ import os
 import pytest
 
 from swarmcache.api import Client
-from tests.integration.get.test_call_holds import MIB, TIGHT, make_file
+from tests.support.engine.client.tight_cache import TIGHT
 from tests.support.local_daemons import LocalDaemons
+from tests.support.swarm_helpers import MIB
+from tests.support.trees import put
 
 pytestmark = pytest.mark.slow
 
@@ -16,9 +18,9 @@ def test_a_base_python_does_not_evict_its_environment(tmp_path):
     for prefix in (base, env):
         (prefix / "bin").mkdir(parents=True)
         (prefix / "lib").mkdir()
-    make_file(base / "bin/python3.11", 100).chmod(0o755)
-    make_file(base / "lib/python3.11/os.py", 6 * MIB)
-    make_file(env / "lib/large", 6 * MIB)
+    put(base / "bin/python3.11", 100).chmod(0o755)
+    put(base / "lib/python3.11/os.py", 6 * MIB)
+    put(env / "lib/large", 6 * MIB)
     (env / "bin/python").symlink_to(base / "bin/python3.11")
     (env / "pyvenv.cfg").write_text(f"home = {base}/bin\nversion = 3.11.2\n")
 

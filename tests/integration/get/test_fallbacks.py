@@ -15,7 +15,7 @@ from swarmcache.client.connection.local_socket import Connections
 from swarmcache.client.files import exchanges
 from swarmcache.errors import REASON_CODES, NotCached
 from testbed.box import wait_until
-from tests.integration.daemon.test_metrics import SMALL_CACHE_WITH_METRICS, figures, too_large
+from tests.support.engine.daemon.metrics import SMALL_CACHE_WITH_METRICS, figures, too_large
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]

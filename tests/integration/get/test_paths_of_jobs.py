@@ -16,7 +16,7 @@ from swarmcache.client.directories.root import Root
 from swarmcache.errors import NotCached
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
-from tests.integration.cp.test_cp_checkpoints import cp, errors
+from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import MockBucket

@@ -10,9 +10,9 @@ import pytest
 from swarmcache.core.run.mounts import MOUNTS_MAX
 from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.originals import may_write_to
-from tests.integration.run.test_run_inputs import SWARMCACHE
-from tests.integration.run.test_run_mount import crowd, put
 from tests.support.local_daemons import LocalDaemons
+from tests.support.run.jobs import SWARMCACHE
+from tests.support.run.mounts import crowd, put
 from tests.support.tools import installed
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]

@@ -5,20 +5,20 @@ import os
 import sqlite3
 import subprocess
 import sys
-import tarfile
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
 from testbed.box import wait_until
 from tests.support.closing_report import without_report
-from tests.support.local_daemons import LocalDaemons
 from tests.support.mock_hub import MockHub, commit_of, fill_cache
+from tests.support.run.jobs import LARGE, SWARMCACHE, node, pack, run, saved_below, socket
+from tests.support.trees import write
+
+__all__ = ["node", "socket"]  # fixtures
 
 pytestmark = pytest.mark.slow
 
-SWARMCACHE = Path(sys.executable).with_name("swarmcache")
 JOB = """
 import json, os, sys
 hub = os.environ["HF_HUB_CACHE"] + "/models--org--model"
@@ -32,28 +32,6 @@ print(json.dumps({
     "path": os.environ["PATH"].split(":"),
 }))
 """
-
-
-@pytest.fixture
-def node(tmp_path_factory):
-    with LocalDaemons(tmp_path_factory.mktemp("node")) as local:
-        local.start_tracker()
-        yield local.start_daemon()
-
-
-def run(directory, *words, socket=None, program=(SWARMCACHE,), **variables):
-    environ = {"PATH": os.defpath, "HF_HUB_CACHE": f"{directory}/hub", "HF_HUB_OFFLINE": "1"}
-    environ["SWARMCACHE_SOCKET"] = str(socket or directory / "no-daemon")
-    command = [*program, "run", f"--cache-dir={directory}/cache", *words]
-    return subprocess.run(
-        command, env=environ | variables, cwd=directory, capture_output=True, text=True, check=False
-    )
-
-
-def pack(directory):
-    (directory / "image").write_text("pixels")
-    with tarfile.open(directory / "images.tar", "w") as tar:
-        tar.add(directory / "image", "image")
 
 
 @pytest.mark.smoke
@@ -99,18 +77,6 @@ def test_an_unusable_path_stops_the_job_before_it_starts(option, text, node, tmp
 
     assert (done.returncode, done.stdout) == (1, "")
     assert text.format(tmp_path) in done.stderr
-
-
-def saved_below(directory):
-    """The content of each file that `run` has saved, by its input's name and its own."""
-    return {
-        path.relative_to(node).as_posix(): os.readlink(path)
-        if path.is_symlink()
-        else path.read_text()
-        for node in directory.glob("swarmcache-saved-*/*")
-        for path in node.rglob("*")
-        if path.is_symlink() or path.is_file()
-    }
 
 
 @pytest.mark.parametrize("permanent", [False, True])
@@ -166,20 +132,6 @@ def test_the_daemon_of_the_node_protects_the_copies_while_the_job_runs(node, tmp
 
     assert in_use(json.loads(done.stdout)) >= {"image", "images.tar", "venv"}, done.stdout
     wait_until(lambda: not in_use(node.listed("-d")), 30, "the end of the job's use")
-
-
-@pytest.fixture(params=["own daemon", "permanent daemon"])
-def socket(request):
-    return request.getfixturevalue("node").socket if request.param == "permanent daemon" else None
-
-
-def write(directory, files):
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-
-
-LARGE = "x" * (2 << 20)
 
 
 def test_missing_prefetch_paths_are_warnings(node, tmp_path):

@@ -12,8 +12,9 @@ from swarmcache.commands.status.command import View
 from swarmcache.commands.status.tables import Limits, status_lines
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.run.workspace import directories, kept_cache, owners, places
-from tests.integration.run.test_run_inputs import SWARMCACHE, pack, run, write
 from tests.support.disk_helpers import change_index, make_old, open_cache
+from tests.support.run.jobs import SWARMCACHE, pack, run
+from tests.support.trees import write
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ import pytest
 from swarmcache.api import Client
 from swarmcache.run.writes import Writes
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE
-from tests.integration.run.test_run_mount import crowd, put
-from tests.integration.run.test_run_node_cache import Job
 from tests.support.local_daemons import LocalDaemons
+from tests.support.run.jobs import SWARMCACHE
+from tests.support.run.mounts import crowd, put
+from tests.support.run.overlapping_jobs import Job
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 

@@ -11,9 +11,9 @@ from contextlib import closing
 import pytest
 
 from swarmcache.core.run.mounts import BUDGET
-from tests.integration.run.test_run_inputs import SWARMCACHE, run
-from tests.integration.run.test_run_mount import crowd, originals_under, put
 from tests.support.mock_hub import MockHub, commit_of, fill_cache
+from tests.support.run.jobs import SWARMCACHE, run
+from tests.support.run.mounts import crowd, originals_under, put
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 

@@ -4,8 +4,10 @@ import subprocess
 
 import pytest
 
-from tests.integration.run.test_run_inputs import node, run  # noqa: F401
-from tests.integration.run.test_run_mount import crowd, put
+from tests.support.run.jobs import node, run
+from tests.support.run.mounts import crowd, put
+
+__all__ = ["node"]  # fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
@@ -14,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
     ("change", "state"),
     [("mv few/a many/", "new"), ("echo >>few/log; echo >few/other.tmp; echo >many/more", "old")],
 )
-def test_only_a_change_outside_the_wholes_costs_a_scan(tmp_path, node, change, state):  # noqa: F811
+def test_only_a_change_outside_the_wholes_costs_a_scan(tmp_path, node, change, state):
     crowd(tmp_path / "set/many")
     put(tmp_path / "set", "few/a", "few/log")
     (tmp_path / "set/many/state").write_text("old")

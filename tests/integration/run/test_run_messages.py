@@ -4,9 +4,11 @@ import subprocess
 
 import pytest
 
-from tests.integration.run.test_run_inputs import node, run, socket, write  # noqa: F401
+from tests.support.run.jobs import node, run, socket
+from tests.support.trees import write
 
-# ruff: noqa: F811 (the fixtures are imported)
+__all__ = ["node", "socket"]  # fixtures
+
 pytestmark = pytest.mark.slow
 
 

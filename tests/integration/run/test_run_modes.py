@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.run.test_run_inputs import run
+from tests.support.run.jobs import run
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,5 @@
 """`run --mount` on this machine. A file is a copy if its file system is read-only."""
 
-import json
 import os
 import random
 import shutil
@@ -16,51 +15,15 @@ import pytest
 
 from swarmcache.core.run.mounts import BUDGET
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE, node, run  # noqa: F401
 from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache
+from tests.support.run.jobs import SWARMCACHE, node, run
+from tests.support.run.mounts import LARGE, crowd, originals_under, put
+from tests.support.trees import age
+
+__all__ = ["node"]  # fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
-
-LARGE = (1 << 20) + 1
-LIST = """
-import json, os, sys, zlib
-files = [f"{top}/{name}" for top, _, names in os.walk("nfs", followlinks=True) for name in names]
-print(json.dumps({
-    path: [zlib.crc32(open(path, "rb").read()), bool(os.statvfs(path).f_flag & os.ST_RDONLY)]
-    if os.path.isfile(path) else [os.path.exists(path), False]
-    for path in files
-}))
-"""
-
-
-def put(top, *names, size=10):
-    for name in names:
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        (top / name).write_bytes(os.urandom(size))
-        (top / name).chmod(0o644)
-
-
-def crowd(directory):
-    put(directory, *(f"{number}.jpg" for number in range(BUDGET + 1)))
-
-
-def age(*tops):
-    """Make these entries and all below them too old to count as recent work."""
-    for top in tops:
-        for path in (top, *top.rglob("*")):
-            os.utime(path, (10**9, 10**9), follow_symlinks=False)
-
-
-def originals_under(directory, *options, **keywords):
-    """Check that a job sees all files below `nfs` as they are. Returns the unmounted ones."""
-    command = [sys.executable, "-IS", "-c", LIST]
-    expected = json.loads(subprocess.check_output(command, cwd=directory))
-    done = run(directory, *options, "--", *command, **keywords)
-    assert done.returncode == 0, done.stderr
-    seen = json.loads(done.stdout)
-    assert {path: it[0] for path, it in seen.items()} == {p: it[0] for p, it in expected.items()}
-    return {path.removeprefix("nfs/") for path, it in seen.items() if not it[1]}, done.stderr
 
 
 @pytest.mark.smoke
@@ -85,7 +48,7 @@ def test_each_kind_of_path_is_mounted_and_nothing_else(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_tree_with_links_of_all_kinds_is_read_from_the_cache(tmp_path, node, seed):  # noqa: F811
+def test_a_tree_with_links_of_all_kinds_is_read_from_the_cache(tmp_path, node, seed):
     rng, nfs = random.Random(seed), tmp_path / "nfs"
     places = [nfs / each for each in ("top", "top/a", "top/a/b", "far/away/c", "far/away/c/d")]
     for place in places:
@@ -272,7 +235,7 @@ with swarmcache.hold("nfs/a").check() as path:
     assert (nfs / "b").read_bytes() == (nfs / "a").read_bytes()
 
 
-def test_swarmcache_cp_keeps_a_private_mode(tmp_path, node):  # noqa: F811
+def test_swarmcache_cp_keeps_a_private_mode(tmp_path, node):
     crowd(tmp_path / "nfs/many")
     put(tmp_path, "nfs/records", size=LARGE)
     (tmp_path / "nfs").chmod(0o755)
@@ -293,7 +256,7 @@ def test_swarmcache_cp_keeps_a_private_mode(tmp_path, node):  # noqa: F811
     assert done.returncode == 0, done.stderr
 
 
-def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, node):  # noqa: F811
+def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, node):
     modes = {"template": 0o644, "script": 0o755, "table": 0o600, "sealed": 0o444}
     put(tmp_path / "nfs", *modes)
     for name, mode in modes.items():
@@ -308,7 +271,7 @@ def test_with_a_permanent_daemon_cp_keeps_the_modes_of_small_files(tmp_path, nod
     assert "4 of 4 files" in done.stderr
 
 
-def test_a_wholly_mounted_directory_has_the_modes_of_its_original(tmp_path, node):  # noqa: F811
+def test_a_wholly_mounted_directory_has_the_modes_of_its_original(tmp_path, node):
     crowd(tmp_path / "nfs/many")
     (tmp_path / "nfs/many").chmod(0o2750)
     (tmp_path / "nfs/many/7.jpg").chmod(0o600)

@@ -3,72 +3,16 @@
 import os
 import random
 import re
-import signal
-import subprocess
-from contextlib import ExitStack, suppress
 
 import pytest
 
-from swarmcache.base.procfs import processes_of
-from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE, pack
+from tests.support.run.jobs import pack
+from tests.support.run.overlapping_jobs import NOTICE, make_large, start
+
+__all__ = ["start"]  # fixture
 
 pytestmark = pytest.mark.slow
-
-NOTICE = "writes through them reach the originals"
-
-
-class Job:
-    """A shell under `run`."""
-
-    def __init__(self, process):
-        self.process = process
-
-    def ask(self, line):
-        print(f'echo "$({line})"', file=self.process.stdin, flush=True)
-        return self.process.stdout.readline().strip()
-
-    def end(self):
-        _, said = self.process.communicate()
-        assert self.process.returncode == 0, said
-        return said
-
-    def kill(self):
-        """As a scheduler does, without time to clean up."""
-        pids = [each.pid for each in processes_of(os.geteuid()) if each.session == self.process.pid]
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, number)
-        self.process.wait()
-
-
-def make_large(directory):
-    """Make a directory too large for private copies, with a sparse file."""
-    with open(directory / ".ballast", "wb") as file:
-        file.truncate(PRIVATE_COPY_MAX_BYTES + 1)
-
-
-@pytest.fixture
-def start(tmp_path):
-    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": "/no/daemon", "HOME": str(tmp_path)}
-    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
-    (tmp_path / "set").mkdir()
-    for name in ("model", "shard", "set/a"):
-        (tmp_path / name).write_text(name)
-
-    def start(*options, wait=True):
-        words = [SWARMCACHE, "run", "--share=s", "--interface=lo", "--cache-dir=cache", *options]
-        process = subprocess.Popen(
-            [*words, "sh"], env=environ, cwd=tmp_path, text=True, start_new_session=True, **pipes
-        )
-        job = Job(stack.enter_context(process))
-        assert not wait or job.ask("echo up") == "up", process.stderr.read()
-        return job
-
-    with ExitStack() as stack:
-        yield start
 
 
 def test_a_job_keeps_its_copies_when_another_ends_whose_own_are_freed(start, tmp_path):

@@ -6,8 +6,8 @@ import pytest
 
 from swarmcache.api import Client
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
-from tests.integration.run.test_run_mount import originals_under, put
 from tests.support.local_daemons import LocalDaemons
+from tests.support.run.mounts import originals_under, put
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 

@@ -14,8 +14,11 @@ from swarmcache.client.directory_options import DirectoryOptions
 from swarmcache.client.request import Request
 from swarmcache.client.route import get_answers
 from swarmcache.core.run.mounts import MOUNTS_MAX
-from tests.integration.run.test_run_inputs import node, run  # noqa: F401
-from tests.integration.run.test_run_mount import LARGE, age, crowd, originals_under, put
+from tests.support.run.jobs import node, run
+from tests.support.run.mounts import LARGE, crowd, originals_under, put
+from tests.support.trees import age
+
+__all__ = ["node"]  # fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
@@ -63,7 +66,7 @@ def test_exclude_and_writable_take_globs_and_paths_and_copy_none_of_that(tmp_pat
     assert "got 30 B from the file server" in said
 
 
-def test_writable_takes_the_path_of_a_file_in_a_data_input(tmp_path, node):  # noqa: F811
+def test_writable_takes_the_path_of_a_file_in_a_data_input(tmp_path, node):
     put(tmp_path, "set/a", "set/b")
     options = ["--data=D=set", "--writable=./set/a", "--writable=*.typo"]
 
@@ -73,7 +76,7 @@ def test_writable_takes_the_path_of_a_file_in_a_data_input(tmp_path, node):  # n
     assert "'*.typo' matches nothing" in done.stderr and done.stderr.count("matches nothing") == 1
 
 
-def test_no_request_excludes_what_another_has_cached(tmp_path, node):  # noqa: F811
+def test_no_request_excludes_what_another_has_cached(tmp_path, node):
     put(tmp_path, *(f"set/fold{number}/f" for number in range(4)), "set/unused/f")
     root = bytes(tmp_path / "set")
 
@@ -91,7 +94,7 @@ def test_no_request_excludes_what_another_has_cached(tmp_path, node):  # noqa: F
     assert [path.name for path in copy.iterdir() if path.is_symlink()] == ["unused"]
 
 
-def test_a_mount_does_not_show_what_another_job_left_in_the_copy(tmp_path, node):  # noqa: F811
+def test_a_mount_does_not_show_what_another_job_left_in_the_copy(tmp_path, node):
     crowd(tmp_path / "nfs")
     (copy,) = node.get(tmp_path / "nfs")
     Path(os.fsdecode(copy), "all.jpg").write_text("left")
@@ -178,7 +181,7 @@ def test_a_package_with_an_excluded_directory_stays_the_original(tmp_path):
     assert (package / "code").read_text() == "new\n"
 
 
-def test_the_files_of_packages_leave_the_duplicates_to_templates(tmp_path, node):  # noqa: F811
+def test_the_files_of_packages_leave_the_duplicates_to_templates(tmp_path, node):
     put(tmp_path / "nfs", *(f"site-packages/{name}/code" for name in "abcd"), size=1 << 20)
     put(tmp_path / "nfs", "templates/a", "templates/b")
 

@@ -1,14 +1,16 @@
 """`run` says in the end what its job has opened, and has freed its buffers by the start."""
 
-import os
 import shutil
 import sys
 import venv
 
 import pytest
 
-from tests.integration.run.test_run_inputs import node, pack, run  # noqa: F401
 from tests.support.patient_command import PATIENT_WORDS
+from tests.support.run.jobs import node, pack, run
+from tests.support.run.reports import closing_lines, write
+
+__all__ = ["node"]  # fixture
 
 pytestmark = pytest.mark.slow
 
@@ -26,18 +28,6 @@ for pid in swarm:
     swarm += [child for child in parents if parents[child] == pid]
 print(max(status(pid, "RssAnon") for pid in swarm) >> 10)
 """
-
-
-def write(directory, *names, size_bytes=1024):
-    for name in names:
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_bytes(os.urandom(size_bytes))
-
-
-def closing_lines(done, directory):
-    assert done.returncode == 0, done.stderr
-    after_summary = done.stderr.partition(" from the cache\n")[2]
-    return after_summary.replace(f"{directory}/", "").replace("swarmcache: ", "").splitlines()
 
 
 @pytest.mark.usefixtures("user_namespaces")
@@ -73,7 +63,7 @@ def test_all_files_of_a_packed_environment_are_counted(tmp_path):
     assert closing_lines(done, tmp_path)[1].startswith("env.tar: opened 3 of ")
 
 
-def test_a_setting_turns_the_observer_off(tmp_path, node):  # noqa: F811
+def test_a_setting_turns_the_observer_off(tmp_path, node):
     write(tmp_path, "file")
     off = {"SWARMCACHE_RUN__OBSERVE": "false"}
 

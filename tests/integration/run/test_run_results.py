@@ -6,9 +6,11 @@ import subprocess
 import pytest
 
 from testbed.installation import install
-from tests.integration.run.test_run_inputs import LARGE, node, run, saved_below, write  # noqa: F401
+from tests.support.run.jobs import LARGE, node, run, saved_below
+from tests.support.trees import write
 
-# ruff: noqa: F811 (the fixtures are imported)
+__all__ = ["node"]  # fixture
+
 pytestmark = pytest.mark.slow
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache.base.procfs import processes_of
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.support.run.jobs import SWARMCACHE
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ import venv
 
 import pytest
 
-from tests.integration.run.test_run_inputs import SWARMCACHE, run
 from tests.support.inheritance import CALLER, PROBE, differences
+from tests.support.run.jobs import SWARMCACHE, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 

@@ -2,9 +2,11 @@
 
 import pytest
 
-from tests.integration.run.test_run_inputs import node, run, write  # noqa: F401
+from tests.support.run.jobs import node, run
+from tests.support.trees import write
 
-# ruff: noqa: F811 (the fixtures are imported)
+__all__ = ["node"]  # fixture
+
 pytestmark = pytest.mark.slow
 
 

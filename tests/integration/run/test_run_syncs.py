@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.integration.run.test_run_inputs import run
+from tests.support.run.jobs import run
 from tests.support.tools import installed
 
 pytestmark = pytest.mark.slow

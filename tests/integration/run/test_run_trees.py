@@ -5,17 +5,11 @@ import subprocess
 
 import pytest
 
-from tests.integration.run.test_run_inputs import (  # noqa: F401
-    LARGE,
-    SWARMCACHE,
-    node,
-    run,
-    saved_below,
-    socket,
-    write,
-)
+from tests.support.run.jobs import LARGE, SWARMCACHE, node, run, saved_below, socket
+from tests.support.trees import write
 
-# ruff: noqa: F811 (the fixtures are imported)
+__all__ = ["node", "socket"]  # fixtures
+
 pytestmark = pytest.mark.slow
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.run.test_run_inputs import SWARMCACHE, run, write
+from tests.support.run.jobs import SWARMCACHE, run
+from tests.support.trees import write
 
 pytestmark = pytest.mark.slow
 

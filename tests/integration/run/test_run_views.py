@@ -5,10 +5,12 @@ import os
 import pytest
 
 from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
-from tests.integration.run.test_run_inputs import node, pack, run, saved_below, write  # noqa: F401
-from tests.integration.run.test_run_node_cache import NOTICE, make_large, start  # noqa: F401
+from tests.support.run.jobs import node, pack, run, saved_below
+from tests.support.run.overlapping_jobs import NOTICE, make_large, start
+from tests.support.trees import write
 
-# ruff: noqa: F811 (the fixtures are imported)
+__all__ = ["node", "start"]  # fixtures
+
 pytestmark = pytest.mark.slow
 
 

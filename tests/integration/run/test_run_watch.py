@@ -1,37 +1,16 @@
 """What happens to the mounts of a running job."""
 
-import os
 import subprocess
 import sys
 import venv
-from contextlib import contextmanager
 
 import pytest
 
-from swarmcache.base.job_mounts import find_record
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import SWARMCACHE, pack, run
-from tests.integration.run.test_run_mount import crowd, put
-from tests.integration.run.test_run_node_cache import Job
+from tests.support.run.jobs import pack, run
+from tests.support.run.mounts import crowd, put, started, unmount
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
-
-
-@contextmanager
-def started(directory, *options, socket="/no/daemon"):
-    environ = {"PATH": os.defpath, "SWARMCACHE_SOCKET": str(socket)}
-    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
-    words = [SWARMCACHE, "run", "--cache-dir=cache", *options, "sh"]
-    with subprocess.Popen(words, env=environ, cwd=directory, text=True, **pipes) as process:
-        yield Job(process)
-
-
-def unmount(job, paths):
-    """As the kernel does when a lookup above them fails."""
-    record = find_record(job.ask("echo $_SWARMCACHE_MOUNTS"))
-    program = "from swarmcache.run.mounts.namespace import Namespace;"
-    program += f"Namespace(*{record}).unmount({list(map(bytes, paths))})"
-    subprocess.run([SWARMCACHE.with_name("python"), "-c", program], check=True)
 
 
 def test_vanished_mounts_return_unless_their_originals_have_changed_which_is_reported(tmp_path):

@@ -10,9 +10,10 @@ import pytest
 from swarmcache.core.run.mounts import BUDGET
 from swarmcache.daemon.stored.interface import POSTPONED
 from testbed.box import wait_until
-from tests.integration.run.test_run_inputs import node, run  # noqa: F401
-from tests.integration.run.test_run_mount import LARGE, crowd, put
-from tests.integration.run.test_run_watch import started, unmount
+from tests.support.run.jobs import node, run
+from tests.support.run.mounts import LARGE, crowd, put, started, unmount
+
+__all__ = ["node"]  # fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 
@@ -90,7 +91,7 @@ def test_a_node_that_cannot_give_the_order_says_so_and_mounts_the_copy(tmp_path,
 
 
 @pytest.mark.parametrize("marker", ["data", "pyvenv.cfg"])
-def test_another_job_takes_nothing_from_a_whole_mount(tmp_path, node, marker):  # noqa: F811
+def test_another_job_takes_nothing_from_a_whole_mount(tmp_path, node, marker):
     crowd(tmp_path / "set/many")
     put(tmp_path / "set", marker)
     put(tmp_path, "set/many/large", "outside", size=LARGE)
@@ -107,7 +108,7 @@ def test_another_job_takes_nothing_from_a_whole_mount(tmp_path, node, marker):  
     assert "saved" not in done.stderr
 
 
-def test_the_jobs_own_data_tree_is_apart_from_its_whole_mount(tmp_path, node):  # noqa: F811
+def test_the_jobs_own_data_tree_is_apart_from_its_whole_mount(tmp_path, node):
     crowd(tmp_path / "set/many")
     options = ["--mount=set", "--data=D=set"]
 
@@ -120,7 +121,7 @@ def test_the_jobs_own_data_tree_is_apart_from_its_whole_mount(tmp_path, node):  
 @pytest.mark.parametrize(("removals", "is_mounted"), [(1, True), (3, False)])
 def test_a_copy_that_loses_a_file_before_it_is_linked_is_requested_again(
     tmp_path,
-    node,  # noqa: F811
+    node,
     removals,
     is_mounted,
 ):
@@ -142,7 +143,7 @@ OwnTrees.add = remove_and_add"""
     assert ("its copy keeps changing" in done.stderr) != is_mounted
 
 
-def test_a_process_that_outlives_the_job_never_sees_its_tree_emptied(tmp_path, node):  # noqa: F811
+def test_a_process_that_outlives_the_job_never_sees_its_tree_emptied(tmp_path, node):
     crowd(tmp_path / "set")
     loop = "until [ -e go ]; do ls -U set | wc -l; done >counts; touch done"
 
@@ -153,7 +154,7 @@ def test_a_process_that_outlives_the_job_never_sees_its_tree_emptied(tmp_path, n
     assert set((tmp_path / "counts").read_text().split()) == {str(BUDGET + 1)}
 
 
-def test_a_whole_mount_that_has_vanished_returns_with_its_order(tmp_path, node):  # noqa: F811
+def test_a_whole_mount_that_has_vanished_returns_with_its_order(tmp_path, node):
     crowd(tmp_path / "set/many")
     listing = "find set | cksum"
 
@@ -165,7 +166,7 @@ def test_a_whole_mount_that_has_vanished_returns_with_its_order(tmp_path, node):
         assert job.ask(listing) == before
 
 
-def test_the_removal_of_a_copy_waits_for_the_job_with_a_tree_of_it(tmp_path, node):  # noqa: F811
+def test_the_removal_of_a_copy_waits_for_the_job_with_a_tree_of_it(tmp_path, node):
     crowd(tmp_path / "set")
 
     with started(tmp_path, "--mount=set", socket=node.socket) as job:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.run.test_run_inputs import SWARMCACHE
 from tests.support.local_daemons import LocalDaemons
 from tests.support.reference import DOCS
+from tests.support.run.jobs import SWARMCACHE
 
 pytestmark = pytest.mark.slow
 

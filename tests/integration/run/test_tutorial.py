@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.run.test_run_inputs import SWARMCACHE
+from tests.support.run.jobs import SWARMCACHE
 from tests.support.tutorial import ON_ONE_MACHINE, follow
 
 

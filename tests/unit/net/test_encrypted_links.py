@@ -16,13 +16,12 @@ from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnav
 from swarmcache.net.chunk_client import Section
 from swarmcache.net.encrypted_data import BLOCK_BYTES
 from swarmcache.net.link import client_session
-from swarmcache.protocol.auth import CHALLENGE_BYTES, HELLO_BYTES, ClusterKey, Keyring
+from swarmcache.protocol.auth import CHALLENGE_BYTES, HELLO_BYTES, Keyring
 from swarmcache.protocol.data import RESPONSE_BYTES, ChunkRequest
 from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES
 from swarmcache.storage.layout.chunk_sources import MemorySource
-from tests.support.relay import DAMAGES, Relay
-from tests.unit.net import test_link
-from tests.unit.net.test_data_plane import (
+from tests.support.engine.wire import links
+from tests.support.engine.wire.data_plane import (
     DATA,
     LAYOUT,
     VERSION,
@@ -32,13 +31,10 @@ from tests.unit.net.test_data_plane import (
     fetching,
     serving,
 )
+from tests.support.engine.wire.keys import NEW, OLD, keys
+from tests.support.relay import DAMAGES, Relay
 
-OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
 FIRST_RECORD = CHALLENGE_BYTES + 57 + RESPONSE_BYTES  # in the server's stream
-
-
-def keys(mode="require"):
-    return Keyring([OLD], mode)
 
 
 def served(tmp_path):
@@ -149,9 +145,9 @@ async def test_both_ends_of_a_refused_connection_name_the_cause(modes, tmp_path,
             await fetched(fetcher, peer)
         while not server.connections["refused"]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-    async with test_link.serving(server) as control, client_session() as session:
+    async with links.serving(server) as control, client_session() as session:
         with pytest.raises(EncryptionMismatch, match=r"cluster\.encryption"):
-            await test_link.dial(session, control.address, client)
+            await links.dial(session, control.address, client)
         async with control.changed:
             await control.changed.wait_for(lambda: control.finished)
 
@@ -192,9 +188,9 @@ async def test_a_bad_copy_ends_the_connection_and_is_reported(fault, tmp_path, m
 async def control_messages(mode, messages, damage=None):
     """What a client gets of a server's messages, each in a frame of its own."""
     result = SimpleNamespace(received=[], error=None)
-    async with test_link.serving(keys(mode)) as server, client_session() as session:
+    async with links.serving(keys(mode)) as server, client_session() as session:
         with Relay(("127.0.0.1", server.port)) as result.relay:
-            link = await test_link.dial(session, HostPort(*result.relay.address), keys(mode))
+            link = await links.dial(session, HostPort(*result.relay.address), keys(mode))
             async with server.changed:
                 await server.changed.wait_for(lambda: server.links)
             if damage:  # the frame's header, the batch's, and the tag

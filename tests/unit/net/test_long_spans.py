@@ -26,13 +26,14 @@ from swarmcache.net.chunk_connections import Timeout
 from swarmcache.protocol.control import NodeAddress
 from swarmcache.protocol.data import ChunkRequest
 from swarmcache.runtime.executor import current_call
+from tests.support.directories.cached_trees import open_cache
 from tests.support.disk_helpers import ME, a_file
+from tests.support.engine.wire.data_plane import CHUNK_BYTES, Source, fetching, serving
+from tests.support.engine.wire.keys import keys
 from tests.support.relay import Relay
-from tests.unit.net.test_data_plane import CHUNK_BYTES, Source, fetching, serving
-from tests.unit.net.test_encrypted_links import keys
-from tests.unit.storage.directories import test_directories
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 CHUNKS = 12
 FILE, DATA = a_file(CHUNKS * CHUNK_BYTES - 1234)
 LAYOUT = ChunkLayout(len(DATA), CHUNK_BYTES)

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import threading
-from pathlib import Path
+from importlib.resources import files
 from random import Random
 from types import SimpleNamespace
 
@@ -19,8 +19,9 @@ from swarmcache.errors import AuthenticationFailed
 from swarmcache.protocol import noise
 from swarmcache.protocol.noise import CipherState, Handshake
 from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES, Records, sealed_bytes
+from tests.support.engine import wire
 
-VECTORS = json.loads(Path(__file__).with_name("noise_vectors.json").read_text())["vectors"]
+VECTORS = json.loads(files(wire).joinpath("noise_vectors.json").read_text())["vectors"]
 PSK, KEY = bytes(range(32)), bytes(range(32, 64))
 
 

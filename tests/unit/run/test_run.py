@@ -45,16 +45,11 @@ from swarmcache.run.server.log import FirstAttempts, Forwarder
 from swarmcache.run.workspace import added_files
 from swarmcache.run.workspace.directories import temporary_directory
 from swarmcache.run.workspace.places import Place, best_first, examine
+from tests.support.programs import stand_in
+from tests.support.run.slurm import job_on_slurm
 
 MIB = 1 << 20
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))
-
-
-def stand_in(directory, name, script):
-    """Create a program, and return the environment that finds it."""
-    (directory / name).write_text(f"#!/bin/sh\n{script}\n")
-    (directory / name).chmod(0o755)
-    return {"PATH": f"{directory}:/usr/bin:/bin", "SWARMCACHE_SOCKET": f"{directory}/no-daemon"}
 
 
 def swarmcache(environ, *words, **options):
@@ -185,11 +180,6 @@ def test_an_agent_shows_that_it_is_alive(monkeypatch, capfd):
     agent._supervise(plan, SimpleNamespace(advance=lambda: None), encode(Stop()))
 
     assert decode_report(capfd.readouterr().out.encode()) == Alive()
-
-
-def job_on_slurm(version, tmp_path):
-    script = f'[ "$1" = --version ] && echo slurm {version} || echo "$@" > {tmp_path}/arguments'
-    return stand_in(tmp_path, "srun", script) | {"SLURM_JOB_ID": "1", "SLURM_JOB_NUM_NODES": "2"}
 
 
 @pytest.mark.slow

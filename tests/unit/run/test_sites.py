@@ -15,7 +15,7 @@ from swarmcache.run import job_processes
 from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.directories import cache_bases
-from tests.unit.run.test_run import job_on_slurm
+from tests.support.run.slurm import job_on_slurm
 
 
 def test_the_sites_directory_needs_its_variables_only_in_a_job(tmp_path, capfd):

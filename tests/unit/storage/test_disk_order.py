@@ -9,8 +9,9 @@ from swarmcache.disk import Cache
 from swarmcache.errors import NoSpace
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from tests.support.directories.cached_trees import ME, MIB, Tree, store, version_of
 from tests.support.disk_helpers import open_cache
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store, version_of
+from tests.support.engine.store.eviction import age
 
 DATA = bytes(MIB)
 
@@ -39,12 +40,6 @@ def cache(tmp_path, oldest):
             age(disk, version_of(path, DATA).version_id, used_s)
     with closing(Cache(list(disks.values()))) as cache:
         yield cache
-
-
-def age(disk, version_id, used_s):
-    disk.store.objects.set_read(version_id, used_s)
-    disk.store.uses.forget(version_id)
-    disk.index.limit_uses(used_s)
 
 
 def evicted_on(tmp_path):

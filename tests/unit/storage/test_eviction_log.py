@@ -12,11 +12,11 @@ from swarmcache.disk import Cache
 from swarmcache.protocol.control import Evictions
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.space import UserLimits
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store, version_of
-from tests.unit.storage.test_disk_order import age
+from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store, version_of
+from tests.support.engine.store.eviction import age
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 
 DATA = bytes(2 * MIB)
 SMALL_FILES = {"a": bytes(MIB), "b": bytes(MIB)}

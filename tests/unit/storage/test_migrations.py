@@ -16,7 +16,7 @@ from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.index.schema import SCHEMA_VERSION
 from swarmcache.storage.layout.form_marks import FORM
 from swarmcache.storage.migrations import sequence
-from tests.support.directory_caches import ME, reopening
+from tests.support.directories.cached_trees import ME, reopening
 
 
 class Killed(BaseException):

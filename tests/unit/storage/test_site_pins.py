@@ -10,11 +10,10 @@ from swarmcache.errors import NoSpace
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.site_pins import SitePins
 from tests.support import disk_helpers
+from tests.support.directories.cached_trees import ME, Tree, open_cache, store
 from tests.support.users import ANN
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, Tree, store
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
 
 
 def a_file(cache, size_bytes):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.client.archives.trees import describe, unpack
+from tests.support.inputs.unpacked_trees import describe, unpack
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import pytest
 from swarmcache.client.archives import unpack
 from swarmcache.client.archives.compression import zstd
 from swarmcache.errors import ArchiveRefused
-from tests.unit.client.archives.samples import (
+from tests.support.inputs.archive_samples import (
     END,
     MTIME_S,
     header,
@@ -29,7 +29,7 @@ from tests.unit.client.archives.samples import (
     zip_field,
     zipped,
 )
-from tests.unit.client.archives.trees import describe, unpack_bytes
+from tests.support.inputs.unpacked_trees import describe, unpack_bytes
 
 A, B = member("a", b"one"), member("b", b"two")
 ONE, BOTH = {"a": b"one"}, {"a": b"one", "b": b"two"}

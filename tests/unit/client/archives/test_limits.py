@@ -16,7 +16,7 @@ import pytest
 from swarmcache.client.archives import streams, tar_reader, unpack
 from swarmcache.client.archives.compression import zstd
 from swarmcache.errors import ArchiveRefused
-from tests.unit.client.archives.samples import (
+from tests.support.inputs.archive_samples import (
     END,
     header,
     link,
@@ -26,7 +26,7 @@ from tests.unit.client.archives.samples import (
     raw_zip,
     sparse,
 )
-from tests.unit.client.archives.trees import unpack_bytes
+from tests.support.inputs.unpacked_trees import unpack_bytes
 
 MIB = 1 << 20
 ZEROS = zstd.compress(bytes(MIB))
@@ -126,7 +126,7 @@ def test_a_long_window_is_refused_once_it_is_filled_beyond_its_share(
 CAPPED = """
 import resource, sys
 from swarmcache.errors import ArchiveRefused
-from tests.unit.client.archives.trees import unpack
+from tests.support.inputs.unpacked_trees import unpack
 used_bytes = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (used_bytes + (50 << 20),) * 2)
 for archive in sys.argv[1:]:

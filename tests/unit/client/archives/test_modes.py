@@ -4,7 +4,7 @@ import os
 import stat
 import tarfile
 
-from tests.unit.client.archives.trees import unpack
+from tests.support.inputs.unpacked_trees import unpack
 
 
 def test_a_member_has_its_own_mode_whatever_the_umask_unless_all_could_write(tmp_path):

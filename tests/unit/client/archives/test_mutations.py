@@ -17,8 +17,8 @@ import pytest
 from swarmcache.client.archives.compression import zstd
 from swarmcache.client.archives.tar_reader import is_header
 from swarmcache.errors import ArchiveRefused
-from tests.unit.client.archives.samples import END, header, link, member, pax, sparse, zipped
-from tests.unit.client.archives.trees import describe, unpack_bytes
+from tests.support.inputs.archive_samples import END, header, link, member, pax, sparse, zipped
+from tests.support.inputs.unpacked_trees import describe, unpack_bytes
 
 pytestmark = pytest.mark.slow
 

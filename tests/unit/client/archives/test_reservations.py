@@ -4,7 +4,7 @@ import os
 import zipfile
 from types import SimpleNamespace
 
-from tests.unit.client.archives.trees import unpack
+from tests.support.inputs.unpacked_trees import unpack
 
 
 def test_a_block_size_that_small_files_do_not_take_is_not_reserved(tmp_path, monkeypatch):

@@ -7,6 +7,9 @@ import pytest
 from swarmcache.client.buckets.connection import Connection
 from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.errors import SourceUnreadable
+from tests.support.inputs.buckets import server
+
+__all__ = ["server"]  # fixture
 
 
 @pytest.fixture

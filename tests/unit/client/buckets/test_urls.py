@@ -10,7 +10,10 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.protocol.run import Input, Kind, Options
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.workspace.links import path_for_job
+from tests.support.inputs.buckets import server
 from tests.support.mock_bucket import Refuse
+
+__all__ = ["server"]  # fixture
 
 
 def path_of(text):

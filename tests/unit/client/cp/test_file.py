@@ -1,6 +1,5 @@
 """The destination of ``cp`` has its old content until all of the new one is on the disk."""
 
-import errno
 import os
 import stat
 from pathlib import Path
@@ -12,10 +11,10 @@ from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.source_changes import GROWN
 from swarmcache.client.daemon_client import Client
 from swarmcache.errors import CopyFailed
+from tests.support.cp.files import MTIME_NS, fail
 from tests.support.descriptors import has_open
 
 CONTENT = b"3 pieces\0\1\2"  # not text, which would make any file a log
-MTIME_NS = 1_700_000_000_123_456_789
 
 
 @pytest.fixture(params=["model.pt", "train.log"])
@@ -73,10 +72,6 @@ def test_the_finished_file_is_synced_before_its_rename_and_the_directory_after(
     assert stat.S_IMODE(copy.st_mode) == 0o640
     assert os.path.samestat(directory, target.parent.stat())
     assert (was_visible, is_visible) == (False, True)
-
-
-def fail(*_):
-    raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 
 FAULTS = {

@@ -8,8 +8,8 @@ from swarmcache.client.cp.publication import Publication
 from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
 from swarmcache.client.cp.target import LATER_MTIME
 from swarmcache.client.cp.tree import publishing
-from tests.integration.cp.test_cp_checkpoints import cp, errors, visible
-from tests.unit.client.cp.test_file import MTIME_NS, fail
+from tests.support.cp.copies import cp, errors, visible
+from tests.support.cp.files import MTIME_NS, fail
 
 DIRECTORIES = ["a", "a/inner", "b"]
 

@@ -18,10 +18,10 @@ from swarmcache.client.daemon_client import Client
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.protocol.local import Slot, WriteSlot
 from testbed.box import wait_until
-from tests.integration.cp.test_cp_checkpoints import errors, hidden, visible
+from tests.support.cp.copies import errors, hidden, visible
+from tests.support.cp.files import fail
 from tests.support.overlap import LATENCY_S, Overlap
 from tests.support.scripted_daemon import ScriptedDaemon
-from tests.unit.client.cp.test_file import fail
 
 COUNT = 8
 PATIENCE_S = 30

@@ -11,20 +11,14 @@ from msgspec.structs import replace
 from swarmcache.client.calls.workers import Workers
 from swarmcache.client.directories import packs
 from swarmcache.client.directories.root import Root
-from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import LeaseExpired, SourceChanged
 from swarmcache.runtime.file_workers import pool
 from tests.support.descriptors import has_open
+from tests.support.directories.snapshots import entry_of
 
 FILES = 5
 PER_TASK = 3
 CONTENT = b"0" + b"11" + b"222" + b"3333" + b"44444"
-
-
-def entry_of(path):
-    status = path.lstat()
-    marks = (status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino)
-    return Entry(os.fsencode(path.name), Kind.FILE, *marks)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from swarmcache.protocol.control import (
     Replicas,
     ReportCorrupt,
 )
-from tests.unit.core.tracker.test_state import FILE, MIB, OTHER, SERVER, WALL_OFFSET_S, Bench
+from tests.support.engine.daemon.tracker_bench import FILE, MIB, OTHER, SERVER, WALL_OFFSET_S, Bench
 
 
 class Watched(Bench):

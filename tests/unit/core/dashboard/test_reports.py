@@ -10,7 +10,7 @@ from swarmcache.protocol.control import (
     decode_to_tracker,
     encode,
 )
-from tests.unit.core.node.test_state import Bench, sent, version
+from tests.support.engine.daemon.node_bench import Bench, sent, version
 
 
 def next_heartbeat(bench, within_s):

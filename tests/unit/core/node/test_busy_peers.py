@@ -6,7 +6,7 @@ from swarmcache.core.node import events as ev
 from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.core.node.pipeline_rotation import SLICE_S
 from swarmcache.protocol.control import Have, Missing, Peers
-from tests.unit.core.node.test_state import (
+from tests.support.engine.daemon.node_bench import (
     CHUNK_BYTES,
     HIGHER,
     LOWER,

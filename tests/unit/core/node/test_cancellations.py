@@ -5,9 +5,17 @@ import pytest
 from swarmcache.core.node import events as ev
 from swarmcache.core.node.cancellations import CANCELLED_OPEN_S
 from swarmcache.protocol.control import HeldBy, Join, Lease, Leave, Missing
-from tests.unit.core.node.test_batches import REQUEST, BatchBench
-from tests.unit.core.node.test_groups import ALL, FILES, GROUP
-from tests.unit.core.node.test_state import CHUNK_BYTES, LOWER, Bench, have, of, sent, version
+from tests.support.engine.daemon.batch_bench import REQUEST, BatchBench
+from tests.support.engine.daemon.groups import ALL, FILES, GROUP
+from tests.support.engine.daemon.node_bench import (
+    CHUNK_BYTES,
+    LOWER,
+    Bench,
+    have,
+    of,
+    sent,
+    version,
+)
 
 FILE = version()
 ID = FILE.version_id

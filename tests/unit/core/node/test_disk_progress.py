@@ -7,25 +7,15 @@ from swarmcache.core.node.events import (
     ChunksRecovered,
     DiskProgressed,
     DiskWork,
-    ReplicaOffered,
     RequestGone,
-    SpaceReserved,
 )
 from swarmcache.errors import ReasonCode
-from tests.unit.core.node.test_state import CHUNK_BYTES, Bench, of, version
-
-FILE = version()
-
-
-def waiting_for(work):
-    """A node on which a request waits for this work."""
-    bench = Bench()
-    if work is DiskWork.COPYING:
-        bench.apply(ReplicaOffered(2, FILE.version_id))
-    bench.want(FILE)
-    if work is DiskWork.CHECKING:
-        bench.apply(SpaceReserved(FILE.version_id, CHUNK_BYTES))
-    return bench
+from tests.support.engine.daemon.node_bench import (
+    FILE,
+    Bench,
+    of,
+    waiting_for,
+)
 
 
 def advance(bench, work, step_s):

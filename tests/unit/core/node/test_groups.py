@@ -2,17 +2,12 @@
 
 import pytest
 
-from swarmcache.chunks import FileVersion, full_mask, mask_to_bytes
-from swarmcache.core.groups import Group
 from swarmcache.core.node import events
 from swarmcache.errors import ReasonCode
 from swarmcache.protocol.control import BatchHolder, HeldBy, Leave, RangeFailed, Renewed, Replicas
-from tests.unit.core.node.test_batches import REQUEST, BatchBench
-from tests.unit.core.node.test_state import LOWER, of
-
-FILES = [FileVersion(b"/nfs/%d" % number, 300_000, 7) for number in range(3)]
-GROUP = Group.of(FILES)
-ALL = mask_to_bytes(full_mask(len(FILES)))
+from tests.support.engine.daemon.batch_bench import REQUEST, BatchBench
+from tests.support.engine.daemon.groups import ALL, FILES, GROUP
+from tests.support.engine.daemon.node_bench import LOWER, of
 
 
 def sent(kind, bench):

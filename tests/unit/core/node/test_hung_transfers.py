@@ -29,8 +29,16 @@ from swarmcache.protocol.control import (
     Renewed,
     WantWrite,
 )
-from tests.unit.core.node.test_state import CHUNK_BYTES, HIGHER, Bench, have, of, sent, version
-from tests.unit.core.node.test_writes import SERVER, NodeBench
+from tests.support.engine.daemon.node_bench import (
+    CHUNK_BYTES,
+    HIGHER,
+    Bench,
+    have,
+    of,
+    sent,
+    version,
+)
+from tests.support.engine.daemon.write_bench import SERVER, NodeBench
 
 FILE = version()
 

@@ -4,7 +4,7 @@ import pytest
 
 from swarmcache.core.node import events as ev
 from swarmcache.protocol.control import Joined
-from tests.unit.core.node.test_state import CHUNK_BYTES, Bench, of, version
+from tests.support.engine.daemon.node_bench import CHUNK_BYTES, Bench, of, version
 
 FILE = version()
 ID = FILE.version_id

@@ -24,7 +24,7 @@ from swarmcache.protocol.control import (
     Renewed,
     encode,
 )
-from tests.unit.core.node.test_state import Bench, of, sent, version
+from tests.support.engine.daemon.node_bench import Bench, of, sent, version
 
 
 def test_a_restarted_tracker_receives_leases_downloads_and_replicas() -> None:

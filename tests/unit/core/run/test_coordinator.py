@@ -12,10 +12,8 @@ from swarmcache.core.run.coordinator import STOP_MAX_S, Coordinator, Phase
 from swarmcache.core.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
 from swarmcache.protocol import run as messages
+from tests.support.run.plans import PLAN, TIMEOUT_S
 
-TIMEOUT_S = 10.0
-OPTIONS = messages.Options([messages.Input(messages.Kind.DATA, b"/d", "D")], None, False, None)
-PLAN = messages.Plan("name", "job", b"", OPTIONS, False, [], None, 1)
 HEALTHY = ("quick", "slow")
 FAULTY = ("late", "absent", "stuck", "crashes", "falls silent")
 

@@ -8,7 +8,7 @@ from swarmcache.core.run import events
 from swarmcache.core.run.coordinator import Coordinator
 from swarmcache.core.run.networks import OFFERS_MAX, Interface, ranked
 from swarmcache.protocol import run as messages
-from tests.unit.core.run.test_coordinator import PLAN, TIMEOUT_S
+from tests.support.run.plans import PLAN, TIMEOUT_S
 
 SPEEDS = {"docker0": 0, "eth1": 1000, "eth0": 1000, "eth10": 25_000, "ib0": None}
 

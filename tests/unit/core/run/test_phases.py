@@ -4,7 +4,7 @@ from swarmcache.core.run import events
 from swarmcache.core.run.coordinator import Coordinator
 from swarmcache.core.run.phases import PhaseTimes
 from swarmcache.protocol import run as messages
-from tests.unit.core.run.test_coordinator import PLAN
+from tests.support.run.plans import PLAN
 
 
 def told(state, now_s, *happenings):

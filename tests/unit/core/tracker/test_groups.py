@@ -6,7 +6,7 @@ from swarmcache.chunks import chunks_in, mask_from_bytes
 from swarmcache.core.groups import group_id
 from swarmcache.core.tracker.groups import CLAIM_S
 from swarmcache.protocol.control import Leave, Replicas, ServeGroup, WhoHas
-from tests.unit.core.tracker.test_state import Bench
+from tests.support.engine.daemon.tracker_bench import Bench
 
 IDS = [bytes([number]) * 32 for number in range(6)]
 

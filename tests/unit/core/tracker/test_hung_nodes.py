@@ -13,7 +13,7 @@ from swarmcache.protocol.control import (
     WantWrite,
     WriteLease,
 )
-from tests.unit.core.tracker.test_state import FILE, MIB, OTHER, SERVER, Bench
+from tests.support.engine.daemon.tracker_bench import FILE, MIB, OTHER, SERVER, Bench
 
 
 def report(bench, name, transfers=1, hung_s=10.0, source=SERVER):

@@ -2,7 +2,7 @@
 
 from swarmcache.core.tracker.writes import TURN_S
 from swarmcache.protocol.control import EndWrite, Renewed, WantWrite, WriteLease
-from tests.unit.core.tracker.test_state import SERVER, Bench
+from tests.support.engine.daemon.tracker_bench import SERVER, Bench
 
 WRITES = [WantWrite(bytes([number]) * 16, SERVER, "ada") for number in range(10)]
 SCAN = WantWrite(b"s" * 16, SERVER, "ada", scan=True)

@@ -12,7 +12,7 @@ from swarmcache.daemon.directories import access_check
 from swarmcache.daemon.directories.access_check import FILES_PER_CALL, AccessCheck
 from swarmcache.errors import SourceFailed
 from tests.support.descriptors import has_open
-from tests.unit.client.directories.test_packs import entry_of
+from tests.support.directories.snapshots import entry_of
 
 FILES = 2 * FILES_PER_CALL + 1
 

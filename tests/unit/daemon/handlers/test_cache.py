@@ -55,9 +55,9 @@ from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.index.cache_index import LISTED_ROWS
 from swarmcache.storage.index.rows import Entry, Replica, Trust
 from tests.support.daemon_context import a_context
+from tests.support.directories.cached_trees import Tree
 from tests.support.disk_helpers import ME, a_file, publish
 from tests.support.scripted_daemon import HELLO
-from tests.unit.storage.directories.test_directories import Tree
 
 DEADLINE_S = 20.0
 FILES = 10_000

@@ -5,22 +5,7 @@ import pytest
 from swarmcache.daemon.local import call_holds
 from swarmcache.daemon.local.call_holds import CallHolds
 from swarmcache.disk import Cache
-from swarmcache.fs.user_tree import User
-
-FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
-CALL = 7
-
-
-class Connection:
-    def __init__(self, uid=1000):
-        self.user = User(uid, str(uid))
-        self.is_open = True
-        self.on_closed = {}
-
-    def close(self):
-        self.is_open = False
-        for callback in self.on_closed.values():
-            callback()
+from tests.support.engine.daemon.call_holds import CALL, FIRST, SECOND, THIRD, Connection
 
 
 @pytest.fixture

@@ -3,11 +3,10 @@
 import pytest
 
 from swarmcache.daemon.local.call_holds import CallHolds
-from tests.unit.daemon.local.test_call_holds import CALL, FIRST, Connection
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import Tree
+from tests.support.directories.cached_trees import Tree, open_cache
+from tests.support.engine.daemon.call_holds import CALL, FIRST, Connection
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
 
 
 @pytest.mark.parametrize("by_file", [False, True])

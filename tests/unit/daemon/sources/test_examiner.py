@@ -25,6 +25,7 @@ from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
 from swarmcache.fs.mount_table import Mount, MountTable, find_mount
+from testbed.box import REPOSITORY
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.users import ANN
 
@@ -377,7 +378,7 @@ def run_with_mounts_of_its_own(script: str, point: Path) -> None:
     subprocess.run(
         ["unshare", "--mount", sys.executable, "-c", script, str(point)],
         check=True,
-        cwd=Path(__file__).parents[4],
+        cwd=REPOSITORY,
     )
 
 
@@ -407,9 +408,11 @@ def test_any_mount_source_gives_a_valid_file_server_name(tmp_path: Path) -> None
     """Users choose the names of what they mount (FUSE)."""
     script = (
         "import os, subprocess, sys\n"
+        "from pathlib import Path\n"
+        "from swarmcache.config import load\n"
+        "from swarmcache.daemon.sources.examiner import SourceExaminer\n"
         "from swarmcache.protocol.control import WantWrite, decode_to_tracker, encode\n"
-        "from tests.unit.daemon.sources.test_examiner import NO_SETTINGS, SourceExaminer\n"
-        "examiner = SourceExaminer(NO_SETTINGS)\n"
+        "examiner = SourceExaminer(load({}, {}, Path(os.devnull)))\n"
         "for name in (b'M\\xfcller', b'x' * 3000):\n"
         "    subprocess.run(['mount', '-t', 'tmpfs', name, sys.argv[1]], check=True)\n"
         "    file_server = examiner.file_server_of_directory(os.open(sys.argv[1], os.O_RDONLY))\n"

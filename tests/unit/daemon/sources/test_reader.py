@@ -28,7 +28,10 @@ from swarmcache.core.read_sizes import (
 from swarmcache.daemon.sources import range_reader, reader
 from swarmcache.daemon.sources.range_reader import RangeSink, read_range
 from swarmcache.errors import LeaseExpired, NoSpace, SourceChanged, SourceFailed
+from tests.support.engine.daemon.streams import streams_in_turn
 from tests.support.fuse_server import FuseServer
+
+__all__ = ["streams_in_turn"]  # fixture
 
 CHUNK_BYTES = 256 * 1024
 SIZE_BYTES = 5 * CHUNK_BYTES + 1234

@@ -20,8 +20,8 @@ from swarmcache.runtime.executor import ThreadPool
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.terminal.tally import GetTally
 from tests.support.disk_helpers import CHUNK_BYTES, a_file
-from tests.unit.core.node.test_disk_progress import FILE, waiting_for
-from tests.unit.daemon.transfers.test_files import DEADLINE_S, Digesting
+from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting
+from tests.support.engine.daemon.node_bench import FILE, waiting_for
 
 
 @pytest.fixture(autouse=True)

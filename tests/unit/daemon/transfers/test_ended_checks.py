@@ -6,8 +6,8 @@ from swarmcache.base.clock import now_s
 from swarmcache.core.node import events as ev
 from swarmcache.daemon.transfers import files
 from tests.support.disk_helpers import CHUNK_BYTES
-from tests.unit.core.node.test_state import of
-from tests.unit.daemon.transfers.test_files import DEADLINE_S, Digesting
+from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting
+from tests.support.engine.daemon.node_bench import of
 
 
 async def test_no_further_chunk_is_hashed_once_the_download_has_ended(root, monkeypatch):

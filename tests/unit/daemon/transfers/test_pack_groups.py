@@ -14,6 +14,9 @@ from swarmcache.core.node import events
 from swarmcache.daemon.transfers.pack_groups import FragmentsRead, PackGroupTransfers
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DEADLINE_S
+from tests.support.engine.daemon.driven_downloads import bench
+
+__all__ = ["bench"]  # fixture
 
 CHUNKS = [Random(seed).randbytes(100 + seed) for seed in range(4)]
 DIGESTS = [blake3(chunk).digest() for chunk in CHUNKS]

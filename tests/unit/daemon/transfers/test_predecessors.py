@@ -11,10 +11,11 @@ from blake3 import blake3
 from swarmcache.core.node.events import FetchChunk
 from swarmcache.daemon.transfers.predecessors import Predecessors
 from swarmcache.protocol.control import NodeAddress
+from tests.support.directories.cached_trees import open_cache
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, publish, write
-from tests.unit.storage.directories import test_directories
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 OLD, DATA = a_file(4 * CHUNK_BYTES)
 NEW, _ = a_file(4 * CHUNK_BYTES, seed=2)
 

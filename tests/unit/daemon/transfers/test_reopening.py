@@ -7,7 +7,9 @@ import pytest
 from swarmcache.core.node import events
 from swarmcache.daemon.sources import reader
 from swarmcache.fs.mount_table import Mount
-from tests.unit.daemon.transfers.test_drivers import OfFile
+from tests.support.engine.daemon.driven_downloads import OfFile, bench
+
+__all__ = ["bench"]  # fixture
 
 
 @pytest.mark.parametrize(("fs_type", "count"), [("beegfs", 1), ("gpfs", 1), ("nfs4", 0)])

@@ -12,7 +12,8 @@ from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.ranks import rank_variables
 from swarmcache.run.task.wrappers import ENTER_VARIABLE, wrapper_variables
-from tests.unit.run.task.test_start import SWARM, program, run
+from tests.support.programs import run, write_program
+from tests.support.run.workspaces import SWARM
 
 HERE = socket.gethostname()
 AGENT_5, AGENT_4 = "PRTE_MCA_odls_base_exec_agent", "OMPI_MCA_orte_fork_agent"
@@ -23,7 +24,7 @@ def flux_script(tmp_path, hosts=f"{HERE} b c", owner=None, version="0.88.0"):
     """The variables of a batch script of Flux."""
     owner = os.geteuid() if owner is None else owner
     answers = f"getattr) echo {owner};; hostlist) echo {hosts};; *) echo commands: {version};;"
-    program(tmp_path / "flux", f"#!/bin/sh\ncase $1 in {answers} esac")
+    write_program(tmp_path / "flux", f"#!/bin/sh\ncase $1 in {answers} esac")
     return {"PATH": str(tmp_path), "FLUX_URI": "local://x"}
 
 
@@ -115,8 +116,8 @@ def test_an_old_flux_keeps_the_plugins_of_its_site(tmp_path):
     ],
 )
 def test_an_agent_of_the_user_or_the_site_stays(tmp_path, variable, file, text, expected):
-    program(tmp_path / "bin/mpirun", "")
-    program(tmp_path / file, text)
+    write_program(tmp_path / "bin/mpirun", "")
+    write_program(tmp_path / file, text)
     environ = {"HOME": str(tmp_path), "PATH": f"{tmp_path}/bin", variable: "own"}
 
     assert rank_variables(SWARM, TWO_NODES, environ).keys() == {ENTER_VARIABLE, *expected}
@@ -124,8 +125,8 @@ def test_an_agent_of_the_user_or_the_site_stays(tmp_path, variable, file, text, 
 
 def test_a_linked_mpirun_leads_to_the_agent_of_its_installation(tmp_path):
     (tmp_path / "openmpi").mkdir()
-    program(tmp_path / "openmpi/bin/mpirun", "")
-    program(tmp_path / "openmpi/etc/prte-mca-params.conf", "odls_base_exec_agent=own")
+    write_program(tmp_path / "openmpi/bin/mpirun", "")
+    write_program(tmp_path / "openmpi/etc/prte-mca-params.conf", "odls_base_exec_agent=own")
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/mpirun").symlink_to("../openmpi/bin/mpirun")
 
@@ -144,7 +145,7 @@ def test_a_setting_turns_all_hooks_off(tmp_path, value, has_hooks):
 
 @pytest.mark.parametrize("variable", [ENTER_VARIABLE, AGENT_4])
 def test_a_hook_reads_no_start_up_file(tmp_path, variable):
-    start_up = program(tmp_path / ".bashrc", "echo read")
+    start_up = write_program(tmp_path / ".bashrc", "echo read")
     hook = rank_variables(SWARM, TWO_NODES, {})[variable]
     words = shlex.split(hook) if variable == ENTER_VARIABLE else hook.split(" ")
 
@@ -169,7 +170,7 @@ def test_an_agent_survives_open_mpi_an_ssh_script_and_a_login_shell(arguments):
 
 @pytest.mark.parametrize("place", ["path", "exec_path", "."])
 def test_without_the_namespace_a_rank_starts_where_open_mpi_has_found_it(tmp_path, place):
-    program(tmp_path / place / "rank", '#!/bin/sh\necho "$@"; exit 3')
+    write_program(tmp_path / place / "rank", '#!/bin/sh\necho "$@"; exit 3')
     agent = rank_variables(SWARM, TWO_NODES, {})[AGENT_4].split(" ")
     environ = {"PATH": f"{tmp_path}/path", "OMPI_exec_path": f"{tmp_path}/exec_path"}
 
@@ -196,7 +197,7 @@ def test_without_the_namespace_a_rank_starts_where_open_mpi_has_found_it(tmp_pat
     ],
 )
 def test_ssh_changes_only_the_command_of_mpichs_proxy(tmp_path, before, command, enters):
-    program(tmp_path / "ssh", '#!/bin/sh\nprintf "%s\\n" "$PATH" "$@"')
+    write_program(tmp_path / "ssh", '#!/bin/sh\nprintf "%s\\n" "$PATH" "$@"')
     environ = {"PATH": str(tmp_path), ENTER_VARIABLE: "enter"}
     before, command = shlex.split(before), shlex.split(command)
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from swarmcache.core.run.observations import BLOCK_BYTES, Extent
 from swarmcache.run.observer.surveyor import Surveyor
-from tests.support.closing_report import age
+from tests.support.trees import age
 
 
 def trees_after_reading_four_files(root, prepare=lambda: None, *, explores=True):

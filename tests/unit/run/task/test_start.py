@@ -10,24 +10,13 @@ import pytest
 from swarmcache.run.task.interpreter import main_command
 from swarmcache.run.task.wrappers import wrapper_variables
 from tests.support.inheritance import CALLER, PROBE, differences
-
-SWARM = f"swarmcache-{os.geteuid()}-job-7-abcd"
-
-
-def program(path, text):
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(text)
-    path.chmod(0o755)
-    return str(path)
-
-
-def run(command, **environ):
-    return subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+from tests.support.programs import run, write_program
+from tests.support.run.workspaces import SWARM
 
 
 def test_a_script_without_an_interpreter_line_wins_over_a_later_program(tmp_path):
-    program(tmp_path / "first/tool", '[[ $1 ]] && echo "first $1"')
-    program(tmp_path / "second/tool", "#!/bin/sh\necho second")
+    write_program(tmp_path / "first/tool", '[[ $1 ]] && echo "first $1"')
+    write_program(tmp_path / "second/tool", "#!/bin/sh\necho second")
 
     done = run(
         main_command("command", SWARM, "tool", "a b"), PATH=f"{tmp_path}/first:{tmp_path}/second"
@@ -37,7 +26,7 @@ def test_a_script_without_an_interpreter_line_wins_over_a_later_program(tmp_path
 
 
 def test_a_binary_of_another_machine_is_not_given_to_a_shell(tmp_path):
-    binary = program(tmp_path / "tool", "\x7fELF\0\0\0")
+    binary = write_program(tmp_path / "tool", "\x7fELF\0\0\0")
 
     done = run(main_command("command", SWARM, binary))
 
@@ -46,7 +35,7 @@ def test_a_binary_of_another_machine_is_not_given_to_a_shell(tmp_path):
 
 
 def test_a_task_without_a_path_prefers_the_callers_program_to_the_systems(tmp_path):
-    callers = program(tmp_path / "true", "#!/bin/sh\necho callers")
+    callers = write_program(tmp_path / "true", "#!/bin/sh\necho callers")
 
     assert run(main_command("task", SWARM, callers, "true")).stdout == "callers\n"
 
@@ -57,12 +46,12 @@ def test_python_gets_the_libraries_of_run_and_the_task_those_of_the_job(
     tmp_path, monkeypatch, of_job
 ):
     # This srun shows what it is to start.
-    program(tmp_path / "srun", '#!/bin/sh\necho "$2"; exec "$@"')
+    write_program(tmp_path / "srun", '#!/bin/sh\necho "$2"; exec "$@"')
     monkeypatch.setenv("LD_LIBRARY_PATH", "/module")
     environ = wrapper_variables({"PATH": f"{tmp_path}:{os.defpath}"})
     environ |= {"SLURM_JOB_ID": "7", "_SWARMCACHE_MOUNTS": SWARM, "LD_PRELOAD": "libm.so.6"}
     python = f'#!/bin/sh\n[ "$LD_LIBRARY_PATH$LD_PRELOAD" = /module ] && exec {sys.executable} "$@"'
-    environ["_SWARMCACHE_PYTHON"] = program(tmp_path / "python", python)
+    environ["_SWARMCACHE_PYTHON"] = write_program(tmp_path / "python", python)
 
     done = run(["srun", "printenv", "LD_LIBRARY_PATH"], **environ, **of_job)
 

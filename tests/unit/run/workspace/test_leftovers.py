@@ -20,18 +20,8 @@ from swarmcache.run import reports
 from swarmcache.run.workspace import leftovers
 from swarmcache.run.workspace.directories import stable_directory
 from testbed.box import wait_until
+from tests.support.run.workspaces import PREFIX, left_in
 from tests.support.users import ANN
-
-PREFIX = swarm_prefix(os.geteuid())
-
-
-def left_in(parent, name, uid=None):
-    uid = os.geteuid() if uid is None else uid
-    path = parent / f"{swarm_prefix(uid)}{name}"
-    path.mkdir(parents=True)
-    (path / "file").touch()
-    os.chown(path, uid, -1)
-    return path
 
 
 def never_needed(_):

@@ -12,8 +12,8 @@ import pytest
 from swarmcache.base import slurm_queries
 from swarmcache.run.job_processes import SWARM_VARIABLE
 from swarmcache.run.workspace import directories, leftovers, owners, places
-from tests.unit.run.test_run import stand_in
-from tests.unit.run.workspace.test_leftovers import PREFIX, left_in
+from tests.support.programs import stand_in
+from tests.support.run.workspaces import PREFIX, left_in
 
 # Ids that no job of a parallel test has.
 JOB, NEXT_JOB = (str(base + os.getpid()) for base in (2 * 10**9, 3 * 10**9))

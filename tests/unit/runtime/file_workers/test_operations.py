@@ -7,7 +7,7 @@ import os
 import pytest
 
 from swarmcache.runtime.file_workers import operations
-from tests.unit.client.directories.test_packs import entry_of
+from tests.support.directories.snapshots import entry_of
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,13 @@ import pytest
 from swarmcache.errors import NoSpace
 from swarmcache.storage.directories import additions
 from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
+from tests.support.directories.costs import CallsOnFiles
 from tests.support.watched_disk import watched
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_costs import CallsOnFiles
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, content, store
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 
 UNIT = MIB // 4  # much more than the directories and records of a test take
 
@@ -27,7 +28,7 @@ UNIT = MIB // 4  # much more than the directories and records of a test take
 def units(cache):
     """What counts against ``max_usage``; the user's share and the status must agree."""
     (disk,) = cache.all_directories
-    limit_bytes = disk.account.usage_max_bytes() - test_directories.UNCOUNTED_MAX_BYTES
+    limit_bytes = disk.account.usage_max_bytes() - UNCOUNTED_MAX_BYTES
     sizes = (
         limit_bytes - disk.account.balance_bytes(),
         disk.account.charges()[ME.name],

@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import time
-from collections import Counter
 
 import pytest
 
@@ -13,23 +12,11 @@ from swarmcache.base import procfs
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.lifetime import open_paths
 from testbed.box import wait_until
+from tests.support.directories.cached_trees import ME, MIB, Tree, content, job_in, open_cache, store
+from tests.support.directories.costs import FILES, CallsOnFiles
 from tests.support.watched_disk import watched
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, content, store
-from tests.unit.storage.directories.test_updates import job_in
 
-open_cache = test_directories.open_cache
-
-FILES = {f"sub/file{number}": b"1" for number in range(600)}
-
-
-class CallsOnFiles(Counter):
-    """Counts the calls that name one of the ``FILES``."""
-
-    def call(self, name, arguments, keywords, do):
-        if isinstance(arguments[0], bytes) and arguments[0].startswith(b"file"):
-            self[name] += 1
-        return do(*arguments, **keywords)
+__all__ = ["open_cache"]  # fixture
 
 
 @pytest.mark.parametrize("exact", [False, True])

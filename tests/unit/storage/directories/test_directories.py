@@ -15,134 +15,32 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.base import clock, confined
-from swarmcache.chunks import FileVersion, choose_chunk_size
+from swarmcache.chunks import choose_chunk_size
 from swarmcache.core.directories.snapshot import (
-    DirectorySource,
     Entry,
     Kind,
-    Snapshot,
-    encode_snapshot,
 )
 from swarmcache.core.directories.subpacks import donor_key
-from swarmcache.disk import Cache
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
 from swarmcache.fs import disk_calls
 from swarmcache.fs.user_tree import User
 from swarmcache.runtime.file_workers import operations
 from swarmcache.storage.directories.editor import TreeEditor
 from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from tests.support.directories.cached_trees import (
+    ME,
+    MIB,
+    MTIME_NS,
+    Link,
+    Tree,
+    _ctime,
+    content,
+    open_cache,
+    store,
+    version_of,
+)
 
-ME = User(os.geteuid(), "me")
-MIB = 1 << 20
-MTIME_NS = 1_700_000_000_123_456_789
-
-
-class Link(bytes):
-    """The text of a symbolic link in the description of a tree."""
-
-
-class Tree:
-    """A source directory that exists only as a description: content by name."""
-
-    def __init__(self, root, files, *, user=ME, selection=b"", extra=()):
-        self.root, self.user = root.encode(), user
-        self.files = {name.encode(): data for name, data in files.items()}
-        self.source = DirectorySource(self.root, user.uid, selection=selection)
-        entries = {entry.name: entry for entry in extra}
-        for name, data in self.files.items():
-            entries.setdefault(name, _entry(name, data))
-            while name := os.path.dirname(name):
-                entries[name] = Entry(name, Kind.DIRECTORY)
-        self.snapshot = Snapshot(encode_snapshot(entries[name] for name in sorted(entries)))
-
-    def pack(self, index):
-        entries = self.snapshot.segments[index].entries()
-        return b"".join(self.files[entry.name] for entry in entries if entry.packed)
-
-    def begin(self, cache, writable=()):
-        return cache.trees.begin(self.source, self.user, self.snapshot, time.time(), writable)
-
-    def fill(self, cache, build):
-        for entry in build.large_files():
-            store(cache, entry.real_path(self.root), self.files[entry.name], self.user)
-        for index in build.segments:
-            build.unpack(index, self.pack(index))
-
-    def get(self, cache, writable=()):
-        build = self.begin(cache, writable)
-        self.needed = build.segments
-        try:
-            self.fill(cache, build)
-            return Path(os.fsdecode(build.commit().path))
-        finally:
-            build.abort()
-
-    def is_hit(self, cache, writable=(), exact=False):
-        condition = {"digest": self.snapshot.digest} if exact else {"scanned_after_s": 0.0}
-        return cache.trees.lookup(self.source, self.user, writable, **condition) is not None
-
-
-def _entry(name, data):
-    if isinstance(data, Link):
-        return Entry(name, Kind.SYMLINK, target=bytes(data))
-    return Entry(name, Kind.FILE, len(data), MTIME_NS, ctime_ns=_ctime(data))
-
-
-def _ctime(data):
-    return int.from_bytes(blake3(data).digest()[:7], "little")
-
-
-def version_of(path, data):
-    return FileVersion(path, len(data), MTIME_NS, f" 0 id {_ctime(data)}", executable=False)
-
-
-def store(cache, path, data, user=ME, version=None):
-    """Cache a single file; returns the path of the user's copy."""
-    version = version or version_of(path, data)
-    if (found := cache.lookup(version, user)) is not None:
-        return Path(found)
-    partial = cache.begin(version, choose_chunk_size(len(data)))
-    for chunk in range(partial.layout.chunk_count):
-        start = partial.layout.offset_bytes(chunk)
-        piece = data[start : start + partial.layout.length_bytes(chunk)]
-        partial.write_chunk(chunk, piece, blake3(piece).digest())
-    return Path(partial.publish([user])[user.uid])
-
-
-def content(top):
-    return {
-        str(path.relative_to(top)): Link(os.fsencode(path.readlink()))
-        if path.is_symlink()
-        else path.read_bytes()
-        for path in top.rglob("*")
-        if path.is_symlink() or path.is_file()
-    }
-
-
-@pytest.fixture
-def open_cache(tmp_path):
-    """Opens the cache, closing the former one; ``killed`` closes it without a flush."""
-    opened = []
-
-    def open_cache(room_mib=64, min_age_s=0.0, killed=False):
-        for cache in opened:
-            for directory in cache.all_directories if killed else ():
-                directory.abandon()
-            cache.close()
-        limit = UNCOUNTED_MAX_BYTES + room_mib * MIB
-        opened[:] = [
-            Cache.open(
-                [tmp_path / "cache"],
-                min_free=lambda _: 0,
-                max_usage=lambda _: limit,
-                min_age_s=min_age_s,
-            )
-        ]
-        return opened[0]
-
-    yield open_cache
-    opened[0].close()
+__all__ = ["open_cache"]  # fixture
 
 
 @pytest.mark.slow

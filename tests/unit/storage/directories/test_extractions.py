@@ -1,20 +1,13 @@
 """Extractions across crashes and edits."""
 
 import os
-import subprocess
 import time
 from pathlib import Path
 
-import pytest
-
 from swarmcache.storage.directories.extraction import Extractions
-from tests.support.directory_caches import ME, reopening
+from tests.support.directories.cached_trees import ME, open_cache, user_of
 
-
-@pytest.fixture
-def reopen(tmp_path):
-    with reopening(tmp_path / "cache") as reopen:
-        yield reopen
+__all__ = ["open_cache"]  # fixture
 
 
 def extracted(cache):
@@ -31,20 +24,20 @@ def lookup(cache, name=b"archive"):
     return found and Path(os.fsdecode(found))
 
 
-def test_a_printed_extraction_survives_a_crash_but_is_not_answered_unless_it_was_synced(reopen):
-    path = extracted(reopen())
+def test_a_printed_extraction_survives_a_crash_but_is_not_answered_unless_it_was_synced(open_cache):
+    path = extracted(open_cache())
 
-    cache = reopen(killed=True)
+    cache = open_cache(killed=True)
     cache.look_after()
 
     assert (path / "sub/a").read_bytes() == b"a"
     assert lookup(cache) is None
 
 
-def test_an_attempt_from_before_a_crash_shares_no_directory_with_a_later_one(reopen):
-    first = Path(os.fsdecode(Extractions(reopen().trees).begin(ME, b"archive", 4096, 3).path))
+def test_an_attempt_from_before_a_crash_shares_no_directory_with_a_later_one(open_cache):
+    first = Path(os.fsdecode(Extractions(open_cache().trees).begin(ME, b"archive", 4096, 3).path))
 
-    cache = reopen(killed=True)
+    cache = open_cache(killed=True)
     second = extracted(cache)
     cache.look_after()
 
@@ -52,8 +45,8 @@ def test_an_attempt_from_before_a_crash_shares_no_directory_with_a_later_one(reo
     assert lookup(cache) == second
 
 
-def test_a_superseded_extraction_goes_when_it_is_no_longer_in_use(reopen):
-    cache = reopen()
+def test_a_superseded_extraction_goes_when_it_is_no_longer_in_use(open_cache):
+    cache = open_cache()
     old = extracted(cache)
     (old / "sub/a").unlink()
 
@@ -62,19 +55,14 @@ def test_a_superseded_extraction_goes_when_it_is_no_longer_in_use(reopen):
         new = extracted(cache)
         cache.look_after()
         assert (old / "sub").is_dir()
-    cache = reopen()
+    cache = open_cache()
     cache.look_after()
 
     assert not old.exists() and lookup(cache) == new
 
 
-def user_of(path):
-    """A process whose working directory is a path."""
-    return subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=path)
-
-
-def test_requests_that_wait_share_a_check_that_began_after_them(reopen):
-    cache = reopen()
+def test_requests_that_wait_share_a_check_that_began_after_them(open_cache):
+    cache = open_cache()
     path, extractions, asked_s = extracted(cache), Extractions(cache.trees), time.monotonic()
     assert extractions.lookup(ME, b"archive", asked_s)
     (path / "sub/a").unlink()

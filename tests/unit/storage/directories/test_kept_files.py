@@ -17,32 +17,14 @@ from swarmcache.storage.directories.claimed.remains import DirectoryRemains
 from swarmcache.storage.directories.donations import offer
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from swarmcache.storage.directories.user_files import UserFiles
-from tests.unit.storage.directories import test_local_files
-from tests.unit.storage.directories.test_directories import (
-    ME,
-    MIB,
-    Tree,
-    content,
-    open_cache,
-    store,
-)
-from tests.unit.storage.directories.test_local_files import FILES, ROOT, only
+from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
+from tests.support.directories.kept_files import edit, touch
+from tests.support.directories.local_files import FILES, ROOT, only
 
-__all__ = ["open_cache"]
+__all__ = ["open_cache"]  # fixture
+
 
 CHANGED = {**FILES, "b": b"other"}
-
-
-def touch(path):
-    """Give a file a ctime that is later than now. The kernel's clock for files lags by a tick."""
-    began_ns = time.time_ns()
-    while path.stat().st_ctime_ns <= began_ns:
-        path.chmod(path.stat().st_mode)
-
-
-def edit(path):
-    test_local_files.edit(path)
-    touch(path)
 
 
 def finish(tree, build):

@@ -1,6 +1,5 @@
 """When a build looks for files that the node has elsewhere, and which of them it takes."""
 
-import os
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -14,12 +13,10 @@ from swarmcache.fs.mount_table import Mount
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.relay import bucket_path
 from swarmcache.storage.directories.building.local_files import LocalFiles
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, open_cache, store
+from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
+from tests.support.directories.local_files import FILES, ROOT, edit, only
 
-__all__ = ["open_cache"]
-
-ROOT = "/data/set"
-FILES = {"a": b"first", "b": b"second", "c": b"third", "d": b"fourth"}
+__all__ = ["open_cache"]  # fixture
 
 
 def local_files(cache, tree):
@@ -49,19 +46,6 @@ def taken(local, tree, names):
         for offset, entry in pack.files_by_offset().items()
         if entry.name not in assembly.missing
     }
-
-
-def only(names):
-    return {name: FILES[name] for name in names}
-
-
-def edit(path):
-    """Change the content, and keep the size, mode and mtime."""
-    before = path.stat()
-    path.chmod(0o600)
-    path.write_bytes(path.read_bytes().upper())
-    path.chmod(before.st_mode)
-    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
 def numbered(root, files=FILES, *, inodes=(1, 2, 3, 4), **source):

@@ -11,11 +11,11 @@ import pytest
 
 from swarmcache.errors import CacheDirUnusable, SourceChanged
 from swarmcache.storage.directories.scrub import Verdict, verify_segment
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, open_cache, store
-from tests.unit.storage.directories.test_kept_files import edit, touch
-from tests.unit.storage.directories.test_local_files import FILES
+from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
+from tests.support.directories.kept_files import edit, touch
+from tests.support.directories.local_files import FILES
 
-__all__ = ["open_cache"]
+__all__ = ["open_cache"]  # fixture
 
 
 def corrupt_files(disk):

@@ -9,9 +9,9 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX
 from swarmcache.storage import cache_dir
 from swarmcache.storage.directories.packs import pack_layout
-from tests.unit.storage.directories.test_directories import MIB, Tree, open_cache, store
+from tests.support.directories.cached_trees import MIB, Tree, open_cache, store
 
-__all__ = ["open_cache"]
+__all__ = ["open_cache"]  # fixture
 
 
 def pack_of(tree):

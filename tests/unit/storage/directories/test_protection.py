@@ -7,11 +7,10 @@ import pytest
 from swarmcache.fs.user_tree import User
 from swarmcache.records.record import directory_id
 from swarmcache.storage.directories.lifetime import protection
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree
-from tests.unit.storage.directories.test_updates import job_in
+from tests.support.directories.cached_trees import ME, MIB, Tree, job_in, open_cache
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 DATA, PART, OTHER = (directory_id(ME, path) for path in (b"/data", b"/data/part", b"/other"))
 
 

@@ -8,16 +8,16 @@ import pytest
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.protocol.local import ViewNews
 from swarmcache.storage.directories import checks
+from tests.support.directories.cached_trees import MTIME_NS, Tree, content, open_cache, store
+from tests.support.directories.costs import FILES, CallsOnFiles
+from tests.support.directories.shared_trees import FIRST, ROOT, SharedTree
+from tests.support.run.views import Job
 from tests.support.watched_disk import watched
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_costs import FILES, CallsOnFiles
-from tests.unit.storage.directories.test_directories import MTIME_NS, Tree, content, store
-from tests.unit.storage.directories.test_site_files import FIRST, ROOT, SharedTree
-from tests.unit.storage.views.test_filling import Job
+
+__all__ = ["open_cache"]  # fixture
 
 pytestmark = pytest.mark.as_root
 
-open_cache = test_directories.open_cache
 
 TICK_S = 0.02  # of the file system's clock
 

@@ -9,38 +9,23 @@ import time
 import pytest
 from blake3 import blake3
 
-from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.errors import NoSpace
-from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.checks import CopyCheck
-from tests.support.users import ANN, BEN
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import MIB, MTIME_NS, Tree, content, version_of
+from tests.support.directories.cached_trees import (
+    MIB,
+    Tree,
+    content,
+    open_cache,
+    version_of,
+)
+from tests.support.directories.shared_trees import FIRST, ROOT, SECOND, SharedTree
+
+__all__ = ["open_cache"]  # fixture
 
 pytestmark = pytest.mark.as_root
 
-open_cache = test_directories.open_cache
 
-ROOT, FIRST, SECOND = User(0, "root"), User(ANN, "ann"), User(BEN, "ben")
 UNIT = MIB // 2
-
-
-class SharedTree(Tree):
-    """Its files are readable by all, and each of its builds has a permit."""
-
-    def __init__(self, root, files, user):
-        entries = [
-            Entry(name.encode(), Kind.FILE, len(data), MTIME_NS, data[0], mode=0o644)
-            for name, data in files.items()
-        ]
-        super().__init__(root, files, user=user, extra=entries)
-
-    def begin(self, cache, writable=()):
-        site = cache.trees.site_files(self.source, self.user, self.snapshot)
-        if site is not None:
-            site.permit(site.offered, b"")
-        arguments = (self.snapshot, time.time(), writable, site)
-        return cache.trees.begin(self.source, self.user, *arguments)
 
 
 def files_of(count, version=0):

@@ -6,14 +6,17 @@ import pytest
 
 from swarmcache.errors import NoSpace
 from swarmcache.storage.space import Demand, Earmark
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import MIB, Tree, content, store, version_of
+from tests.support.directories.cached_trees import (
+    MIB,
+    begin_shard,
+    content,
+    open_cache,
+    shards,
+    store,
+    version_of,
+)
 
-open_cache = test_directories.open_cache
-
-
-def shards(names, byte=b"x", **options):
-    return Tree("/nfs/data", dict.fromkeys(names, byte * (2 * MIB)), **options)
+__all__ = ["open_cache"]  # fixture
 
 
 def test_a_version_with_the_same_size_and_mtime_gets_the_room_of_the_former(open_cache):
@@ -54,10 +57,6 @@ def test_a_build_that_was_killed_gives_up_the_large_files_that_it_had_found(open
     cache = open_cache(room_mib=5, killed=True)
 
     assert store(cache, b"/nfs/other", bytes(4 * MIB)).exists()
-
-
-def begin_shard(cache, name):
-    return cache.begin(version_of(b"/nfs/data/" + name, b"x" * (2 * MIB)), MIB)
 
 
 @pytest.mark.parametrize("times", [1, 2, 3])

@@ -13,17 +13,18 @@ from swarmcache.records.record_files import RecordFiles
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.directories.lifetime import trash
 from swarmcache.storage.space import UserLimits
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import (
+from tests.support.directories.cached_trees import (
     ME,
     MIB,
     Tree,
     content,
+    open_cache,
     store,
     version_of,
 )
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 
 FILE_BYTES = 64 << 10
 FILES = {f"d{number % 4}/{number}": bytes(FILE_BYTES) for number in range(64)}  # 4 MiB

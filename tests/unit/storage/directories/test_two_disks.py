@@ -10,7 +10,7 @@ import pytest
 from swarmcache.core.directories.snapshot import Entry, Kind
 from swarmcache.disk import Cache
 from swarmcache.records.reader import RecordReader
-from tests.unit.storage.directories.test_directories import ME, MIB, Tree, store, version_of
+from tests.support.directories.cached_trees import ME, MIB, Tree, store, version_of
 
 FILES = {"a": bytes(2 * MIB)}
 

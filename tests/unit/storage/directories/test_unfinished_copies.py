@@ -15,11 +15,18 @@ from swarmcache.fs.user_tree import User
 from swarmcache.records.object_files import ObjectFiles
 from swarmcache.storage.directories.building import unfinished
 from swarmcache.storage.space import Demand
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, store, version_of
-from tests.unit.storage.directories.test_tight_updates import begin_shard, shards
+from tests.support.directories.cached_trees import (
+    ME,
+    MIB,
+    begin_shard,
+    open_cache,
+    shards,
+    store,
+    version_of,
+)
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 
 DATA = b"x" * (2 * MIB)
 HOUR_S = 3600

@@ -4,9 +4,8 @@ import math
 import os
 import random
 import shutil
-import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,19 +24,20 @@ from swarmcache.storage.directories import asides
 from swarmcache.storage.directories.building.writer import Writer
 from swarmcache.storage.directories.scrub import scrub_stalest
 from testbed.box import wait_until
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import (
+from tests.support.directories.cached_trees import (
     ME,
     MIB,
     MTIME_NS,
     Link,
     Tree,
     content,
+    job_in,
+    open_cache,
     store,
     version_of,
 )
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
 
 
 class Scanned(Tree):
@@ -54,12 +54,6 @@ class Scanned(Tree):
 def is_exact_hit(cache, tree):
     condition = {"digest": tree.snapshot.digest, "scanned_s": time.time()}
     return cache.trees.lookup(tree.source, ME, (), **condition) is not None
-
-
-@contextmanager
-def job_in(directory):
-    with subprocess.Popen(["cat"], cwd=directory, stdin=subprocess.PIPE) as job:
-        yield job
 
 
 # --- never backwards -----------------------------------------------------------------------------

@@ -9,9 +9,8 @@ import pytest
 from swarmcache.client.files import link_names
 from swarmcache.storage.eviction import aliases
 from swarmcache.storage.ledgers.claims import Remains
-from tests.support.directory_caches import reopening
+from tests.support.directories.cached_trees import Link, Tree, reopening
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
-from tests.unit.storage.directories.test_directories import Link, Tree
 
 
 @pytest.fixture

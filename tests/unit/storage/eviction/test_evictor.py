@@ -25,7 +25,6 @@ from swarmcache.storage import partial_store
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex
 from swarmcache.storage.index.rows import Trust
-from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -39,22 +38,16 @@ from tests.support.disk_helpers import (
     publish,
     write,
 )
+from tests.support.engine.store.eviction import (
+    HOUR_S,
+    SIZE_BYTES,
+    begin,
+    here,
+    numbered,
+    small_cache,
+)
 from tests.support.loop_disks import loop_disk
 from tests.support.users import ANN
-
-SIZE_BYTES = 4 * CHUNK_BYTES
-FILE_BYTES = SIZE_BYTES + 4096 + OVERHEAD_BYTES  # with its manifest
-HOUR_S = 3600.0
-
-
-def small_cache(root: Path, files: int, min_age_s: float = HOUR_S) -> CacheDir:
-    """A cache with space for ``files`` files of ``SIZE_BYTES``."""
-    limit_bytes = files * FILE_BYTES + UNCOUNTED_MAX_BYTES
-    return open_cache(root, max_usage=lambda _: limit_bytes, min_age_s=min_age_s)
-
-
-def numbered(number: int, size_bytes: int = SIZE_BYTES) -> tuple[FileVersion, bytes]:
-    return a_file(size_bytes, b"/nfs/%d" % number, number)
 
 
 @pytest.fixture
@@ -67,17 +60,6 @@ def three(root: Path) -> Iterator[tuple[CacheDir, list[FileVersion]]]:
     make_old(root, *versions)
     yield cache, versions
     cache.close()
-
-
-def here(cache: CacheDir, versions: Sequence[FileVersion]) -> list[bool]:
-    replicas = set(cache.replicas())
-    return [version.version_id in replicas for version in versions]
-
-
-def begin(cache: CacheDir, files: int = 1) -> None:
-    """Reserve and release the space of ``files`` files."""
-    size_bytes = SIZE_BYTES + (files - 1) * FILE_BYTES
-    cache.begin(a_file(size_bytes, b"/nfs/new")[0], 1 << 20).discard()
 
 
 def test_the_least_recently_used_file_is_evicted_completely(

@@ -20,7 +20,7 @@ from tests.support.disk_helpers import (
     publish,
     write,
 )
-from tests.unit.storage.eviction.test_evictor import FILE_BYTES, HOUR_S, here, numbered, small_cache
+from tests.support.engine.store.eviction import FILE_BYTES, HOUR_S, here, numbered, small_cache
 
 open_or_closed = pytest.mark.parametrize("is_open", [True, False], ids=["open", "closed"])
 

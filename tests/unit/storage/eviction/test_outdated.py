@@ -14,7 +14,8 @@ from swarmcache.core.claims import Job
 from swarmcache.fs.process_scan import Mount
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.eviction import outdated
-from tests.support import directory_caches
+from tests.support import disk_helpers
+from tests.support.directories.cached_trees import open_cache, user_of
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -22,13 +23,12 @@ from tests.support.disk_helpers import (
     a_file,
     fill,
     make_old,
-    open_cache,
     publish,
 )
-from tests.unit.storage.directories.test_extractions import reopen, user_of  # noqa: F401
-from tests.unit.storage.eviction.test_evictor import SIZE_BYTES, begin, here, numbered, small_cache
+from tests.support.engine.store.eviction import SIZE_BYTES, begin, here, numbered, small_cache
 
-# ruff: noqa: F811 (the fixture is imported)
+__all__ = ["open_cache"]  # fixture
+
 PATH = b"/nfs/set.tar"
 OTHER = User(ME.uid, "other")
 
@@ -53,12 +53,12 @@ def marked(cache):
 
 
 def test_a_version_is_marked_and_then_removed_also_after_a_restart(root):
-    with closing(open_cache(root)) as cache:
+    with closing(disk_helpers.open_cache(root)) as cache:
         publish(cache, *OLD)
         publish(cache, *NEW)
         cache.checks.make_all_durable([OLD[0].version_id, NEW[0].version_id])
 
-    with closing(open_cache(root)) as cache:
+    with closing(disk_helpers.open_cache(root)) as cache:
         assert marked(cache) == [OLD[0].version_id]
         assert remaining(cache) == [False, True]
         assert marked(cache) == []
@@ -162,23 +162,23 @@ def test_a_query_may_name_more_versions_than_sqlite_has_parameters(cache):
 
 def unpacked(cache, changed_ns, variant=b"", source=PATH):
     name = b"set-%d%s" % (changed_ns, variant)
-    build = Extractions(cache.trees).begin(directory_caches.ME, name, 4096, 2, source, changed_ns)
+    build = Extractions(cache.trees).begin(ME, name, 4096, 2, source, changed_ns)
     return Path(os.fsdecode(build.commit()))
 
 
-def test_only_the_extractions_of_earlier_states_of_an_archive_are_removed(reopen):
-    cache = reopen()
+def test_only_the_extractions_of_earlier_states_of_an_archive_are_removed(open_cache):
+    cache = open_cache()
     earlier, of_other = unpacked(cache, 1), unpacked(cache, 1, b"other", b"/nfs/other.tar")
     staying = [of_other, unpacked(cache, 3), unpacked(cache, 3, b"writable"), unpacked(cache, 2)]
 
-    reopen().keep_limits()
+    open_cache().keep_limits()
 
     assert not earlier.exists()
     assert all(path.exists() for path in staying)
 
 
-def test_an_extraction_goes_with_its_superseded_archive(reopen):
-    cache = reopen()
+def test_an_extraction_goes_with_its_superseded_archive(open_cache):
+    cache = open_cache()
     (disk,) = cache.all_directories
     publish(disk, *OLD)
     old = unpacked(cache, 1)
@@ -193,8 +193,8 @@ def test_an_extraction_goes_with_its_superseded_archive(reopen):
 
 
 @pytest.mark.parametrize("keeper", ["claim", "view", "process", "own job", "handover", "hit"])
-def test_an_outdated_extraction_stays_while_a_job_has_it(reopen, tmp_path, keeper):
-    cache = reopen(min_age_s=3600 if keeper == "handover" else 0)
+def test_an_outdated_extraction_stays_while_a_job_has_it(open_cache, tmp_path, keeper):
+    cache = open_cache(min_age_s=3600 if keeper == "handover" else 0)
     (disk,) = cache.all_directories
     if keeper == "own job":
         disk.dedicate_to_job(keeps_used=True, editable=False)
@@ -214,8 +214,8 @@ def test_an_outdated_extraction_stays_while_a_job_has_it(reopen, tmp_path, keepe
     assert old.exists()
 
 
-def test_an_outdated_extraction_stays_for_the_minimum_age(reopen):
-    cache = reopen(min_age_s=3600)
+def test_an_outdated_extraction_stays_for_the_minimum_age(open_cache):
+    cache = open_cache(min_age_s=3600)
     old = unpacked(cache, 1)
     (cached,) = cache.trees.disks()[0].all()
     unpacked(cache, 2)
@@ -226,8 +226,8 @@ def test_an_outdated_extraction_stays_for_the_minimum_age(reopen):
     assert old.exists()
 
 
-def test_an_outdated_extraction_with_a_jobs_file_stays_until_room_is_needed(reopen):
-    cache = reopen()
+def test_an_outdated_extraction_with_a_jobs_file_stays_until_room_is_needed(open_cache):
+    cache = open_cache()
     old = unpacked(cache, 1)
     (old / "result").write_bytes(b"x")
     unpacked(cache, 2)

@@ -15,6 +15,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.eviction import retention
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, make_old, object_of, publish
+from tests.support.engine.store.eviction import here
 
 DAY_S = 86400.0
 MAX_AGE_S = 14 * DAY_S
@@ -38,11 +39,6 @@ def publish_some(cache: CacheDir, count: int) -> list[FileVersion]:
         publish(cache, version, data)
         versions.append(version)
     return versions
-
-
-def here(cache: CacheDir, versions: Sequence[FileVersion]) -> list[bool]:
-    replicas = set(cache.replicas())
-    return [version.version_id in replicas for version in versions]
 
 
 class Clocks:

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from tests.support.disk_helpers import CHUNK_BYTES, write
-from tests.unit.storage.eviction.test_shares import ANN, BEN, Node, file
+from tests.support.engine.store.shares import ANN, BEN, Node, file
 
 
 def test_the_unfinished_download_of_another_user_stays(tmp_path):

@@ -4,47 +4,23 @@ import math
 import os
 import random
 import time
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.credentials import Credentials, acting_as
-from swarmcache.daemon.handlers.views import change_view
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.fs.user_tree import User
-from swarmcache.protocol.local import LinkIntoView, ResetView, ViewNews
+from swarmcache.protocol.local import ViewNews
 from swarmcache.storage.directories.checks import CopyCheck
 from swarmcache.storage.directories.extraction import Extractions
 from swarmcache.storage.views import store
+from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content, open_cache
+from tests.support.run.views import Job
 from tests.support.users import ANN
-from tests.unit.storage.directories import test_directories
-from tests.unit.storage.directories.test_directories import ME, MIB, Link, Tree, content
 
-open_cache = test_directories.open_cache
+__all__ = ["open_cache"]  # fixture
+
 LARGE = b"x" * (MIB + 1)
-
-
-class Job:
-    """A job's view in a cache."""
-
-    def __init__(self, cache, number=0, user=ME):
-        self.cache, self.user = cache, user
-        self.directory = cache.all_directories[0]
-        self.shared = Path(self.directory.path, user.name)
-        self.top = self.shared / f"swarmcache-view-{number}"
-        self.reset()
-
-    def reset(self):
-        change_view(self.cache, self.user, ResetView([bytes(self.top)]))
-
-    def link(self, source, *writable):
-        request = LinkIntoView([bytes(self.top) + os.fsencode(source)], list(writable))
-        as_user = partial(acting_as, Credentials(self.user.uid, self.user.uid))
-        return change_view(self.cache, self.user, request, as_user)
-
-    def charge_bytes(self):
-        return sum(size_bytes for _, _, size_bytes in self.directory.views.usage())
 
 
 def replace(path, data):

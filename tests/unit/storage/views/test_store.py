@@ -11,13 +11,9 @@ import pytest
 from swarmcache.daemon.handlers.views import change_view
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.protocol.local import LinkIntoView, ResetView
-from tests.support.directory_caches import ME, reopening
+from tests.support.directories.cached_trees import ME, open_cache
 
-
-@pytest.fixture
-def reopen(tmp_path):
-    with reopening(tmp_path / "cache") as reopen:
-        yield reopen
+__all__ = ["open_cache"]  # fixture
 
 
 def send(cache, request, path):
@@ -41,22 +37,22 @@ def stays(cache, view, newest_s=math.inf):
     return view.exists()
 
 
-def test_a_released_view_goes_without_what_it_links_to(reopen, tmp_path):
-    view, _ = make_view(reopen(), tmp_path, owner="")
+def test_a_released_view_goes_without_what_it_links_to(open_cache, tmp_path):
+    view, _ = make_view(open_cache(), tmp_path, owner="")
 
-    assert not stays(reopen(killed=True), view, newest_s=0)
+    assert not stays(open_cache(killed=True), view, newest_s=0)
     assert (tmp_path / "originals/file").exists()
 
 
-def test_the_hidden_view_that_a_job_of_0_14_0_has_left_goes_too(reopen, tmp_path):
-    view, lock = make_view(reopen(), tmp_path, owner="/var/tmp/of-a-killed-job.paths")
+def test_the_hidden_view_that_a_job_of_0_14_0_has_left_goes_too(open_cache, tmp_path):
+    view, lock = make_view(open_cache(), tmp_path, owner="/var/tmp/of-a-killed-job.paths")
     hidden, _ = (each.rename(each.with_name(f".{each.name}")) for each in (view, lock))
 
-    assert not stays(reopen(killed=True), hidden)
+    assert not stays(open_cache(killed=True), hidden)
 
 
-def test_the_view_of_a_killed_agent_stays_while_its_job_may_run(reopen, tmp_path):
-    cache = reopen()
+def test_the_view_of_a_killed_agent_stays_while_its_job_may_run(open_cache, tmp_path):
+    cache = open_cache()
     links = f"{tmp_path}/swarmcache-job.paths"
     view, lock = make_view(cache, tmp_path, owner=links)
 
@@ -75,6 +71,6 @@ def test_the_view_of_a_killed_agent_stays_while_its_job_may_run(reopen, tmp_path
 @pytest.mark.parametrize(
     "path", ["me/data", "other/swarmcache-view-0", "me/swarmcache-view-0/../../other/file"]
 )
-def test_a_path_outside_the_callers_views_is_refused(request_type, path, reopen, tmp_path):
+def test_a_path_outside_the_callers_views_is_refused(request_type, path, open_cache, tmp_path):
     with pytest.raises(CacheDirUnusable, match="none of your views"):
-        send(reopen(), request_type, tmp_path / "cache" / path)
+        send(open_cache(), request_type, tmp_path / "cache" / path)

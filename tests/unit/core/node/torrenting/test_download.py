@@ -5,14 +5,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from random import Random
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from swarmcache.chunks import ChunkLayout, FileVersion, chunks_in, full_mask
+from swarmcache.chunks import chunks_in, full_mask
 from swarmcache.core.node.events import FetchChunk, SendToPeer
 from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, STAGGER_S
 from swarmcache.core.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
@@ -20,41 +19,22 @@ from swarmcache.core.node.torrenting.download import (
     Download,
 )
 from swarmcache.core.node.torrenting.rack_view import COMING_S
-from swarmcache.core.node.torrenting.spans import PeerRates
-from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have, NodeAddress
+from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have
+from tests.support.engine.daemon.downloads import (
+    CHUNK_BYTES,
+    WINDOW,
+    address,
+    announce,
+    fresh,
+    right,
+)
 
-CHUNK_BYTES = 100
-WINDOW = 4
 NODES = ["a", "b", "c", "d"]
 nodes = st.sampled_from(NODES)
 
 
-def right(chunk: int) -> bytes:
-    return b"right %03d" % chunk + bytes(23)
-
-
 def wrong(chunk: int) -> bytes:
     return b"wrong %03d" % chunk + bytes(23)
-
-
-def address(node: str, rack: str = "") -> NodeAddress:
-    return NodeAddress(node, 7382, rack=rack)
-
-
-def fresh(chunk_count: int, *, seed: int = 1, peers: str = "", rack: str = "") -> Download:
-    """A download whose last chunk is one byte long, with these peers."""
-    size_bytes = max((chunk_count - 1) * CHUNK_BYTES + 1, 0)
-    layout = ChunkLayout(size_bytes, CHUNK_BYTES)
-    assert layout.chunk_count == chunk_count
-    version = FileVersion(b"/nfs/file", size_bytes, 1)
-    download = Download(version, layout, Random(seed), WINDOW, rack, PeerRates())
-    for node in peers:
-        download.add_peer(address(node), source=True)
-    return download
-
-
-def announce(download: Download, node: str, *chunks: int) -> None:
-    download.peer_has(node, chunks, b"".join(right(chunk) for chunk in chunks))
 
 
 def told_chunks(sent: list[SendToPeer]) -> Counter[tuple[str, int]]:

@@ -4,7 +4,7 @@ import heapq
 
 import pytest
 
-from tests.unit.core.node.torrenting.test_download import WINDOW, announce, fresh
+from tests.support.engine.daemon.downloads import WINDOW, announce, fresh
 
 CHUNKS = 600
 

@@ -6,8 +6,8 @@ from swarmcache.chunks import mask_of
 from swarmcache.core.node.events import ChunkArrived, FetchChunk, PeerUnreachable
 from swarmcache.core.node.fetching_parts.reports import UNREACHABLE_AFTER_MAX_S
 from swarmcache.protocol.control import Missing
-from tests.unit.core.node.test_state import HIGHER, LOWER, ME, Bench, have, of, sent, version
-from tests.unit.core.tracker import test_torrents as tracker_tests
+from tests.support.engine.daemon import torrent_bench
+from tests.support.engine.daemon.node_bench import HIGHER, LOWER, ME, Bench, have, of, sent, version
 
 FILE = version(chunks=4)
 CHUNKS = {LOWER: (0, 1), HIGHER: (2, 3)}
@@ -34,7 +34,7 @@ def stalled(peers):
 
 def chunks_to_read_again(node, peers):
     """What a tracker would lease to the node after all its reports, although peers hold it."""
-    tracker = tracker_tests.Bench(chunks=4)
+    tracker = torrent_bench.Bench(chunks=4)
     names = [each.node for each in (ME, *peers)]
     tracker.connect(*names)
     tracker.join(*names)
@@ -42,7 +42,7 @@ def chunks_to_read_again(node, peers):
         tracker.read(peer.node, chunks_of([peer]))
         tracker.has_read(peer.node, chunks_of([peer]))
     for report in sent(Missing, node.seen):
-        message = Missing(tracker_tests.FILE, report.wanted, report.unreachable)
+        message = Missing(torrent_bench.FILE, report.wanted, report.unreachable)
         tracker.torrents.missing(ME.node, message, tracker.now_s, [])
     stranded = tracker.torrent.stranded.get(ME.node)
     return stranded.chunks if stranded else 0

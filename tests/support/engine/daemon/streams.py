@@ -1,4 +1,4 @@
-"""Fixtures for the tests of the daemon's parts."""
+"""A fixture that takes the concurrency out of the reads of a source."""
 
 import pytest
 

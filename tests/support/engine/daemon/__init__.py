@@ -1,0 +1,1 @@
+"""Helpers for the tests of the daemon, the tracker and their state machines."""

@@ -1,0 +1,1 @@
+"""Helpers for the tests of the kinds of input, such as archives and buckets."""

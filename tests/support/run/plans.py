@@ -1,0 +1,7 @@
+"""A plan for the state machines of `run`."""
+
+from swarmcache.protocol import run as messages
+
+TIMEOUT_S = 10.0
+OPTIONS = messages.Options([messages.Input(messages.Kind.DATA, b"/d", "D")], None, False, None)
+PLAN = messages.Plan("name", "job", b"", OPTIONS, False, [], None, 1)
