@@ -1,12 +1,13 @@
 """Code rules that ruff and import-linter (see pyproject.toml) cannot express."""
 
 import ast
+import re
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from testbed.box import REPOSITORY
+
 FUNCTION_LINES_MAX = 70
 LINE_COLUMNS_MAX = 100
 
@@ -43,6 +44,13 @@ HIT_MODULES = {
     "base.text_files",
 }
 HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
+# Folders of tests with helper modules of their own, and the folders that may import those.
+KITS = {
+    "tests.compat": ["tests.compat"],
+    "tests.file_systems": ["tests.file_systems", "tests.cluster.file_systems"],
+    "tests.generated_jobs": ["tests.generated_jobs"],
+    "tests.mutation": ["tests.mutation"],
+}
 
 
 def imported_by(node):
@@ -71,6 +79,18 @@ def violations(module, source):
     return found
 
 
+def forbidden_test_imports(module, source):
+    """What a module of the tests imports from tests, or from helpers outside ``tests/support/``."""
+    helpers = ["tests.support", *(kit for kit, users in KITS.items() if is_within(module, users))]
+    imports = {name for node in ast.walk(ast.parse(source)) for name in imported_by(node)}
+    return {
+        name
+        for name in imports
+        if is_within(name, ["tests"])
+        and (not is_within(name, helpers) or re.search(r"\.(test_|conftest\b)", name))
+    }
+
+
 def too_long(source):
     """Functions (with docstring, without decorators) and lines that exceed their limits."""
     functions = [
@@ -85,7 +105,7 @@ def too_long(source):
 
 @pytest.mark.slow
 def test_no_module_uses_a_forbidden_name():
-    package = ROOT / "swarmcache"
+    package = REPOSITORY / "swarmcache"
     found = {}
     for file in package.glob("**/*.py"):
         module = ".".join(file.relative_to(package).with_suffix("").parts).removesuffix(".__init__")
@@ -96,9 +116,20 @@ def test_no_module_uses_a_forbidden_name():
 
 
 @pytest.mark.slow
+def test_tests_share_helpers_only_through_support():
+    found = {}
+    for file in (REPOSITORY / "tests").glob("**/*.py"):
+        module = ".".join(file.relative_to(REPOSITORY).with_suffix("").parts)
+        found[module] = forbidden_test_imports(module, file.read_text())
+
+    assert "tests.conftest" in found
+    assert {module: names for module, names in found.items() if names} == {}
+
+
+@pytest.mark.slow
 def test_functions_and_lines_are_short():
     folders = ("swarmcache", "simulations", "tests", "testbed", "benchmarks")
-    files = [file for folder in folders for file in (ROOT / folder).glob("**/*.py")]
+    files = [file for folder in folders for file in (REPOSITORY / folder).glob("**/*.py")]
 
     assert {file: found for file in files if (found := too_long(file.read_text()))} == {}
 
@@ -123,6 +154,22 @@ def test_functions_and_lines_are_short():
 )
 def test_a_forbidden_name_is_found(module, source, names):
     assert violations(module, source) == names
+
+
+@pytest.mark.parametrize(
+    ("module", "source", "is_forbidden"),
+    [
+        ("tests.unit.test_a", "from tests.support.trees import put", False),
+        ("tests.unit.test_a", "from tests.unit.test_b import Bench", True),
+        ("tests.unit.test_a", "def f():\n    import tests.conftest", True),
+        ("tests.unit.test_a", "from tests.compat.releases import since", True),
+        ("tests.compat.test_a", "from tests.compat.releases import since", False),
+        ("tests.compat.test_a", "from tests.compat import test_b", True),
+        ("tests.compat.test_a", "from tests.compat.conftest import release", True),
+    ],
+)
+def test_an_import_from_another_test_is_found(module, source, is_forbidden):
+    assert bool(forbidden_test_imports(module, source)) == is_forbidden
 
 
 def test_a_long_function_and_a_long_line_are_found():
