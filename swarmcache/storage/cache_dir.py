@@ -41,7 +41,7 @@ from itertools import chain
 from pathlib import Path
 
 from swarmcache.base.clock import boot_id
-from swarmcache.base.ids import CopyId, VersionId
+from swarmcache.base.ids import VersionId
 from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile
 from swarmcache.core.directories.snapshot import is_of_a_directory
@@ -64,7 +64,6 @@ from swarmcache.storage.downloads.partial_files import PartialFiles
 from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.eviction.postponed import finish_removals
 from swarmcache.storage.eviction.retention import Retention
-from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
@@ -379,10 +378,6 @@ class CacheDir:
         decoded = self._objects.manifest(version_id)
         return decoded[1] if decoded else self.registry.packs.manifest(version_id)
 
-    def drop(self, version_id: VersionId) -> None:
-        """Remove a replica and all links to it, if it exists."""
-        self.store.drop_if_there(version_id)
-
     # --- removing and pinning ---------------------------------------------------------------------
 
     def removal(self, version_id: VersionId, user: User | None, even_pinned: bool) -> Removal:
@@ -438,10 +433,6 @@ class CacheDir:
         with self.store.lock:  # excludes a concurrent removal
             self.index.pin(version_id, uid)
             return self.index.find(version_id) is not None
-
-    def unpin(self, version_id: VersionId, uid: int | None) -> None:
-        """Remove one user's pin, or (None) all pins."""
-        self.index.unpin(version_id, uid)
 
     # --- maintenance and serving ------------------------------------------------------------------
 
@@ -692,19 +683,6 @@ class CacheDir:
         return self.account.reserved_bytes() + sum(size.size_bytes for size in sizes)
 
     # --- eviction -----------------------------------------------------------------------------
-
-    @property
-    def evictions(self) -> EvictionLog:
-        """The node's eviction log, which all its disks share."""
-        return self.evictor.hooks.evictions
-
-    def hold(self, version_id: CopyId) -> None:
-        """Protect a file version, cached or not, from eviction until ``release``."""
-        self._uses.hold(version_id)
-
-    def release(self, version_id: CopyId) -> None:
-        """End one ``hold``."""
-        self._uses.release(version_id)
 
     def keep_limits(self) -> None:
         """Evict until the limits hold again, as far as possible. Slow. Raises LocalError.

@@ -82,7 +82,6 @@ class DiskSet:
         lost: dict[str, str],
         opening: Opening,
         open_directory: Callable[[Path], CacheDir] | None,
-        on_lost: Callable[[str, list[Partial]], None],
     ) -> None:
         self.hooks = EvictionHooks()
         self.trees = DirectoryStore(lambda: self.in_use)
@@ -95,7 +94,9 @@ class DiskSet:
         self.emptied: dict[CacheDir, int] = {}
         self.held: Counter[CopyId] = Counter()  # also applies to directories that open later
         self._open_directory = open_directory
-        self._on_lost = on_lost
+        # Called in any thread when a directory goes out of use, with the reason and its open
+        # partial files.
+        self.on_lost: Callable[[str, list[Partial]], None] = lambda reason, partials: None
         self._suspects: set[CacheDir] = set()
         self._lock = threading.Lock()
 
@@ -109,10 +110,11 @@ class DiskSet:
                 log.error("while closing %s: %s", directory.path, error)
 
     def hold(self, version_id: CopyId) -> None:
+        """Protect a file version, cached or not, from eviction until ``release``."""
         with self._lock:
             self.held[version_id] += 1
             for directory in self.all:
-                directory.hold(version_id)
+                directory.store.uses.hold(version_id)
 
     def release(self, version_id: CopyId) -> None:
         with self._lock:
@@ -120,7 +122,7 @@ class DiskSet:
             if not self.held[version_id]:
                 del self.held[version_id]
             for directory in self.all:
-                directory.release(version_id)
+                directory.store.uses.release(version_id)
 
     # --- calling all directories ------------------------------------------------------------------
 
@@ -214,7 +216,7 @@ class DiskSet:
                 if rest
                 else "none is left, so jobs get the original paths",
             )
-        self._on_lost(reason, directory.abandon())
+        self.on_lost(reason, directory.abandon())
         directory.partials.close()
 
     def reopen(self, old: CacheDir) -> CacheDir | None:
@@ -254,7 +256,7 @@ class DiskSet:
         log.error("%s: %s. It is skipped until it responds", directory.path, why)
         partials = directory.partials.opened()
         directory.gate.shut_out(why)
-        self._on_lost(why, partials)
+        self.on_lost(why, partials)
 
     def lost(self, directory: CacheDir) -> bool:
         """Whether the directory is permanently out of use; ``reopen`` may replace it."""
@@ -286,7 +288,7 @@ class DiskSet:
         """Use a newly opened directory that was listed as lost under ``path``."""
         with self._lock:
             for version_id in self.held.elements():
-                directory.hold(version_id)
+                directory.store.uses.hold(version_id)
             self._take_over([*(d for d in self.all if d is not replaced), directory])
             del self.why_lost[path]
             self._use([*self.in_use, directory])

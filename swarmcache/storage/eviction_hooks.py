@@ -18,9 +18,10 @@ CountElsewhere = Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
 class EvictionHooks:
     """The daemon's callbacks and the state that the evictors of all disks share.
 
-    ``notify`` is told of replicas that are about to be evicted, and ``on_download_evicted`` of
-    open partial files. ``count_elsewhere`` returns how many other nodes have each candidate.
-    ``asker`` returns the job for which a user needs room, and ``has_process`` whether a job
+    All are called in worker threads. ``notify`` is told of replicas that are about to be evicted,
+    and eviction waits for its future. ``on_download_evicted`` is told of open partial files.
+    ``count_elsewhere`` returns promptly how many other nodes have each candidate, where that is
+    known. ``asker`` returns the job for which a user needs room, and ``has_process`` whether a job
     has one on this node now.
     """
 

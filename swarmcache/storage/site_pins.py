@@ -107,7 +107,7 @@ class SitePins:
             with disk.gate.visit():
                 for version_id, pin in disk.index.pins_from(OWNER_MIN):
                     if goes(version_id, pin):
-                        disk.unpin(version_id, pin)
+                        disk.index.unpin(version_id, pin)
                         _end_youth_of_replicas(disk.store, [version_id])
 
 

@@ -511,7 +511,7 @@ def test_a_planted_link_is_never_followed_and_is_replaced_below_the_users_direct
     else:
         assert cache.lookup(version, ME) == f"{root}/me{os.fsdecode(PATH)}"
     assert (root / level).is_symlink() == (level == "me")
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert os.listdir(elsewhere) == []
     cache.close()
 
@@ -528,7 +528,7 @@ def test_removing_a_copy_does_not_follow_a_link_that_replaced_a_directory(
     (root / level).symlink_to(moved)
     before = sorted(moved.rglob("*"))
 
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
 
     assert sorted(moved.rglob("*")) == before
     assert cache.lookup(version, ME) is None

@@ -83,7 +83,7 @@ def life(cache, write=write_plainly):
 
 
 def evict(cache, wanted):
-    for disk in cache.all_directories:
+    for disk in cache.disks.all:
         ids = [each.record.directory_id for each in disk.registry.all() if wanted(each.record)]
         with disk.gate.visit():
             disk.evictor.take_directories_away(ids, math.inf)
@@ -96,16 +96,14 @@ def assert_equal(tree, copy):
 def prepare(root):
     cache = open_cache(root)
     OLD.get(cache)
-    cache.all_directories[0].checks.make_all_durable(
-        list(cache.all_directories[0].index.trusted_ids())
-    )
+    cache.disks.all[0].checks.make_all_durable(list(cache.disks.all[0].index.trusted_ids()))
     cache.close()
 
 
 def assert_recovers(root):
     cache = open_cache(root)
     try:
-        (disk,) = cache.all_directories
+        (disk,) = cache.disks.all
         list(disk.list_objects())
         list(disk.checks.recover_undurable())
         for tree in CONTENTS:

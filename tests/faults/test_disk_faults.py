@@ -104,7 +104,7 @@ class DaemonRun:
             if partial is not None:
                 self.attempt(write, partial, data, 0)
                 self.attempt(end, partial)
-        self.attempt(cache.drop, NEW[0].version_id)
+        self.attempt(cache.store.drop_if_there, NEW[0].version_id)
         self.attempt(cache.checks.verify, BEGUN[0].version_id)
         self.attempt(cache.pin, NEWER[0].version_id, ME.uid)
         self.attempt(cache.remove, OLD[0].version_id, OTHER)

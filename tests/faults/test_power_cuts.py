@@ -89,7 +89,7 @@ def dropped(root: Path, say: Say) -> None:
     cache = open_cache(root)
     list(cache.list_objects())
     say(("dropped", FILE[0].version_id))
-    cache.drop(FILE[0].version_id)
+    cache.store.drop_if_there(FILE[0].version_id)
     get(cache, FILE, say, ME)
     cache.close()
 

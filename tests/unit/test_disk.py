@@ -132,14 +132,14 @@ def test_concurrent_downloads_from_one_directory_go_to_one_disk(two: Cache) -> N
 def test_a_directory_requested_as_a_whole_goes_to_one_disk(root: Path) -> None:
     cache = Cache([limited(root, "a", 8 * MIB), limited(root, "b", 8 * MIB - 1)])
     for path in (b"/nfs/tree/1/f", b"/nfs/tree/2/f", b"/nfs/tree/2/3/f", b"/nfs/target/of a link"):
-        cache.keep_together(b"/nfs/tree", path)
+        cache.placement.keep_together(b"/nfs/tree", path)
         assert put(cache, path, MIB) == "a"
     assert put(cache, b"/nfs/treetop/f", MIB) == "b"
     assert put(cache, b"/nfs/tree/4/f") == "b"  # not requested as part of the tree
     cache.close()
 
     cache = Cache([limited(root, "a", 5 * MIB), limited(root, "b", 8 * MIB)])
-    cache.keep_together(b"/nfs/tree", b"/nfs/tree/5/f")
+    cache.placement.keep_together(b"/nfs/tree", b"/nfs/tree/5/f")
     assert put(cache, b"/nfs/tree/5/f") == "a"  # where most of it is, not where most space is
     cache.close()
 
@@ -263,7 +263,7 @@ def test_a_lost_disk_takes_only_its_own_files_away(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     told: list[list[Partial]] = []
-    two.on_lost = lambda reason, partials: told.append(partials)
+    two.disks.on_lost = lambda reason, partials: told.append(partials)
     on_a, on_b = a_file(3 * MIB, b"/nfs/0/f"), a_file(9000, b"/nfs/1/f")
     for version, data in (on_a, on_b):
         fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
@@ -322,7 +322,7 @@ def test_a_complete_download_is_not_committed_to_a_lost_disk(two: Cache, root: P
         with pytest.raises(DiskFailed, match="is lost"):
             partial.publish([ME])
 
-    two.on_lost = publish_meanwhile
+    two.disks.on_lost = publish_meanwhile
     two.look_after()
     assert lost_directories(two) == ["a"]
     with pytest.raises(LocalError, match="no longer open"):
@@ -409,7 +409,7 @@ def test_an_abandoned_call_does_not_continue_on_the_next_disk(root: Path) -> Non
 
     given_up = ThreadPool(1).submit(begin)
     assert asked.wait(DEADLINE_S)
-    cache.shut_out(hanging, "no answer")
+    cache.disks.shut_out(hanging, "no answer")
     with pytest.raises(DiskHangs):
         given_up.result(DEADLINE_S)
     fill(cache.begin(version, CHUNK_BYTES), data).publish([ME])
@@ -424,16 +424,16 @@ def test_an_abandoned_call_does_not_continue_on_the_next_disk(root: Path) -> Non
 def test_a_recovered_disk_does_not_wait_for_a_hash_to_finish(two: Cache) -> None:
     version, data = a_file(3 * CHUNK_BYTES)
     fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
-    hanging = two.all_directories[0]
+    hanging = two.disks.all[0]
     pieces = []
 
     def hang(size_bytes: int) -> None:
         pieces.append(size_bytes)
-        two.shut_out(hanging, "no answer")
+        two.disks.shut_out(hanging, "no answer")
 
     assert two.verify(version.version_id, hang) is None
     assert pieces == [CHUNK_BYTES]
-    two.take_back(hanging)
+    two.disks.take_back(hanging)
     assert two.verify(version.version_id) == []
 
 
@@ -443,8 +443,8 @@ def test_a_file_duplicated_during_a_hang_is_removed_from_both_disks(
     version, data = a_file(9000)
     for _ in range(2):
         fill(two.begin(version, CHUNK_BYTES), data).publish([ME])
-        two.shut_out(two.all_directories[0], "no answer")
-    two.take_back(two.all_directories[0])
+        two.disks.shut_out(two.disks.all[0], "no answer")
+    two.disks.take_back(two.disks.all[0])
     assert two.status().file_count == 2
 
     assert two.remove(version.version_id, ME) is Removal.GONE
@@ -457,18 +457,18 @@ def test_holds_apply_to_a_disk_that_opens_late(root: Path) -> None:
     cache = Cache([], {"late": "no answer"}, {"late": late})
     with pytest.raises(DiskFailed, match="no answer"):
         cache.begin(version, CHUNK_BYTES)
-    cache.hold(version.version_id)
+    cache.disks.hold(version.version_id)
     limit_bytes = 8 * MIB + UNCOUNTED_MAX_BYTES
     directory = open_cache(root / "late", max_usage=lambda _: limit_bytes, min_age_s=0.0)
     fill(directory.begin(version, CHUNK_BYTES), data).publish([ME])
 
     late.set_result(directory)
-    assert cache.add("late") is directory
+    assert cache.disks.add("late") is directory
     assert place(cache, version) == "late"
     other, _ = a_file(5 * MIB, b"/nfs/0/other")
     with pytest.raises(NoSpace):
         cache.begin(other, CHUNK_BYTES)
-    cache.release(version.version_id)
+    cache.disks.release(version.version_id)
     cache.begin(other, CHUNK_BYTES).discard()
     assert cache.lookup(version, ME) is None
     cache.close()
@@ -478,7 +478,7 @@ def test_an_unusable_directory_that_opens_late_is_left_out(root: Path) -> None:
     late: Future[CacheDir] = Future()
     cache = Cache([limited(root, "a")], {"late": "no answer"}, {"late": late})
     late.set_exception(DiskFailed("input/output error"))
-    assert cache.add("late") is None
+    assert cache.disks.add("late") is None
     assert [each.lost for each in cache.directories()] == ["", "input/output error"]
     cache.close()
 
@@ -571,6 +571,6 @@ def test_more_replicas_can_be_checked_for_use_than_one_query_can_name(two: Cache
     with closing(sqlite3.connect(":memory:")) as database:
         variables_max = database.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
     absent = [VersionId(n.to_bytes(len(version.version_id))) for n in range(variables_max)]
-    two.hold(version.version_id)
+    two.disks.hold(version.version_id)
 
     assert two.in_use([*absent, version.version_id]) == {version.version_id}

@@ -150,10 +150,10 @@ def test_a_protected_replica_needs_no_space(root: Path) -> None:
     free_bytes = MIB - OVERHEAD_BYTES
     assert cache.room([]) == (0, free_bytes)
 
-    cache.hold(here.version_id)
+    cache.disks.hold(here.version_id)
     partial = cache.begin(here, CHUNK_BYTES)
     assert cache.room([(here, CHUNK_BYTES)])[0] == 0, "its room is set aside"
-    cache.release(here.version_id)
+    cache.disks.release(here.version_id)
     fill(partial, data).publish([ME])
     needed_bytes, room_bytes = cache.room([(here, CHUNK_BYTES), (other, CHUNK_BYTES)])
     assert 512 << 10 < needed_bytes < 600 << 10

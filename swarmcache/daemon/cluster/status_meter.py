@@ -51,7 +51,7 @@ class StatusMeter:
         except LocalError:  # logged by the code that uses the disk
             return self._failing()
 
-        limits = (directory.account.limits for directory in self._cache.all_directories)
+        limits = (directory.account.limits for directory in self._cache.disks.all)
         max_bytes = sum(limit.max_usage(disk.capacity_bytes) for limit in limits)
         least_bytes = max(FULL_BYTES, FULL_PART * min(max_bytes, disk.capacity_bytes))
         full = self._attainable_bytes < least_bytes

@@ -325,8 +325,8 @@ class RequestDriver:
         A snapshot's replica is evicted first unless a request or a copy holds it.
         """
         version = self._source.snapshot_version(scanned.digest, scanned.size_bytes)
-        self._context.cache.hold(version.version_id)
-        self._held.callback(self._context.cache.release, version.version_id)
+        self._context.cache.disks.hold(version.version_id)
+        self._held.callback(self._context.cache.disks.release, version.version_id)
         return version
 
     async def _publish(self, scanned: ev.Scanned) -> ev.SnapshotPublished:

@@ -113,8 +113,8 @@ class PermitSearch:
     def _hold(self, digest: Digest, size_bytes: int) -> FileVersion:
         """Keep the replica of a permit until the user's copy holds it."""
         version = self._source.permit_version(digest, size_bytes)
-        self._context.cache.hold(version.version_id)
-        self._held.callback(self._context.cache.release, version.version_id)
+        self._context.cache.disks.hold(version.version_id)
+        self._held.callback(self._context.cache.disks.release, version.version_id)
         return version
 
     def _log_failure(self, error: SwarmcacheError) -> None:

@@ -169,7 +169,7 @@ class GetHandler:
             return Hit(path, source.version.size_bytes)
 
         if get.tree is not None:
-            self._cache.keep_together(get.tree, source.version.path)
+            self._cache.placement.keep_together(get.tree, source.version.path)
         pages = self._cache.entries(source.version.path, user)
         linked = any(entry.links for page in pages for entry in page)
         replaces = linked or self._cache.trees.has_other_version(source.version, user)
@@ -232,7 +232,7 @@ class GetHandler:
         candidates = (version.version_id, version.without_identity.version_id)
         held = False
         for version_id in candidates:  # before the lookup, or the copy may be evicted in between
-            self._cache.hold(version_id)
+            self._cache.disks.hold(version_id)
         try:
             threads = self.context.threads.examine
             stored, path = await threads.run(
@@ -244,7 +244,7 @@ class GetHandler:
             return
         finally:
             for version_id in candidates:
-                self._cache.release(version_id)
+                self._cache.disks.release(version_id)
         if path is None:
             self._fetch(connection, get, fd, miss)
             return
@@ -313,7 +313,9 @@ class WaitingGet:
         self._number = context.pending.add(self._on_reply)
 
     def start(self) -> None:
-        self._cache.hold(self._source.version.version_id)  # not evicted before it is handed out
+        self._cache.disks.hold(
+            self._source.version.version_id
+        )  # not evicted before it is handed out
         self._connection.on_closed[self] = self._disconnected
         if (wait_s := self._get.wait_s) is not None:
             self._timers["deadline"] = self._context.loop.call_later(wait_s, self._time_out, wait_s)
@@ -381,7 +383,7 @@ class WaitingGet:
         for timer in self._timers.values():
             timer.cancel()
         self._file.release()
-        self._cache.release(self._source.version.version_id)
+        self._cache.disks.release(self._source.version.version_id)
         self._connection.finish(*answer)
 
     def _abandon(self, *answer: Answer) -> None:
@@ -519,8 +521,8 @@ class WaitingGet:
         history.latest = reread
         self._rereads.append(reread)
         self._source = replace(self._source, version=reread.version)
-        self._cache.hold(reread.version.version_id)
-        self._cache.release(version.version_id)
+        self._cache.disks.hold(reread.version.version_id)
+        self._cache.disks.release(version.version_id)
         self._want()
 
     async def _discard(self, version_id: VersionId) -> None:
@@ -555,7 +557,7 @@ class Holds:
         if connection not in self._held:
             self._held[connection] = held
             connection.on_closed[self] = lambda: self._release_all(connection)
-        self._cache.hold(copy_id)
+        self._cache.disks.hold(copy_id)
         held[number] = copy_id
         return True
 
@@ -563,8 +565,8 @@ class Holds:
         """End a hold. An unknown number is ignored."""
         copy_id = self._held.get(connection, {}).pop(number, None)
         if copy_id is not None:
-            self._cache.release(copy_id)
+            self._cache.disks.release(copy_id)
 
     def _release_all(self, connection: LocalConnection) -> None:
         for copy_id in self._held.pop(connection).values():
-            self._cache.release(copy_id)
+            self._cache.disks.release(copy_id)

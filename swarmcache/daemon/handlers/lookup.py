@@ -181,7 +181,7 @@ class Lookup:
         if self._request.tree is not None:
             for version in self._missing.values():
                 try:
-                    self._cache.keep_together(self._request.tree, version.path)
+                    self._cache.placement.keep_together(self._request.tree, version.path)
                 except LocalError as error:  # the file then goes to any disk with space
                     log.info("cannot assign a file to the disk of its directory: %s", error)
         return batches
@@ -246,7 +246,7 @@ class Lookup:
         }
         self._held = list(self._lent.fds)
         for version_id in self._held:
-            self._cache.hold(version_id)
+            self._cache.disks.hold(version_id)
         if connection.is_for_run:
             self._joined = set(filter(context.state.batched_files.awaited, self._held))
 
@@ -337,7 +337,7 @@ class Lookup:
 
     def _release(self) -> None:
         for version_id in self._held:
-            self._cache.release(version_id)
+            self._cache.disks.release(version_id)
         self._files.release()
 
     def _close(self) -> None:

@@ -156,7 +156,7 @@ class ReplicaBatches:
     def _store(self, files: Sequence[_File], user: User, stored: set[VersionId]) -> None:
         """Store files, and add them to ``stored``. Raises LocalError."""
         cache = self._context.cache
-        for directory in cache.all_directories:
+        for directory in cache.disks.all:
             directory.evictor.admit_unrequested(*(file.version for file in files))
 
         versions = cache.new_among([file.version for file in files])

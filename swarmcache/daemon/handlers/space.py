@@ -41,7 +41,7 @@ def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Cou
     _, free_bytes = cache.room([], user.name)
     held: Counter[bytes] = Counter()
     usable = cache.trees.disks()
-    for directory in cache.all_directories:
+    for directory in cache.disks.all:
         if paths and directory.registry in usable:
             with directory.gate.visit():
                 held += _held_on(directory, user, set(paths))
@@ -51,7 +51,7 @@ def _measure(cache: Cache, user: User, paths: Sequence[bytes]) -> tuple[int, Cou
 def _is_capped(cache: Cache) -> bool:
     """Whether a higher ``cache.max_usage`` would give more room. Slow. Raises LocalError."""
     usable = cache.trees.disks()
-    return any(_is_capped_on(each) for each in cache.all_directories if each.registry in usable)
+    return any(_is_capped_on(each) for each in cache.disks.all if each.registry in usable)
 
 
 def _is_capped_on(directory: CacheDir) -> bool:

@@ -122,7 +122,7 @@ class StatusHandler:
             "uploaded_bytes": context.traffic.uploaded_bytes,
             "hit_bytes": context.state.session.hit_bytes,
             "fallbacks": context.state.session.fallbacks.copy(),
-            "evictions": describe_evictions(context.cache.evictions),
+            "evictions": describe_evictions(context.cache.hooks.evictions.totals),
             "shortage": self._shortage,
             "get_durations": context.outcomes.durations(),
             "uploads": self._chunk_server.uploads,

@@ -78,7 +78,7 @@ def _views_with(cache: Cache, user: User, view: bytes, paths: list[bytes]) -> Vi
     usable = cache.trees.disks()
     by_user_directory = {
         directory.store.tree.directory(user): directory.views
-        for directory in cache.all_directories
+        for directory in cache.disks.all
         if directory.registry in usable
     }
 

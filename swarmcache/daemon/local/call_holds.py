@@ -83,7 +83,7 @@ class CallHolds:
                 return
             for copy_id in copy_ids:
                 if copy_id not in hold.copies and self._copy_counts[hold.uid] < COPIES_PER_USER_MAX:
-                    self._cache.hold(copy_id)
+                    self._cache.disks.hold(copy_id)
                     hold.copies.add(copy_id)
                     self._copy_counts[hold.uid] += 1
 
@@ -127,4 +127,4 @@ class CallHolds:
             copies, hold.copies = hold.copies, set()
             self._copy_counts[hold.uid] -= len(copies)
         for copy_id in copies:
-            self._cache.release(copy_id)
+            self._cache.disks.release(copy_id)

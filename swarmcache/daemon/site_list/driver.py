@@ -137,7 +137,7 @@ class SiteList:
     def _usable_disks(self) -> list[CacheDir]:
         cache = self._context.cache
         usable = cache.trees.disks()
-        return [disk for disk in cache.all_directories if disk.registry in usable]
+        return [disk for disk in cache.disks.all if disk.registry in usable]
 
     async def _start(self, process: GetProcess, path: bytes) -> None:
         """Start a ``Get``, and tell it where the pinned copy came from."""

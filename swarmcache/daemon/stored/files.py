@@ -75,7 +75,7 @@ class StoredFile:
         return self.context.state.fetching(self.version_id) is not None
 
     def is_held(self) -> bool:
-        return self.context.cache.held(self.version_id)
+        return self.version_id in self.context.cache.disks.held
 
     def unpinned_bytes(self) -> int:
         return 0 if self.entry.pinned_by else self.entry.replica.stored_bytes

@@ -66,7 +66,7 @@ class Selection:
     def _select(self) -> None:
         """Find the cached directories that the path selects, and their large files."""
         usable = self._cache.trees.disks()
-        disks = [disk for disk in self._cache.all_directories if disk.registry in usable]
+        disks = [disk for disk in self._cache.disks.all if disk.registry in usable]
         found = select(disks, self._path, self._visible_to)
         self._selected = [selected for selected in found if self._covers(selected.path)]
 

@@ -60,6 +60,6 @@ def eviction_progress(context: Context, version_id: VersionId) -> DiskProgress:
     """
 
     def removed_files() -> int:
-        return sum(directory.root.removed_files for directory in context.cache.all_directories)
+        return sum(directory.root.removed_files for directory in context.cache.disks.all)
 
     return DiskProgress(context, version_id, DiskWork.EVICTING, removed_files)

@@ -123,7 +123,7 @@ class GroupTransfers:
         lent = self._lent[group.request]
         lent.owner.retain()
         for member_id in group.member_ids:  # not evicted while peers need them
-            self._cache.hold(member_id)
+            self._cache.disks.hold(member_id)
         download = _Download(group, lent, GroupFiles(group.member_ids, group.layout))
         self._downloads[group.version_id], self._served[group.version_id] = download, download.files
         self._offered.pop(group.version_id, None)
@@ -162,7 +162,7 @@ class GroupTransfers:
             download.writer.close()
         download.lent.owner.release()
         for member_id in download.group.member_ids:
-            self._cache.release(member_id)
+            self._cache.disks.release(member_id)
             self._transfers.release_if_unwanted(member_id)
         if download.stored:
             self._transfers.sync_files(download.stored)

@@ -88,7 +88,7 @@ class ReplicaCopy:
         """
         with self._lock:
             self._require_wanted()
-            for directory in self._cache.all_directories:
+            for directory in self._cache.disks.all:
                 directory.evictor.admit_unrequested(self._version)
             user = self._users[0].name if self._users else ""
             partial = self._partial = self._cache.begin(self._version, self._chunk_size_bytes, user)

@@ -1,8 +1,8 @@
 """Health checks: probes each cache disk once a second to detect hangs.
 
-A hung disk is taken out of use (``Cache.shut_out``), and restored once it responds and all calls on
-it have returned. Each disk is probed by its own thread, which may hang. A directory that a cleaner
-has emptied is reopened here.
+A hung disk is taken out of use (``DiskSet.shut_out``), and restored once it responds and all calls
+on it have returned. Each disk is probed by its own thread, which may hang. A directory that a
+cleaner has emptied is reopened here.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ class DiskWatch:
 
     async def watch_opening(self, path: str) -> None:
         """Watch a directory that could not be opened at start-up because its disk hung."""
-        opening = asyncio.wrap_future(self._cache.opening[path])
+        opening = asyncio.wrap_future(self._cache.disks.opening[path])
         await asyncio.gather(opening, return_exceptions=True)
-        directory = self._cache.add(path)
+        directory = self._cache.disks.add(path)
         if directory is not None:
             self._on_restored()
             await self.watch(directory)
@@ -60,24 +60,26 @@ class DiskWatch:
 
     async def _reopen(self, old: CacheDir) -> CacheDir | None:
         """Create an emptied directory again; None if it is lost for good."""
-        while old in self._cache.emptied:
+        while old in self._cache.disks.emptied:
             await asyncio.sleep(ROUND_S)  # lets the cleaner finish
-            if directory := await self._call(old, self._cache.reopen, old):
+            if directory := await self._call(old, self._cache.disks.reopen, old):
                 self._on_restored()
                 return directory
         return None
 
     async def _watch_until_lost(self, directory: CacheDir) -> None:
         """Probe a disk in rounds: shut it out when it hangs, and take it back when it recovers."""
-        while not self._cache.lost(directory):
+        while not self._cache.disks.lost(directory):
             probe = self._call(directory, directory.root.ask_device)
             rounds = await _rounds_hung(probe, directory.root.requests_done)
             if rounds:
                 silent_s = rounds * ROUND_S
-                self._cache.shut_out(directory, f"its disk has not answered for {silent_s:g} s")
+                self._cache.disks.shut_out(
+                    directory, f"its disk has not answered for {silent_s:g} s"
+                )
                 await asyncio.gather(probe, return_exceptions=True)
             elif directory.gate.shut and directory.gate.empty:
-                await self._call(directory, self._cache.take_back, directory)
+                await self._call(directory, self._cache.disks.take_back, directory)
                 self._on_restored()
             await asyncio.sleep(ROUND_S)
 

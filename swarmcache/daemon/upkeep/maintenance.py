@@ -69,8 +69,8 @@ class Maintenance:
         self.shortages = Shortages(context)
         self.directories = cache.directories()  # as last measured
         self.is_full = False  # as last measured for the gossip
-        cache.ask_about_jobs(context.jobs.asker, context.jobs.has_process)
-        cache.ask_before_evicting(ReplicasElsewhere(context.pending, context.spawn).counts)
+        cache.hooks.asker, cache.hooks.has_process = context.jobs.asker, context.jobs.has_process
+        cache.hooks.count_elsewhere = ReplicasElsewhere(context.pending, context.spawn).counts
 
     def start(self, *, expires: bool = True) -> None:
         """Begin the periodic tasks.
@@ -85,12 +85,12 @@ class Maintenance:
         def on_evicted(partial: Partial) -> None:
             loop.call_soon_threadsafe(self._download_evicted, partial)
 
-        self._cache.on_lost = on_lost
-        self._cache.tell_of_evicted_downloads(on_evicted)
-        self._cache.tell_before_evicting(self._report_evictions)
-        for directory in self._cache.all_directories:
+        self._cache.disks.on_lost = on_lost
+        self._cache.hooks.on_download_evicted = on_evicted
+        self._cache.hooks.notify = self._report_evictions
+        for directory in self._cache.disks.all:
             spawn(self._watch.watch(directory))
-        for path in self._cache.opening:
+        for path in self._cache.disks.opening:
             spawn(self._watch.watch_opening(path))
         spawn(self._flush_and_measure())
         spawn(self._keep_limits())
@@ -110,7 +110,7 @@ class Maintenance:
 
     async def complete_indexes(self) -> None:
         """Rebuild a lost index now, for a daemon that does not ``start``. Raises LocalError."""
-        if not all(disk.index.complete for disk in self._cache.all_directories):
+        if not all(disk.index.complete for disk in self._cache.disks.all):
             await self._context.on_all_disks(list, self._cache.list_objects())
 
     async def tidy_up(self, duration_max_s: float) -> None:
@@ -180,7 +180,7 @@ class Maintenance:
             if (directories := await self._attempt(self._cache.directories, failure)) is not None:
                 self.directories = directories
                 lost = sum(bool(each.lost) for each in directories)
-                disk, evictions = together(directories), self._cache.evictions
+                disk, evictions = together(directories), self._cache.hooks.evictions.totals
                 self._submit(DiskMeasured(disk, lost, evictions, self.is_full))
             await asyncio.sleep(DISK_STATUS_S)
 
@@ -217,7 +217,7 @@ class Maintenance:
                     await self._sweep_due.wait()
 
     async def _sweep_once(self) -> None:
-        disks = [disk for disk in self._cache.all_directories if not self._cache.lost(disk)]
+        disks = [disk for disk in self._cache.disks.all if not self._cache.disks.lost(disk)]
         sweep = remove_dangling_aliases([disk.registry for disk in disks])
         advance = functools.partial(_advance, sweep)
         while True:

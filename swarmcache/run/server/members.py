@@ -25,7 +25,7 @@ async def follow_members(cache: Cache, directories: Directories) -> None:
     while (shared := directories.shared) is not None:
         await asyncio.sleep(_POLL_S)
         start_s = min(await asyncio.to_thread(shared.starts_s), default=0.0)
-        evictors = [each.evictor for each in cache.all_directories]
+        evictors = [each.evictor for each in cache.disks.all]
         for evictor in (each for each in evictors if each.hooks.job_start_s is not None):
             evictor.hooks.job_start_s = start_s
             if (

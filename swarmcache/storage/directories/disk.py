@@ -10,7 +10,6 @@ from swarmcache.fs.disk_gate import DiskGate
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.disk_order import Forecaster
 from swarmcache.storage.downloads.partial_files import PartialFiles
-from swarmcache.storage.eviction_log import EvictionLog
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
 from swarmcache.storage.space import Demand, Reservation, SpaceAccount
@@ -50,9 +49,6 @@ class Disk(Protocol):
 
     @property
     def evictor(self) -> Evicting: ...
-
-    @property
-    def evictions(self) -> EvictionLog: ...
 
     def attainable_bytes(self, user: str = "") -> int:
         """The space available after evicting all that may be evicted."""

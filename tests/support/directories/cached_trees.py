@@ -134,7 +134,7 @@ def reopening(path):
 
     def reopen(room_mib=64, min_age_s=0.0, killed=False):
         for cache in opened:
-            for directory in cache.all_directories if killed else ():
+            for directory in cache.disks.all if killed else ():
                 directory.abandon()
             cache.close()
         limit_bytes = UNCOUNTED_MAX_BYTES + (room_mib << 20)

@@ -15,7 +15,7 @@ class Job:
 
     def __init__(self, cache, number=0, user=ME):
         self.cache, self.user = cache, user
-        self.directory = cache.all_directories[0]
+        self.directory = cache.disks.all[0]
         self.shared = Path(self.directory.path, user.name)
         self.top = self.shared / f"swarmcache-view-{number}"
         self.reset()

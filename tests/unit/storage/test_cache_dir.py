@@ -117,7 +117,9 @@ def test_a_new_version_replaces_the_users_link(cache: CacheDir) -> None:
     assert Path(path).read_bytes() == new_data
     assert cache.lookup(old, ME) == path  # the source was put back
     assert Path(path).read_bytes() == old_data
-    cache.drop(new.version_id)  # must not remove the link, which now leads to the old version
+    cache.store.drop_if_there(
+        new.version_id
+    )  # must not remove the link, which now leads to the old version
     assert Path(path).read_bytes() == old_data
 
 
@@ -207,10 +209,10 @@ def test_a_users_own_file_can_replace_a_copy_unless_it_is_held(
 ) -> None:
     old = a_file(3000, b"/nfs/model")
     publish(cache, *old)
-    cache.hold(old[0].version_id)
+    cache.store.uses.hold(old[0].version_id)
     with pytest.raises(CacheDirUnusable, match="model is not a directory"):
         cache.editor.make_directories(b"/nfs/model/part", ME)
-    cache.release(old[0].version_id)
+    cache.store.uses.release(old[0].version_id)
     cache.editor.make_directories(b"/nfs/model/part", ME)
     assert Path(cache.user_path(old[0], ME)).is_dir()
 
@@ -348,7 +350,7 @@ def test_a_chunk_source_outlives_its_file(cache: CacheDir) -> None:
     assert source is not None
     assert (source.has(0), source.has(1)) == (True, False)
 
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
 
     assert os.pread(source.fd, CHUNK_BYTES, 0) == data
     assert cache.open_source(version.version_id) is None
@@ -527,7 +529,7 @@ def test_a_kill_around_any_write_of_the_index_leaves_no_wrong_row(
         publish(cache, version, data)
     for user in (ME, User(ME.uid, "other")):
         assert Path(cache.lookup(version, user) or "").read_bytes() == data
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert os.listdir(root / "me") == os.listdir(root / "other") == []
     assert cache.status().used_bytes == 0
     cache.close()
@@ -689,7 +691,7 @@ def test_each_user_reaches_the_one_inode_through_their_own_directory_only(
     assert run_as(bob.uid, "sh", "-c", f"echo >> '{path}'").returncode != 0
     assert cache.lookup(version, bob) == str(path)
 
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert sorted(os.listdir(path.parent)) == ["notes"]
     assert os.listdir(root / "eve") == []
 
@@ -713,7 +715,7 @@ def test_a_user_who_plants_something_in_the_way_loses_only_their_own_link(
         cache.lookup(version, bob)
     assert cache.lookup(version, eve) == paths[eve.uid]
     assert os.listdir(target) == []
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert in_the_way.exists()
 
 
@@ -740,7 +742,7 @@ def test_a_users_file_that_replaced_the_link_survives_a_drop(cache: CacheDir) ->
     path = Path(publish(cache, version, data)[ME.uid])
     path.unlink()
     path.write_text("mine")
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert path.read_text() == "mine"
     assert cache.status().file_count == 0
 
@@ -837,7 +839,7 @@ def test_a_held_copy_does_not_stop_eviction_of_others(root: Path) -> None:
         publish(cache, *file)
     cache.flush()
     make_old(root, *(version for version, _ in files))
-    cache.hold(files[2][0].version_id)
+    cache.store.uses.hold(files[2][0].version_id)
     limits_bytes.append(0)
     cache.keep_limits()
     assert list(cache.replicas()) == [files[2][0].version_id]
@@ -896,7 +898,7 @@ def test_a_failed_begin_leaves_nothing_new(
     partial = cache.begin(resumed, CHUNK_BYTES)
     write(partial, data, 1)
     partial.close()
-    cache.hold(resumed.version_id)  # or the full disk would evict it
+    cache.store.uses.hold(resumed.version_id)  # or the full disk would evict it
     used_bytes = cache.status().used_bytes
 
     def broken(fd: int, size_bytes: int) -> None:
@@ -921,7 +923,7 @@ def test_publishing_and_dropping_keep_the_account_right(cache: CacheDir) -> None
     expected = sum(-(-len(data) // 4096) * 4096 + 4096 for _, data in files)
     assert (cache.status().file_count, cache.status().used_bytes) == (4, expected)
     for version, _ in files:
-        cache.drop(version.version_id)
+        cache.store.drop_if_there(version.version_id)
     assert (cache.status().file_count, cache.status().used_bytes) == (0, 0)
 
 
@@ -1020,7 +1022,7 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
                 fill(first, files[0][1]).publish([ME])
         path = fill(second, files[1][1]).publish([ME])[ME.uid]
         assert Path(path).read_bytes() == files[1][1]
-        cache.drop(files[0][0].version_id)
+        cache.store.drop_if_there(files[0][0].version_id)
         cache.begin(files[2][0], 1 << 20).discard()
         cache.close()
     """

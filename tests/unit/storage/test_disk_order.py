@@ -81,7 +81,7 @@ def test_the_files_of_a_directory_do_not_evict_each_other_while_older_ones_stay(
 
 def test_a_mirror_begins_where_the_oldest_copies_are_and_stays_there(tmp_path, cache, oldest):
     for number in range(3):
-        cache.keep_together(b"/new", b"/new/%d" % number)
+        cache.placement.keep_together(b"/new", b"/new/%d" % number)
         store(cache, b"/new/%d" % number, DATA)
 
     assert evicted_on(tmp_path) == 2 * oldest
@@ -95,7 +95,7 @@ def test_one_query_for_other_holders_covers_all_disks(cache, oldest, tmp_path):
         known.update({} if known else dict.fromkeys(version_ids, 1))
         return known
 
-    cache.ask_before_evicting(count_elsewhere)
+    cache.hooks.count_elsewhere = count_elsewhere
     store(cache, b"/new/file", DATA)
 
     assert evicted_on(tmp_path) == oldest

@@ -68,23 +68,23 @@ def test_an_evicted_copy_is_counted_and_recognised_when_it_returns(
 ):
     cache = open_cache(room_mib=3)
     get(cache)
-    assert cache.evictions == Evictions()
+    assert cache.hooks.evictions.totals == Evictions()
 
     displace_all(cache)
-    assert cache.evictions.by_age == (copies,)
-    assert cache.evictions.evicted_bytes == pytest.approx(2 * MIB, rel=0.05)
-    assert cache.evictions.refetched_bytes == 0
+    assert cache.hooks.evictions.totals.by_age == (copies,)
+    assert cache.hooks.evictions.totals.evicted_bytes == pytest.approx(2 * MIB, rel=0.05)
+    assert cache.hooks.evictions.totals.refetched_bytes == 0
 
     get_again(cache)
-    assert cache.evictions.refetched_bytes == pytest.approx(2 * MIB, rel=0.05)
+    assert cache.hooks.evictions.totals.refetched_bytes == pytest.approx(2 * MIB, rel=0.05)
 
 
 def test_the_age_is_the_time_since_the_last_use(open_cache):
     a_file(cache := open_cache(room_mib=3))
-    age(cache.all_directories[0], version_of(b"/file", DATA).version_id, time.time() - 7200)
+    age(cache.disks.all[0], version_of(b"/file", DATA).version_id, time.time() - 7200)
     displace_all(cache)
 
-    ages = describe_evictions(cache.evictions)["ages"]
+    ages = describe_evictions(cache.hooks.evictions.totals)["ages"]
     assert ages["bounds_s"][ages["counts"].index(1)] == 3 * 3600
     assert ages["sum_s"] == pytest.approx(7200, abs=100)
 
@@ -94,7 +94,7 @@ def test_an_eviction_after_the_limits_were_lowered_counts(open_cache):
     cache.make_durable([version_of(b"/file", DATA).version_id])
     (cache := open_cache(room_mib=1)).keep_limits()
 
-    assert cache.evictions.by_age == (1,)
+    assert cache.hooks.evictions.totals.by_age == (1,)
 
 
 @pytest.mark.parametrize("get", [a_file, a_directory, an_archive])
@@ -102,7 +102,7 @@ def test_an_eviction_after_the_limits_were_lowered_counts(open_cache):
     "remove",
     [
         lambda cache: list(cache.forget(lambda _: True, 0.0)),
-        lambda cache: cache.all_directories[0].evictor.drop_unused(time.time(), time.time(), 9),
+        lambda cache: cache.disks.all[0].evictor.drop_unused(time.time(), time.time(), 9),
     ],
     ids=["forget", "expiry"],
 )
@@ -112,7 +112,7 @@ def test_other_removals_do_not_count(open_cache, get, remove):
     assert cache.status().used_bytes < MIB
     get(cache)
 
-    assert cache.evictions == Evictions()
+    assert cache.hooks.evictions.totals == Evictions()
 
 
 @pytest.mark.parametrize("room_mib", [3, 5])
@@ -122,7 +122,7 @@ def test_a_version_that_was_replaced_does_not_count(open_cache, room_mib):
         store(cache, b"/file", bytes([byte]) * len(DATA))
 
     assert cache.status().file_count < 3
-    assert cache.evictions == Evictions()
+    assert cache.hooks.evictions.totals == Evictions()
 
 
 def test_a_directory_that_has_changed_is_not_fetched_again(open_cache):
@@ -130,7 +130,10 @@ def test_a_directory_that_has_changed_is_not_fetched_again(open_cache):
     displace_all(cache)
     Tree("/directory", {"a": b"new"}).get(cache)
 
-    assert (cache.evictions.by_age, cache.evictions.refetched_bytes) == ((1,), 0)
+    assert (cache.hooks.evictions.totals.by_age, cache.hooks.evictions.totals.refetched_bytes) == (
+        (1,),
+        0,
+    )
 
 
 def test_the_limit_of_a_user_is_no_lack_of_space(tmp_path):
@@ -139,4 +142,4 @@ def test_the_limit_of_a_user_is_no_lack_of_space(tmp_path):
         a_file(cache)
         cache.begin(version_of(b"/other", DATA), MIB, ME.name).discard()
 
-        assert (cache.status().file_count, cache.evictions) == (0, Evictions())
+        assert (cache.status().file_count, cache.hooks.evictions.totals) == (0, Evictions())

@@ -212,7 +212,7 @@ def test_an_outdated_version_is_evicted_only_if_that_is_needed_and_enough(root, 
     if kept_by == "other mount":
         new = replace(new, origin="mounted-by-1000 1000")
     elif kept_by == "hold":
-        cache.hold(old.version_id)
+        cache.store.uses.hold(old.version_id)
     elif kept_by == "pin":
         cache.pin(old.version_id, ME.uid)
 

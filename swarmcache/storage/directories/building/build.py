@@ -77,7 +77,7 @@ SUPERSEDED_MAX = 5
 class FinishedCopy:
     """A complete copy. ``originals``: the entries that link to the source, with the reasons.
 
-    ``Cache.hold(unit_id)`` keeps it from being evicted.
+    ``DiskSet.hold(unit_id)`` keeps it from being evicted.
     """
 
     path: bytes
@@ -362,7 +362,7 @@ class Build:
 
         fetched = [index for index in self.segments if index not in record.loans]
         packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
-        self.directory.evictions.fetching(packs)
+        self.directory.registry.replicas.hooks.evictions.fetching(packs)
         record.large_bytes = self._large_bytes()  # eviction goes by it after a crash
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:

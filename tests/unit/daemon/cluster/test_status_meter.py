@@ -27,7 +27,7 @@ def test_the_status_reports_space_load_and_replicas(cache: Cache) -> None:
     meter = StatusMeter(cache, uploads=lambda: 3, downloads=lambda: 5, is_acting=lambda: True)
     empty = meter.measure()
     version, data = a_file(5 * CHUNK_BYTES)
-    [directory] = cache.all_directories
+    [directory] = cache.disks.all
     publish(directory, version, data, ME)
     filled = meter.measure()
     cache.pin(version.version_id, ME.uid)

@@ -390,7 +390,7 @@ async def test_pinning_a_file_that_was_just_removed_fails(
     pin = daemon.cache.pin
 
     def late(version_id: bytes, uid: int) -> bool:
-        cache.drop(version_id)
+        cache.store.drop_if_there(version_id)
         return pin(version_id, uid)
 
     monkeypatch.setattr(daemon.cache, "pin", late)

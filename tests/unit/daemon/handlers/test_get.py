@@ -87,11 +87,11 @@ async def test_a_copy_is_held_until_the_last_connection_that_holds_it_closes(
 
     assert holds.add(first[0], 1, FIRST) and holds.add(first[0], 2, FIRST)
     assert holds.add(second[0], 1, FIRST) and holds.add(second[0], 2, SECOND)
-    assert whole.held(FIRST) and whole.held(SECOND)
+    assert FIRST in whole.disks.held and SECOND in whole.disks.held
     await closed(*second)
-    assert whole.held(FIRST) and not whole.held(SECOND)
+    assert FIRST in whole.disks.held and SECOND not in whole.disks.held
     await closed(*first)
-    assert not whole.held(FIRST)
+    assert FIRST not in whole.disks.held
 
 
 async def test_a_closed_connection_cannot_hold(connections: Connections, whole: Cache) -> None:
@@ -100,7 +100,7 @@ async def test_a_closed_connection_cannot_hold(connections: Connections, whole: 
     await closed(connection, writer)
 
     assert not holds.add(connection, 1, FIRST)
-    assert not whole.held(FIRST)
+    assert FIRST not in whole.disks.held
 
 
 async def test_holds_per_connection_are_limited(
@@ -111,10 +111,10 @@ async def test_holds_per_connection_are_limited(
     connection, writer = await connections.connect()
 
     assert holds.add(connection, 1, FIRST) and holds.add(connection, 2, SECOND)
-    assert not holds.add(connection, 3, THIRD) and not whole.held(THIRD)
+    assert not holds.add(connection, 3, THIRD) and THIRD not in whole.disks.held
     assert holds.add(connection, 1, FIRST), "which it holds already"
     await closed(connection, writer)
-    assert not whole.held(FIRST) and not whole.held(SECOND)
+    assert FIRST not in whole.disks.held and SECOND not in whole.disks.held
 
 
 async def test_a_hold_lasts_until_its_release(connections: Connections, whole: Cache) -> None:
@@ -127,9 +127,9 @@ async def test_a_hold_lasts_until_its_release(connections: Connections, whole: C
     holds.release(connection, 1)
     holds.release(connection, 3)
     holds.release(other, 2)
-    assert whole.held(FIRST)
+    assert FIRST in whole.disks.held
     holds.release(connection, 2)
-    assert not whole.held(FIRST)
+    assert FIRST not in whole.disks.held
     await closed(connection, writer)
     await closed(other, other_writer)
 
@@ -139,9 +139,9 @@ async def test_a_hold_number_is_used_once_at_a_time(connections: Connections, wh
     connection, writer = await connections.connect()
 
     assert holds.add(connection, 1, FIRST)
-    assert not holds.add(connection, 1, SECOND) and not whole.held(SECOND)
+    assert not holds.add(connection, 1, SECOND) and SECOND not in whole.disks.held
     holds.release(connection, 1)
-    assert holds.add(connection, 1, SECOND) and not whole.held(FIRST)
+    assert holds.add(connection, 1, SECOND) and FIRST not in whole.disks.held
     await closed(connection, writer)
 
 

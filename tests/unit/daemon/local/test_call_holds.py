@@ -24,10 +24,10 @@ def test_a_hold_lasts_until_the_last_connection_of_its_call_closes(holds, whole)
     holds.join(other, CALL).add([FIRST, SECOND])
 
     other.close()
-    assert whole.held(FIRST) and whole.held(SECOND)
+    assert FIRST in whole.disks.held and SECOND in whole.disks.held
 
     one.close()
-    assert not whole.held(FIRST) and not whole.held(SECOND)
+    assert FIRST not in whole.disks.held and SECOND not in whole.disks.held
 
 
 def test_a_release_ends_the_hold_for_all_connections_and_for_late_lookups(holds, whole):
@@ -39,7 +39,7 @@ def test_a_release_ends_the_hold_for_all_connections_and_for_late_lookups(holds,
     hold.add([SECOND])
 
     assert not one.carries_call
-    assert not whole.held(FIRST) and not whole.held(SECOND)
+    assert FIRST not in whole.disks.held and SECOND not in whole.disks.held
 
 
 def test_another_user_cannot_release_a_hold(holds, whole):
@@ -47,7 +47,7 @@ def test_another_user_cannot_release_a_hold(holds, whole):
 
     holds.release(Connection(uid=1001), CALL)
 
-    assert whole.held(FIRST)
+    assert FIRST in whole.disks.held
 
 
 def test_a_connection_keeps_only_its_latest_call_alive(holds, whole):
@@ -56,7 +56,7 @@ def test_a_connection_keeps_only_its_latest_call_alive(holds, whole):
 
     holds.join(connection, CALL + 1).add([SECOND])
 
-    assert not whole.held(FIRST) and whole.held(SECOND)
+    assert FIRST not in whole.disks.held and SECOND in whole.disks.held
 
 
 def test_the_limit_is_for_all_running_calls_of_one_user(holds, whole, monkeypatch):
@@ -67,11 +67,11 @@ def test_the_limit_is_for_all_running_calls_of_one_user(holds, whole, monkeypatc
 
     second_hold.add([SECOND])
     holds.join(Connection(uid=1001), CALL).add([THIRD])
-    assert not whole.held(SECOND) and whole.held(THIRD)
+    assert SECOND not in whole.disks.held and THIRD in whole.disks.held
 
     first.close()
     second_hold.add([SECOND])
-    assert whole.held(SECOND)
+    assert SECOND in whole.disks.held
 
 
 def test_each_copy_counts_towards_the_limit(holds, whole, monkeypatch):
@@ -79,7 +79,7 @@ def test_each_copy_counts_towards_the_limit(holds, whole, monkeypatch):
 
     holds.join(Connection(), CALL).add([FIRST, SECOND, THIRD])
 
-    assert whole.held(SECOND) and not whole.held(THIRD)
+    assert SECOND in whole.disks.held and THIRD not in whole.disks.held
 
 
 @pytest.mark.parametrize("returns", [True, False])

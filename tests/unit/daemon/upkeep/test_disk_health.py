@@ -33,9 +33,9 @@ async def test_a_probe_that_fails_counts_as_a_response(
     monkeypatch.setattr(CacheRoot, "ask_device", fail_late)
     monkeypatch.setattr(disk_watch, "ROUND_S", 0.001)
     cache = Cache([open_cache(root)])
-    cache.on_lost = lambda reason, partials: answers.set()
+    cache.disks.on_lost = lambda reason, partials: answers.set()
     watch = DiskWatch(cache, restored.set)
-    watching = asyncio.create_task(watch.watch(cache.all_directories[0]))
+    watching = asyncio.create_task(watch.watch(cache.disks.all[0]))
 
     await asyncio.wait_for(restored.wait(), DEADLINE_S)
 
@@ -80,7 +80,7 @@ async def test_a_busy_disk_gets_a_longer_timeout_than_a_silent_one(
         reasons.append(reason)
         answers.set()
 
-    cache.on_lost = lost
+    cache.disks.on_lost = lost
     watch = DiskWatch(cache, lambda: None)
     watching = asyncio.create_task(watch.watch(directory))
 

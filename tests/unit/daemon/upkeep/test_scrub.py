@@ -205,7 +205,7 @@ def test_a_copy_replaced_during_its_verification_is_not_quarantined(
     def replace(size_bytes: int) -> None:
         if cache.lookup(version, ME) and not replaced:
             replaced.append(True)
-            cache.drop(version.version_id)
+            cache.store.drop_if_there(version.version_id)
             publish(cache, version, data)
 
     replaced: list[bool] = []
@@ -331,14 +331,14 @@ def test_a_disk_that_hung_at_start_up_is_checked_later(root: Path) -> None:
         directory.close()
         change_index(root / name, "DELETE FROM replica")
     cache = Cache([open_cache(root / "a"), open_cache(root / "b")])
-    hanging = cache.all_directories[0]
-    cache.shut_out(hanging, "no answer")
+    hanging = cache.disks.all[0]
+    cache.disks.shut_out(hanging, "no answer")
     told: queue.Queue[NodeEvent] = queue.Queue()
     scrubber = Scrubber(cache, None, told.put, lambda: None)
     scrubber.start()
     assert told.get(timeout=PATIENCE_S) == ReplicasRecovered([files[1][0].version_id])
 
-    cache.take_back(hanging)
+    cache.disks.take_back(hanging)
     scrubber.restart()
     assert told.get(timeout=PATIENCE_S) == ReplicasRecovered([files[0][0].version_id])
     scrubber.stop()

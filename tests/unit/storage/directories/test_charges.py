@@ -27,7 +27,7 @@ UNIT = MIB // 4  # much more than the directories and records of a test take
 
 def units(cache):
     """What counts against ``max_usage``; the user's share and the status must agree."""
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     limit_bytes = disk.account.usage_max_bytes() - UNCOUNTED_MAX_BYTES
     sizes = (
         limit_bytes - disk.account.balance_bytes(),
@@ -44,7 +44,7 @@ def units_on_disk(top):
 
 
 def evict(cache, tree):
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     place = (tree.root, tree.source.selection)
     records = [each.record for each in disk.registry.all()]
     ids = [each.directory_id for each in records if (each.root, each.selection) == place]
@@ -127,7 +127,7 @@ def test_a_part_may_evict_its_parent(open_cache, cached_before):
 def test_a_parent_is_not_evicted_for_the_room_that_its_held_part_keeps(open_cache):
     cache, part = open_cache(room_mib=3), Tree("/d/sub", files_of(8))
     part.get(cache)
-    cache.hold(cache.trees.disks()[0].all()[0].record.directory_id)
+    cache.disks.hold(cache.trees.disks()[0].all()[0].record.directory_id)
     (parent := Tree("/d", files_of(8, "sub/") | files_of(2))).get(cache)
 
     with pytest.raises(NoSpace, match=r"2\.0 MiB are in use"):
@@ -158,7 +158,7 @@ def test_a_build_that_is_killed_stays_charged_for_what_it_may_have_written(open_
 
 
 def recount(cache):
-    cache.all_directories[0].evictor.recount()
+    cache.disks.all[0].evictor.recount()
     return units(cache)
 
 

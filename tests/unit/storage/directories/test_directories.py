@@ -212,8 +212,8 @@ def test_the_figures_of_a_refusal_add_up(open_cache):
     for why in (r"were used within cache.min_age \(3600 s\)", "are in use"):
         with pytest.raises(NoSpace, match=rf"of what is cached 5\.\d MiB {why}: remove copies"):
             store(cache, b"/other", bytes(4 * MIB))
-        for cached in cache.all_directories[0].registry.all():
-            cache.hold(cached.record.directory_id)
+        for cached in cache.disks.all[0].registry.all():
+            cache.disks.hold(cached.record.directory_id)
 
 
 def test_admitted_room_is_not_given_to_another_request(open_cache):
@@ -239,7 +239,7 @@ def test_a_cancelled_download_is_resumed_by_its_directory_and_evicted_by_another
     tree = Tree(root, files)
     build = tree.begin(cache)
 
-    assert cache.all_directories[0].partials.knows(version.version_id) == (root == "/data")
+    assert cache.disks.all[0].partials.knows(version.version_id) == (root == "/data")
     tree.fill(cache, build)
     assert build.commit().files == 1
 
@@ -259,7 +259,7 @@ def test_directory_is_evicted_whole_and_not_while_in_use(open_cache, use):
     tree = Tree("/data", files)
     copy = tree.get(cache)
     directory_id = cache.trees.lookup(tree.source, ME, (), scanned_after_s=0).directory_id
-    cache.hold(directory_id if use == "hold" else b"")
+    cache.disks.hold(directory_id if use == "hold" else b"")
     with open(copy / "small" if use == "open file" else os.devnull) as file:
         job = subprocess.Popen(
             ["sh", "-c", "echo; read _", f"--data={copy}" if use == "argument" else "sh"],
@@ -273,7 +273,7 @@ def test_directory_is_evicted_whole_and_not_while_in_use(open_cache, use):
         with pytest.raises(NoSpace, match="in use"):
             store(cache, b"/other", bytes(5 * MIB))
         assert content(copy) == files
-    cache.release(directory_id if use == "hold" else b"")
+    cache.disks.release(directory_id if use == "hold" else b"")
     store(cache, b"/other", bytes(5 * MIB))
     assert not copy.exists() and cache.status().file_count == 1
 
@@ -312,11 +312,11 @@ def test_small_file_is_a_hit_from_its_directory_and_holds_it(open_cache):
     version = version_of(b"/data/a", b"1")
     assert cache.lookup(version_of(b"/data/a", b"2"), ME) is None
     assert cache.lookup(version, User(ME.uid + 1, "other")) is None
-    cache.hold(version.version_id)
+    cache.disks.hold(version.version_id)
     assert cache.lookup(version, ME) == str(copy / "a")
     with pytest.raises(NoSpace, match="in use"):
         store(cache, b"/other", bytes(5 * MIB // 2))
-    cache.release(version.version_id)
+    cache.disks.release(version.version_id)
     store(cache, b"/other", bytes(5 * MIB // 2))
     assert cache.lookup(version, ME) is None
 

@@ -185,7 +185,7 @@ def test_a_copy_goes_once_an_update_has_removed_its_directory(open_cache, why):
         Tree("/data", {"old/a": files["a"]}).get(cache)
         assert Tree("/data/old", files).is_hit(cache)
 
-    cache.all_directories[0].flush()
+    cache.disks.all[0].flush()
 
     assert (cached in disk.all()) == bool(why)
     assert why or cache.status().used_bytes < 2 * MIB
@@ -200,7 +200,7 @@ def test_a_removed_directory_takes_no_later_result_with_it(open_cache, form, nam
     result.parent.mkdir(exist_ok=True)
     result.write_bytes(b"result")
 
-    cache.all_directories[0].flush()
+    cache.disks.all[0].flush()
 
     assert result.read_bytes() == b"result"
     assert len(only_disk(cache).all()) == 2
@@ -228,7 +228,7 @@ def test_a_removed_directory_spares_a_result_that_appears_while_it_goes(open_cac
     result = Tree("/data", {"in": b"in"}).get(cache) / "out"
     monkeypatch.setattr(disk, "withdraw", lambda _: result.mkdir())
 
-    cache.all_directories[0].flush()
+    cache.disks.all[0].flush()
 
     assert result.is_dir() and len(disk.all()) == 1
 
@@ -242,7 +242,7 @@ def test_a_removed_directory_leaves_no_file_that_took_its_place(open_cache, tmp_
     if not stays:
         remove(disk, b"/data")
 
-    cache.all_directories[0].flush()
+    cache.disks.all[0].flush()
 
     (cached,) = disk.all()
     assert cached.record.root == (b"/data" if stays else b"/data/old")

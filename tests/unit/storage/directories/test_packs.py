@@ -27,7 +27,7 @@ def store_unlinked(cache, version, data):
 
 
 def is_stored(cache, version):
-    return cache.all_directories[0].index.find(version.version_id) is not None
+    return cache.disks.all[0].index.find(version.version_id) is not None
 
 
 def test_a_pack_with_a_writable_file_is_served_until_that_differs(open_cache):

@@ -108,7 +108,7 @@ def test_a_job_in_a_selection_of_files_keeps_it(cache, disk):
 
 def test_a_build_hands_its_copy_to_a_hold_before_it_can_be_evicted(cache, disk):
     tree, evicted = Tree("/data", {"file": b"1"}), []
-    evictor = cache.all_directories[0].evictor
+    evictor = cache.disks.all[0].evictor
     build = tree.begin(cache)
     tree.fill(cache, build)
 

@@ -43,13 +43,13 @@ def units_on_disk(top):
 
 
 def directory_ids(cache, user, root=b"/d"):
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     records = [cached.record for cached in disk.registry.all()]
     return [record.directory_id for record in records if (record.user, record.root) == (user, root)]
 
 
 def evict(cache, user, root=b"/d"):
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     return disk.evictor.take_directories_away(directory_ids(cache, user, root), math.inf)
 
 
@@ -60,7 +60,7 @@ def test_users_need_no_room_for_what_root_has_and_root_is_charged(open_cache):
     copies = [SharedTree("/d", files, user).get(cache) for user in (FIRST, SECOND)]
 
     assert all((copy / name).samefile(site / name) for copy in copies for name in files)
-    charges = cache.all_directories[0].account.charges()
+    charges = cache.disks.all[0].account.charges()
     assert {name: size // UNIT for name, size in charges.items()} == {
         "root": 10,
         "ann": 0,
@@ -131,7 +131,7 @@ def test_an_update_that_cannot_get_its_room_evicts_no_sharing_copy(open_cache, c
     cache = open_cache(room_mib=7)
     copies = [SharedTree("/d", files_of(10), user).get(cache) for user in (ROOT, FIRST, SECOND)]
     if is_held:
-        cache.hold(*directory_ids(cache, SECOND))
+        cache.disks.hold(*directory_ids(cache, SECOND))
 
     with pytest.raises(NoSpace):
         SharedTree("/d", files_of(count, version=1), ROOT).get(cache)
@@ -162,7 +162,7 @@ def test_a_prefetched_copy_is_no_unfinished_download(open_cache):
 
     prefetch(cache, files_of(2) | {"large": bytes(2 * MIB)})
 
-    assert cache.all_directories[0].unfinished_bytes() == 0
+    assert cache.disks.all[0].unfinished_bytes() == 0
     assert cache.status().file_count == 3
 
 

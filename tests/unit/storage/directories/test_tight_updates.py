@@ -75,7 +75,7 @@ def test_the_room_of_a_build_is_never_free_before_its_download_has_it(
     open_cache, monkeypatch, another_evicts
 ):
     cache = open_cache(room_mib=3)
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     build = shards("a").begin(cache)
     begin, reserved = disk.begin, []
 
@@ -95,7 +95,7 @@ def test_the_room_of_a_build_is_never_free_before_its_download_has_it(
 
 
 def test_a_refusal_restores_just_the_earmarks_that_it_took_over(open_cache):
-    (disk,) = open_cache().all_directories
+    (disk,) = open_cache().disks.all
     spent = []
 
     def spend(size_bytes, _inodes):

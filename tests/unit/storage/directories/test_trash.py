@@ -44,7 +44,7 @@ def in_bins(tmp_path):
 def assert_within_limits(cache, tmp_path):
     statuses = (path.stat() for path in tmp_path.glob("cache/me/**/*") if path.is_file())
     assert cache.status().used_bytes >= sum(each.st_size for each in statuses)
-    assert cache.all_directories[0].account.balance_bytes() >= 0
+    assert cache.disks.all[0].account.balance_bytes() >= 0
 
 
 def test_a_request_removes_only_what_it_needs_and_the_next_one_goes_on(open_cache, tmp_path):
@@ -85,7 +85,7 @@ def test_the_directory_can_be_cached_again_while_its_rest_waits(open_cache, tmp_
     store(cache, b"/other", bytes(2 * MIB))
     copy = (part := Tree("/d", {"d0/0": b"new"})).get(cache)
 
-    cache.all_directories[0].registry.trash.empty()
+    cache.disks.all[0].registry.trash.empty()
 
     assert content(copy) == {"d0/0": b"new"} and part.is_hit(cache, exact=True)
 
@@ -110,7 +110,7 @@ def test_what_has_to_stay_is_not_moved(open_cache, tmp_path, staying):
 
 def test_older_files_of_the_user_stay(open_cache, tmp_path, monkeypatch):
     cache = open_cache(room_mib=5)
-    cache.all_directories[0].editor.make_directories(b"/d/d0/mine", ME)
+    cache.disks.all[0].editor.make_directories(b"/d/d0/mine", ME)
     (tmp_path / "cache/me/d/d0/mine").write_bytes(b"1")
     now = time.time
     monkeypatch.setattr(time, "time", lambda: now() + 60)
@@ -162,14 +162,14 @@ def test_a_user_at_the_limit_waits_for_the_room_under_that_limit(tmp_path):
         Tree("/e", dict(list(FILES.items())[:32])).get(cache)
 
         assert 40 <= in_bins(tmp_path) < 48
-        assert cache.all_directories[0].account.charges()[ME.name] <= 5 * MIB
+        assert cache.disks.all[0].account.charges()[ME.name] <= 5 * MIB
     finally:
         cache.close()
 
 
 def test_each_evicted_file_and_replica_counts_as_progress(open_cache, tmp_path):
     cache = open_cache(room_mib=7)
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     Tree("/d", FILES).get(cache)
     store(cache, b"/first", bytes(5 * MIB))
     assert disk.root.removed_files >= len(FILES) - in_bins(tmp_path) > 8

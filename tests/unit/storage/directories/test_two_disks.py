@@ -28,7 +28,7 @@ def cache(tmp_path, monkeypatch):
 def begin_apart(cache):
     """Make a copy of ``/data``, and put "a" on the other disk. Returns the paths of both."""
     copy = Tree("/data", {"small": b"x"}).get(cache)
-    (other,) = (disk for disk in cache.all_directories if not copy.is_relative_to(disk.path))
+    (other,) = (disk for disk in cache.disks.all if not copy.is_relative_to(disk.path))
     return copy, store(other, b"/data/a", FILES["a"])
 
 
@@ -50,11 +50,11 @@ def test_the_second_name_of_a_file_on_another_disk_is_no_link_of_a_job(cache, ha
 def test_eviction_withdraws_no_file_that_stays_on_another_disk(cache):
     copy, elsewhere = begin_apart(cache)
     Tree("/data", FILES).get(cache)
-    (disk,) = (disk for disk in cache.all_directories if copy.is_relative_to(disk.path))
+    (disk,) = (disk for disk in cache.disks.all if copy.is_relative_to(disk.path))
     (cached,) = disk.registry.all()
     withdrawn, done = [], Future()
     done.set_result(None)
-    cache.tell_before_evicting(lambda version_ids: withdrawn.extend(version_ids) or done)
+    cache.hooks.notify = lambda version_ids: withdrawn.extend(version_ids) or done
 
     assert disk.evictor.take_directories_away([cached.record.directory_id], math.inf)
 

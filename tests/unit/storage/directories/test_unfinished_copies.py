@@ -64,7 +64,7 @@ def cancelled(cache, names, meanwhile=lambda: None):
 
 
 def reserved_mib(cache):
-    return sum(disk.account.reserved_bytes() for disk in cache.all_directories) // MIB
+    return sum(disk.account.reserved_bytes() for disk in cache.disks.all) // MIB
 
 
 def test_a_group_takes_over_the_room_of_its_directory(open_cache):
@@ -99,7 +99,7 @@ def test_a_failed_group_returns_the_room_that_it_has_not_used(open_cache, arrive
 
 def test_the_room_that_a_group_returns_does_not_count_twice(open_cache, monkeypatch):
     cache = open_cache(room_mib=5)
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     build = shards("ab").begin(cache)
     batch = begin_group(cache, "ab")
     room_bytes = disk.account.room_bytes()
@@ -127,7 +127,7 @@ def test_a_refused_group_leaves_the_room_to_its_directory(open_cache):
 
 def test_a_group_waits_for_another_eviction_and_then_takes_its_room(open_cache):
     cache = open_cache(room_mib=3)
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     build = shards("a").begin(cache)
     disk.account.evicting_for = Demand(version_of(b"/nfs/other", b""), 2 * MIB)
 
@@ -282,7 +282,7 @@ def test_a_build_leaves_the_protection_of_a_cached_file_as_it_was(
         cache.lookup(clip("a"), ME)
     monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     if is_flushed:
-        cache.all_directories[0].flush()
+        cache.disks.all[0].flush()
 
     cancelled_again(cache, "a")
     with suppress(NoSpace):
@@ -294,7 +294,7 @@ def test_a_build_leaves_the_protection_of_a_cached_file_as_it_was(
 @pytest.mark.parametrize("is_read_first", [False, True])
 def test_min_age_protects_an_old_file_that_a_job_reads(open_cache, monkeypatch, is_read_first):
     cache, now_s = open_cache(room_mib=5, min_age_s=HOUR_S), time.time()
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: now_s - 2 * HOUR_S)
         given = store(cache, clip("a").path, DATA)
@@ -325,18 +325,18 @@ def test_an_unfinished_copy_holds_just_the_old_files_of_all_disks(
     with closing(Cache.open(roots, **limits)) as cache:
         with monkeypatch.context() as patch:
             patch.setattr(time, "time", lambda: now_s - 2 * HOUR_S)
-            for name, disk in zip(old + young, itertools.cycle(cache.all_directories)):
+            for name, disk in zip(old + young, itertools.cycle(cache.disks.all)):
                 store(disk, clip(name).path, DATA)
         cache.pin(clip("a").version_id, ME.uid)  # which is a use
         cache.lookup_many([clip(name) for name in young], ME)
-        for disk in cache.all_directories if is_flushed else ():
+        for disk in cache.disks.all if is_flushed else ():
             disk.flush()
 
         cancelled_again(cache, old + young)
 
         held = [name for name in old + young if cache.trees.holds.counts[clip(name).version_id]]
         assert held == list("bcd")
-        assert not cache.all_directories[0].store.hooks.streamed
+        assert not cache.disks.all[0].store.hooks.streamed
 
 
 def test_nothing_is_evicted_in_vain_beside_files_that_jobs_have_got(open_cache):
@@ -390,11 +390,11 @@ def test_an_old_former_version_protects_the_new_one_only_if_it_is_held(
         path = store(cache, former.path, b"y" * (2 * MIB))
     monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     if is_held:
-        cache.hold(former.version_id)
+        cache.disks.hold(former.version_id)
 
     build = shards("a").begin(cache)
     if is_held:
-        cache.release(former.version_id)
+        cache.disks.release(former.version_id)
     shards("a").fill(cache, build)
     build.abort()
     with suppress(NoSpace):
@@ -459,7 +459,7 @@ def test_an_unfinished_copy_is_evicted_by_the_time_at_which_it_ended(open_cache,
 
 def test_an_unfinished_copy_expires_by_the_time_at_which_it_ended(open_cache):
     cache = open_cache()
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     before_s = time.time()
     (path,) = cancelled(cache, "a")
 

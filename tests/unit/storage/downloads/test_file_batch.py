@@ -246,14 +246,14 @@ def test_a_pack_is_deleted_with_its_last_manifest(root: Path) -> None:
 
     assert len({manifest.stat().st_ino for manifest in manifests}) == 1
     assert alone.st_nlink == 1
-    cache.drop(FILES[0][0].version_id)
+    cache.store.drop_if_there(FILES[0][0].version_id)
     assert [cache.manifest(each) is not None for each in ids([*FILES[:3], far])] == [
         False,
         True,
         True,
         True,
     ]
-    cache.drop(FILES[1][0].version_id)
+    cache.store.drop_if_there(FILES[1][0].version_id)
     assert manifests[2].stat().st_nlink == 1
     assert_sound(cache, root)
     cache.close()

@@ -122,7 +122,7 @@ def test_a_copy_keeps_the_links_and_directories_that_it_has(tmp_path, selection,
         for name in ("a", "b", "listed/c"):
             marked_link(copy / name, copy / "gone")
 
-        sweep(*cache.all_directories)
+        sweep(*cache.disks.all)
 
         assert sorted(os.listdir(copy)) == [*staying, "listed"]
 

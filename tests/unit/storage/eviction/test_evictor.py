@@ -89,7 +89,7 @@ def test_a_refusal_looks_at_another_jobs_objects_once_and_at_held_ones_never(
             publish(cache, version, data)
             cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [version.path])
             if is_held:
-                cache.hold(version.version_id)
+                cache.store.uses.hold(version.version_id)
         make_old(root, *versions)
         cache.evictor.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
         keepers_of = cache.registry.claims.keepers_of
@@ -191,7 +191,7 @@ def test_the_order_is_right_across_pages_of_the_index(
     publish(cache, version, data)
     row = index.find(version.version_id)
     assert row is not None
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     for number in range(count):
         index.insert(
             [
@@ -234,7 +234,7 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
     paths = [publish(cache, *numbered(number))[ME.uid] for number in range(5)]
     pinned, held, _, served, _ = versions
     cache.pin(pinned.version_id, ME.uid)
-    cache.hold(held.version_id)
+    cache.store.uses.hold(held.version_id)
     cache.flush()
     make_old(root, *versions)
     source = cache.open_source(served.version_id)
@@ -253,8 +253,8 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
     assert here(cache, versions) == [True, True, True, True, False]
 
     source.close()
-    cache.unpin(pinned.version_id, ME.uid)
-    cache.release(held.version_id)
+    cache.index.unpin(pinned.version_id, ME.uid)
+    cache.store.uses.release(held.version_id)
     make_old(root, *versions[:4])
     begin(cache, 5)
     assert here(cache, versions) == [False] * 5
@@ -283,7 +283,7 @@ def test_nothing_is_evicted_in_vain(three: tuple[CacheDir, list[FileVersion]], r
     assert here(cache, versions) == [True] * 3
     assert left_in_partial(root) == []
 
-    cache.hold(versions[2].version_id)
+    cache.store.uses.hold(versions[2].version_id)
     with pytest.raises(NoSpace, match="KiB are in use"):
         begin(cache, 3)
     assert here(cache, versions) == [True] * 3
@@ -363,10 +363,10 @@ def test_a_just_returned_path_is_protected_even_with_zero_min_age(root: Path) ->
     cache = small_cache(root, 1, min_age_s=0.0)
     version, data = numbered(0)
     publish(cache, version, data)
-    cache.hold(version.version_id)  # a job is waiting for its path
+    cache.store.uses.hold(version.version_id)  # a job is waiting for its path
     with pytest.raises(NoSpace, match="in use"):
         begin(cache)
-    cache.release(version.version_id)
+    cache.store.uses.release(version.version_id)
     begin(cache)
     assert here(cache, [version]) == [False]
     cache.close()
@@ -404,7 +404,7 @@ def test_concurrent_downloads_keep_the_space_that_they_freed(root: Path) -> None
 def test_a_download_with_a_waiting_client_displaces_one_without(root: Path) -> None:
     cache = small_cache(root, 2)
     waited_for, new = numbered(0)[0], numbered(1)[0]
-    cache.hold(waited_for.version_id)
+    cache.store.uses.hold(waited_for.version_id)
     cache.begin(waited_for, CHUNK_BYTES)
     version, data = numbered(2)
     unwanted = cache.begin(version, CHUNK_BYTES)
@@ -412,11 +412,11 @@ def test_a_download_with_a_waiting_client_displaces_one_without(root: Path) -> N
     with pytest.raises(NoSpace):
         cache.begin(new, CHUNK_BYTES)
 
-    cache.hold(new.version_id)
+    cache.store.uses.hold(new.version_id)
     cache.begin(new, CHUNK_BYTES)
     with pytest.raises(LocalError, match="no longer open"):
         write(unwanted, data, 1)
-    cache.hold(version.version_id)
+    cache.store.uses.hold(version.version_id)
     with pytest.raises(NoSpace):
         cache.begin(version, CHUNK_BYTES)
     cache.close()
@@ -426,7 +426,7 @@ def test_unexpected_enospc_is_retried_after_an_eviction(
     three: tuple[CacheDir, list[FileVersion]], root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cache, versions = three
-    cache.drop(versions[2].version_id)
+    cache.store.drop_if_there(versions[2].version_id)
     real = disk_calls.reserve
     refused = 0
 
@@ -540,9 +540,9 @@ def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeyp
 def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch, absent_count):
     cache, versions = three
     stored_bytes = cache.index.find(versions[0].version_id).stored_bytes
-    cache.hold(versions[0].version_id)
+    cache.store.uses.hold(versions[0].version_id)
     for number in range(absent_count):
-        cache.hold(number.to_bytes(32))
+        cache.store.uses.hold(number.to_bytes(32))
 
     rows, queries = cache.index._rows, []
     monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))

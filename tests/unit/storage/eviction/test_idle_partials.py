@@ -43,7 +43,7 @@ def leave(cache, number, *, is_open=False, age_s=0.0):
 def request(cache, number):
     """Begin a file that a client waits for."""
     version, _ = numbered(number)
-    cache.hold(version.version_id)
+    cache.store.uses.hold(version.version_id)
     return cache.begin(version, CHUNK_BYTES)
 
 
@@ -131,7 +131,7 @@ def test_a_copy_under_check_is_not_evicted(root, protection):
         if protection == "pinned":
             cache.pin(checked.version.version_id, ME.uid)
         if protection == "held":
-            cache.hold(checked.version.version_id)
+            cache.store.uses.hold(checked.version.version_id)
 
         with pytest.raises(NoSpace):
             request(cache, 1)
@@ -156,7 +156,7 @@ def test_a_victim_stays_if_it_is_held_or_busy_by_the_time_of_its_eviction(root, 
     with closing(open_cache(root)) as cache:
         idle = IdlePartials(cache.store)
         held, busy = leave(cache, 0), leave(cache, 1, is_open=True)
-        cache.hold(held.version.version_id)
+        cache.store.uses.hold(held.version.version_id)
         monkeypatch.setattr(busy, "discard_unless_busy", lambda: False)
 
         for partial in (held, busy):

@@ -85,8 +85,8 @@ def test_a_superseded_version_stays_as_long_as_something_has_it(cache, root, mon
         cache.lookup(OLD[0], OTHER)
     publish(cache, *NEW)
     keep, release = {
-        "hold": (lambda: cache.hold(key), lambda: cache.release(key)),
-        "pin": (lambda: cache.pin(key, 7), lambda: cache.unpin(key, 7)),
+        "hold": (lambda: cache.store.uses.hold(key), lambda: cache.store.uses.release(key)),
+        "pin": (lambda: cache.pin(key, 7), lambda: cache.index.unpin(key, 7)),
         "descriptor": (None, lambda: os.close(fd)),
         "view": (None, (root / ME.name / "in-a-view").unlink),
         "mount": (lambda: mounts.add(Mount(1, PATH, copy.encode() + b"//deleted")), mounts.clear),
@@ -179,7 +179,7 @@ def test_only_the_extractions_of_earlier_states_of_an_archive_are_removed(open_c
 
 def test_an_extraction_goes_with_its_superseded_archive(open_cache):
     cache = open_cache()
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     publish(disk, *OLD)
     old = unpacked(cache, 1)
     publish(disk, *NEW)
@@ -195,13 +195,13 @@ def test_an_extraction_goes_with_its_superseded_archive(open_cache):
 @pytest.mark.parametrize("keeper", ["claim", "view", "process", "own job", "handover", "hit"])
 def test_an_outdated_extraction_stays_while_a_job_has_it(open_cache, tmp_path, keeper):
     cache = open_cache(min_age_s=3600 if keeper == "handover" else 0)
-    (disk,) = cache.all_directories
+    (disk,) = cache.disks.all
     if keeper == "own job":
         disk.dedicate_to_job(keeps_used=True, editable=False)
     old, top = unpacked(cache, 1), tmp_path / "cache" / ME.name
     unpacked(cache, 2)
     if keeper == "claim":  # of a job between two steps
-        cache.ask_about_jobs(lambda _: None, lambda _: False)
+        cache.hooks.asker, cache.hooks.has_process = lambda _: None, lambda _: False
         cache.claim(Job(ME.uid, "7"), ME, [bytes(old)], is_directory=True, keeps=True)
     elif keeper == "view":
         (top / f"{VIEW_PREFIX.decode()}0" / old.relative_to(top)).mkdir(parents=True)

@@ -50,7 +50,7 @@ def test_a_second_user_gets_half_of_a_full_cache(node: Node, link: bool) -> None
 def test_open_held_and_pinned_copies_stay_above_the_share(node: Node) -> None:
     node.open(4)
     paths = node.get(ANN, 0, 1, 2, 3)
-    node.cache.hold(file(1)[0].version_id)
+    node.cache.disks.hold(file(1)[0].version_id)
     node.cache.pin(file(2)[0].version_id, ANN.uid)
 
     with paths[0].open():
@@ -93,7 +93,7 @@ def test_each_disk_is_shared(node: Node) -> None:
 
     node.get(BEN, 10, 11)
 
-    for directory in node.cache.all_directories:
+    for directory in node.cache.disks.all:
         assert directory.account.charges() == {"ann": FILE_BYTES, "ben": FILE_BYTES}
 
 
@@ -159,7 +159,7 @@ def test_the_limit_counts_pins_and_downloads_and_names_its_setting(node: Node) -
     node.open(20, limit=2)
     node.get(ANN, 0)
     node.cache.pin(file(0)[0].version_id, ANN.uid)
-    node.cache.hold(file(1)[0].version_id)  # a client waits for it
+    node.cache.disks.hold(file(1)[0].version_id)  # a client waits for it
     node.cache.begin(file(1)[0], CHUNK_BYTES, "ann")
     small = [a_file(100, b"/nfs/small/%d" % number)[0] for number in range(2)]
 
@@ -201,7 +201,7 @@ def test_at_the_limit_an_idle_copy_goes_before_a_later_download(node: Node) -> N
     version, data = a_file(2 * FILE_BYTES, b"/nfs/f/1")
     download = node.cache.begin(version, CHUNK_BYTES, "ann")
     awaited, _ = a_file(FILE_BYTES, b"/nfs/f/2")
-    node.cache.hold(awaited.version_id)  # only such a request may end a download
+    node.cache.disks.hold(awaited.version_id)  # only such a request may end a download
     assert node.cached() == [0]
 
     node.cache.begin(awaited, CHUNK_BYTES, "ann")

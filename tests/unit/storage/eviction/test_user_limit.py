@@ -13,8 +13,8 @@ def test_the_unfinished_download_of_another_user_stays(tmp_path):
         node.open(6, limit=2)
         write(node.cache.begin(version, CHUNK_BYTES, BEN.name), data, 0)
 
-        node.cache.hold(file(2)[0].version_id)  # only an awaited file evicts a download
+        node.cache.disks.hold(file(2)[0].version_id)  # only an awaited file evicts a download
         node.get(ANN, 0, 1, 2)
 
         assert node.cached() == [1, 2]
-        assert node.cache.all_directories[0].partials.knows(version.version_id)
+        assert node.cache.disks.all[0].partials.knows(version.version_id)

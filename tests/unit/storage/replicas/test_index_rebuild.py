@@ -119,7 +119,7 @@ def test_every_file_is_served_again_after_any_index_loss(
         path: status.st_ino for path, status in before.items()
     }
     for version, _ in files:
-        cache.drop(version.version_id)
+        cache.store.drop_if_there(version.version_id)
     assert not list(root.glob("*/nfs")), "a link was forgotten"
     cache.close()
     assert len([r for r in caplog.records if r.levelno >= logging.WARNING]) == 1
@@ -160,7 +160,7 @@ def test_an_unverified_file_is_served_once_its_own_chunks_are_hashed(
 
     # A link that the index does not know is still removed with the copy.
     assert os.stat(cache.user_path(version, other)).st_ino == inode
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert not list(root.glob("*/nfs"))
     assert cache.status().used_bytes == 0
     cache.close()
@@ -269,7 +269,7 @@ def test_links_whose_rows_were_lost_are_removed_with_the_copy(root: Path) -> Non
     path = Path(publish(cache, version, data, User(ME.uid, "other"), ME)[ME.uid])
     change_index(root, "DELETE FROM link")
 
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert not path.exists()
     assert not list(root.glob("*/nfs"))
     cache.close()
@@ -316,7 +316,7 @@ def test_a_kill_while_an_object_becomes_a_partial_file_loses_nothing(root: Path)
         path = cache.lookup(version, ME)
         assert path is not None
         assert Path(path).read_bytes() == data
-        cache.drop(version.version_id)
+        cache.store.drop_if_there(version.version_id)
         assert cache.status().used_bytes == 0
         assert left_in_partial(root) == []
         cache.close()
@@ -406,7 +406,7 @@ def test_the_links_of_all_users_are_found_again(root: Path) -> None:
     assert path is not None
     assert run_as(bob.uid, "cat", path).stdout == data
 
-    cache.drop(version.version_id)
+    cache.store.drop_if_there(version.version_id)
     assert [os.listdir(root / name) for name in ("bob", "eve")] == [[], []]
     cache.close()
 

@@ -37,7 +37,7 @@ def test_a_copy_fetched_again_after_a_failed_drop_stays(
 
     with monkeypatch.context() as patch, pytest.raises(LocalError):
         patch.setattr(os, "unlink", failing)
-        cache.drop(version.version_id)
+        cache.store.drop_if_there(version.version_id)
     partial = cache.begin(version, CHUNK_BYTES)
     assert not partial.resumable, "why it was to go is not known here"
     path = fill(partial, data).publish([ME])[ME.uid]
@@ -111,7 +111,7 @@ def test_a_permanently_failing_removal_does_not_block_the_flush(
     monkeypatch.setattr(os, "unlink", unlink_others)
     for version, _ in failing:
         with pytest.raises(LocalError):
-            cache.drop(version.version_id)
+            cache.store.drop_if_there(version.version_id)
     failing.remove(goes)
     change_index(root, "UPDATE replica SET last_used_s = 1")
     cache.lookup(used[0], ME)

@@ -33,7 +33,7 @@ def make_view(cache, tmp_path, owner):
 
 
 def stays(cache, view, newest_s=math.inf):
-    cache.all_directories[0].views.remove_unused(newest_s)
+    cache.disks.all[0].views.remove_unused(newest_s)
     return view.exists()
 
 
