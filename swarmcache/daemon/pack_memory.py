@@ -10,14 +10,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
+from swarmcache.base.batches import batches
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import VersionId
 from swarmcache.chunks import Manifest
-from swarmcache.core.node.events import NodeEvent, ReplicaDropped
+from swarmcache.core.node.events import NodeEvent, ReplicaDropped, ReplicasRecovered
 from swarmcache.disk import Cache
+from swarmcache.protocol.control import LOCATE_MAX
 from swarmcache.runtime.timers import timer_delay_s
 from swarmcache.storage.directories.packs import Pack
 
@@ -79,14 +80,10 @@ class PackMemory:
             del self._holds[version_id]
             self._let_age(version_id)
 
-    @contextmanager
-    def holding(self, version_id: VersionId) -> Iterator[None]:
-        """``hold`` for the duration of the block."""
-        self.hold(version_id)
-        try:
-            yield
-        finally:
-            self.release(version_id)
+    def announce(self, version_ids: list[VersionId]) -> None:
+        """Tell the tracker of packs that this node serves without having downloaded them."""
+        for page in batches(version_ids, LOCATE_MAX):
+            self._submit(ReplicasRecovered(list(page)))
 
     def dropped(self, version_id: VersionId) -> None:
         """Report a replica or pack as gone, unless a request or a copy still has it.

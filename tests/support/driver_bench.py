@@ -74,7 +74,11 @@ class DriverBench:
             ),
             spawn=self.tasks.spawn,
             cache=self.cache,
-            state=SimpleNamespace(leases=self.leases, fetching=self._fetching.get),
+            state=SimpleNamespace(
+                leases=self.leases,
+                fetching=self._fetching.get,
+                session=SimpleNamespace(connected=True),
+            ),
         )
         self.io = ChunkIO(self.context, SourceReader(self.context.config))
         self.io._fetcher.close()

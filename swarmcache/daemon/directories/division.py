@@ -15,7 +15,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.directories.snapshot import DirectorySource, Segment, Snapshot
 from swarmcache.core.directories.subpacks import Division
 from swarmcache.daemon.directories.donors import Donors
-from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.daemon.pack_memory import PackMemory
 from swarmcache.storage.directories.building.local_files import LocalFiles
 from swarmcache.storage.directories.store import Build
 
@@ -44,7 +44,7 @@ class Divider:
     """Divides the segments that one build lacks."""
 
     source: DirectorySource
-    transfers: PackTransfers
+    memory: PackMemory
     donors: Donors
     in_thread: Callable[..., Awaitable[Any]]
 
@@ -53,7 +53,7 @@ class Divider:
     ) -> dict[int, WantedPack]:
         """The packs by number. The first one of a segment has its index, on which nodes agree."""
         wholes = {index: snapshot.segments[index] for index in build.segments}
-        versions = await self.transfers.choose_versions(self.source, wholes)
+        versions = await self._choose_versions(wholes)
         divisions: dict[int, Division]
         divisions, partly_here = await self.in_thread(_divide, wholes, build, local)
 
@@ -71,6 +71,31 @@ class Divider:
             wanted[index] = first
             wanted |= {next(further_numbers): pack for pack in further}
         return wanted
+
+    async def _choose_versions(self, segments: Mapping[int, Segment]) -> dict[int, FileVersion]:
+        """Choose the file version under which to request each segment's pack.
+
+        A pack may have an *alias*, a second version id. The alias is chosen only if this node or a
+        peer has the pack under that id, and none has it under its own.
+        """
+        chosen: dict[int, FileVersion] = {}
+        aliases: dict[int, FileVersion] = {}
+        is_here = self.memory.is_on_this_node
+        for index, segment in segments.items():
+            version = chosen[index] = self.source.pack_version(segment)
+            alias = self.source.pack_alias(segment)
+            if alias is not None and not is_here(version.version_id):
+                if is_here(alias.version_id):
+                    chosen[index] = alias
+                else:
+                    aliases[index] = alias
+
+        undecided = [table[index].version_id for index in aliases for table in (chosen, aliases)]
+        held = await self.donors.held_among(undecided)
+        for index, alias in aliases.items():
+            if alias.version_id in held and chosen[index].version_id not in held:
+                chosen[index] = alias
+        return chosen
 
     def _wanted(
         self,
@@ -99,7 +124,7 @@ class Divider:
             i: versions[i].version_id for i, each in divisions.items() if each.rest.pack_bytes
         }
         rest_ids = {index: self._id_of(divisions[index].rest) for index in whole_ids}
-        held = await self.transfers.held_among([*whole_ids.values(), *rest_ids.values()])
+        held = await self.donors.held_among([*whole_ids.values(), *rest_ids.values()])
 
         def needs_donor(index: int) -> bool:
             will_be_whole = whole_ids[index] in held and not divisions[index].is_worth_dividing

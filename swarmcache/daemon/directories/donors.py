@@ -10,11 +10,12 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from itertools import compress
 
 from blake3 import blake3
 
+from swarmcache.base.batches import batches
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import VersionId
 from swarmcache.base.paths import with_ancestors
@@ -22,14 +23,15 @@ from swarmcache.chunks import mask_from_bytes, mask_to_bytes
 from swarmcache.core.directories.snapshot import DirectorySource, Segment, decode_segment
 from swarmcache.core.directories.subpacks import DONORS_MAX, donor_key, offered_pack
 from swarmcache.daemon.context import Context
-from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.errors import BadMessage, SwarmcacheError
 from swarmcache.net.rpc import Channel
 from swarmcache.protocol.control import (
+    LOCATE_MAX,
     LOCATED_NODES_MAX,
     MESSAGE_MAX_BYTES,
     WANTED_PACKS_MAX,
     FilesOffered,
+    Holders,
     WantFiles,
     decode_from_donor,
     decode_to_donor,
@@ -52,9 +54,8 @@ ANSWER_KEPT_S = 5.0
 class Donors:
     """Asks other nodes for files, and answers them."""
 
-    def __init__(self, context: Context, packs: PackTransfers) -> None:
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._packs = packs
         # By the digest of a question, oldest first: when it was asked, and the masks.
         self._answers: OrderedDict[bytes, tuple[float, asyncio.Task[list[int]]]] = OrderedDict()
         self._failed_s: dict[str, float] = {}  # by node
@@ -62,12 +63,30 @@ class Donors:
 
     # --- asking ---------------------------------------------------------------------------------
 
+    async def held_among(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
+        """The packs that this node or another serves, as far as the tracker tells in time."""
+        held = set(filter(self._context.packs.is_on_this_node, version_ids))
+        for page in batches(list(dict.fromkeys(version_ids)), LOCATE_MAX):
+            holders = await self._holders(page)
+            if not holders:
+                break
+            held.update(each for each, found in zip(page, holders, strict=True) if found.count)
+        return held
+
+    async def _holders(self, version_ids: Sequence[VersionId], nodes_max: int = 0) -> list[Holders]:
+        """``PendingRequests.holders``; empty if the tracker does not answer in time."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._context.config.get.stall_s):
+                found, _ = await self._context.pending.holders(list(version_ids), nodes_max)
+                return found or []
+        return []
+
     async def find(self, source: DirectorySource, held_packs: Sequence[VersionId]) -> list[str]:
         """The nodes to ask: holders of these packs, and then of the directory or one above it."""
         roots = list(with_ancestors(source.root))[:ANCESTORS_MAX]
         keys = [donor_key(source.uid, source.home, root) for root in roots]
         of_packs = held_packs[: DONORS_MAX // 2]
-        holders = await self._packs.holders([*of_packs, *keys], DONORS_MAX)
+        holders = await self._holders([*of_packs, *keys], DONORS_MAX)
 
         nodes = [each.nodes[0] for each in holders[: len(of_packs)] if each.nodes]
         nodes += [address for each in holders[len(of_packs) :] for address in each.nodes]
@@ -168,8 +187,8 @@ class Donors:
         masks: list[int] = await self._context.on_directory(
             source.uid, source.root, list, offer_each()
         )
-        self._packs.announce(offered_ids)
-        await self._packs.holders(offered_ids[:1])  # the tracker handles messages in order
+        self._context.packs.announce(offered_ids)
+        await self._holders(offered_ids[:1])  # the tracker handles messages in order
         return masks
 
 

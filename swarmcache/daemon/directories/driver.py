@@ -45,7 +45,6 @@ from swarmcache.daemon.directories.permits import PermitSearch
 from swarmcache.daemon.directories.snapshots import SnapshotTransfers
 from swarmcache.daemon.directory_downloads import DirectoryDownload
 from swarmcache.daemon.local.call_holds import CallHold
-from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.errors import (
     BadMessage,
@@ -86,7 +85,6 @@ class Directories:
         context: Context,
         snapshots: SnapshotTransfers,
         packs: PackTransfers,
-        pack_groups: PackGroupTransfers,
         further_requests: Callable[[str], int],
     ) -> None:
         """``further_requests``: how many a bucket gets, given its name as a file server."""
@@ -94,8 +92,7 @@ class Directories:
         self.further_requests = further_requests
         self.snapshots = snapshots
         self.packs = packs
-        self.pack_groups = pack_groups
-        self.donors = Donors(context, packs)
+        self.donors = Donors(context)
         self.budget = PackBudget()
         self.copies: WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = WeakValueDictionary()
         self.receivers = _semaphores(SNAPSHOTS_RECEIVED_PER_USER_MAX)
@@ -269,7 +266,7 @@ class RequestDriver:
             case ev.Commit():
                 ready = await self._in_thread(self._commit, operation.stage)
                 source = self._source
-                self._shared.packs.announce([donor_key(source.uid, source.home, source.root)])
+                self._context.packs.announce([donor_key(source.uid, source.home, source.root)])
                 return ready
 
     @property
@@ -415,13 +412,13 @@ class RequestDriver:
         build, local = await self._in_thread(begin)
         self._download.plan(large := build.large_files())
         shared, server = self._shared, self._subject.file_server
-        divider = Divider(self._source, shared.packs, shared.donors, self._in_thread)
+        divider = Divider(self._source, self._context.packs, shared.donors, self._in_thread)
         wanted = await divider.packs(effect.snapshot, build, local)
 
         request = (server, self._user.name, self._channel, self._in_thread, self.downloading)
         self._filler = Filler(
             shared.packs,
-            shared.pack_groups,
+            self._context.packs,
             build,
             local,
             wanted,

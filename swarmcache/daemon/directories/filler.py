@@ -7,8 +7,8 @@ and the node that gets its lease reads only the files that it lacks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -27,8 +27,8 @@ from swarmcache.core.directories.snapshot import Segment
 from swarmcache.core.group_layout import Fragment
 from swarmcache.daemon.directories.channel import Channel
 from swarmcache.daemon.directories.division import WantedPack
-from swarmcache.daemon.transfers.pack_groups import Delivery, FragmentsRead, PackGroupTransfers
-from swarmcache.daemon.transfers.packs import PackTransfers, Received
+from swarmcache.daemon.pack_memory import PackMemory
+from swarmcache.daemon.transfers.packs import Delivery, FragmentsRead, PackTransfers, Received
 from swarmcache.runtime.buffers import ReadData
 from swarmcache.runtime.file_workers.pool import file_workers
 from swarmcache.storage.directories.building.local_files import Assembly, LocalFiles
@@ -50,7 +50,7 @@ class Filler:
     """
 
     packs: PackTransfers
-    groups: PackGroupTransfers
+    memory: PackMemory
     build: Build
     local: LocalFiles
     wanted: Mapping[int, WantedPack]
@@ -70,25 +70,50 @@ class Filler:
         return [
             number
             for number, pack in self.wanted.items()
-            if not (pack.is_local or self.packs.serves(pack.version.version_id))
+            if not (pack.is_local or self.memory.is_on_this_node(pack.version.version_id))
         ]
 
     async def find_groups(self, numbers: Sequence[int]) -> GroupsFound:
         """Divide these packs into groups that are downloaded together."""
-        answer = await self.groups.divide(
-            [self.wanted[each].version.version_id for each in numbers]
-        )
+        answer = await self.packs.divide([self.wanted[each].version.version_id for each in numbers])
         return GroupsFound(answer.groups, answer.later)
 
     async def fill_group(
         self, effect: FillGroup, on_filled: Callable[[SegmentFilled], None]
     ) -> GroupEnded:
         """Get and unpack a group of packs. Raises SourceChanged, NotCached, LocalError."""
-        numbers = effect.segments
-        members = [self.wanted[number] for number in numbers]
+        members = [self.wanted[number] for number in effect.segments]
         segments = [member.files for member in members]
         versions = [member.version for member in members]
         group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
+        await self._get(group, effect.segments, members, on_filled)
+        return GroupEnded()
+
+    async def fill(self, number: int) -> SegmentFilled:
+        """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
+        wanted = self.wanted[number]
+        if wanted.is_local:
+            async with self._unpacking_lock(wanted.files):
+                served = await self.in_thread(self._assemble, wanted)
+            if served is not None:
+                self.memory.announce(served)
+                return SegmentFilled(number, reused_bytes=wanted.files.pack_bytes)
+            wanted = wanted.widened()  # a file was damaged, or evicted since the plan
+
+        filled: list[SegmentFilled] = []
+        while not filled:  # a download that an earlier request has left delivers nothing
+            await self._get(wanted.version, [number], [wanted], filled.append)
+        return filled[0]
+
+    async def _get(
+        self,
+        version: FileVersion,
+        numbers: Sequence[int],
+        members: Sequence[WantedPack],
+        on_filled: Callable[[SegmentFilled], None],
+    ) -> None:
+        """Get and unpack these packs, which travel as ``version``."""
+        segments = [member.files for member in members]
 
         def is_all_new(fragment: Fragment) -> bool:
             return members[fragment.member].is_all_new
@@ -107,45 +132,20 @@ class Filler:
                 _pack_at(members[member], offset, delivery.received[member])
                 for member, offset in delivery.offsets.items()
             ]
-            served = await self._unpack(delivery.data, packs)
+            async with self._unpacking_lock(packs[0].files):
+                served: list[VersionId] = await self.in_thread(
+                    self.build.unpack_all, delivery.data, packs
+                )
             for member, received in delivery.received.items():
                 on_filled(_filled(numbers[member], received))
             return served
 
         reader = None if self.channel is None else read
-        with self._showing(group):
-            await self.groups.get(
-                group, self.file_server, self.user, reader, unpack, is_counted=self.is_counted
-            )
-        return GroupEnded()
-
-    async def fill(self, number: int) -> SegmentFilled:
-        """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
-        wanted = self.wanted[number]
-        if wanted.is_local:
-            async with self._unpacking_lock(wanted.files):
-                served = await self.in_thread(self._assemble, wanted)
-            if served is not None:
-                self.packs.announce(served)
-                return SegmentFilled(number, reused_bytes=wanted.files.pack_bytes)
-            wanted = wanted.widened()  # a file was damaged, or evicted since the plan
-
-        version = wanted.version
-        reader = None if self.channel is None else partial(self._read, wanted, wanted.files)
-        with self._showing(version):
-            async with self.packs.get(
-                version, self.file_server, self.user, reader, is_counted=self.is_counted
-            ) as received:
-                served = await self._unpack(received.pack.data, [_pack_at(wanted, 0, received)])
-                self.packs.announce(served if len(served) > 1 else [])  # the torrent knows of one
-        return _filled(number, received)
-
-    @contextmanager
-    def _showing(self, version: FileVersion) -> Iterator[None]:
-        """List a download in ``downloading`` during the block, for progress reports."""
         self.downloading.add(version.version_id)
         try:
-            yield
+            await self.packs.get(
+                version, self.file_server, self.user, reader, unpack, is_counted=self.is_counted
+            )
         finally:
             self.downloading.discard(version.version_id)
 
@@ -153,12 +153,6 @@ class Filler:
         """The lock to hold while a segment is unpacked; none if others may be as well."""
         has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
-
-    async def _unpack(self, data: memoryview, packs: list[PackAt]) -> list[VersionId]:
-        """Write received packs into the copy; return the ids under which they can be served."""
-        async with self._unpacking_lock(packs[0].files):
-            served: list[VersionId] = await self.in_thread(self.build.unpack_all, data, packs)
-        return served
 
     def _assemble(self, wanted: WantedPack) -> list[VersionId] | None:
         """Write a pack from files that this node has already. Blocks.

@@ -13,7 +13,6 @@ from swarmcache.chunks import FileVersion
 from swarmcache.core.groups import Group, PackGroup
 from swarmcache.core.node import events
 from swarmcache.daemon.transfers.groups import GroupTransfers
-from swarmcache.daemon.transfers.pack_groups import PackGroupTransfers
 from swarmcache.daemon.transfers.packs import PackTransfers
 from swarmcache.storage.directories.packs import is_pack
 from swarmcache.storage.layout.chunk_sources import ChunkSource
@@ -40,17 +39,10 @@ class TransferRouter:
     dropped. Only a file takes time to publish, so any effect after that belongs to a file.
     """
 
-    def __init__(
-        self,
-        files: Transfers,
-        groups: GroupTransfers,
-        packs: PackTransfers,
-        pack_groups: PackGroupTransfers,
-    ) -> None:
+    def __init__(self, files: Transfers, groups: GroupTransfers, packs: PackTransfers) -> None:
         self._files = files
         self._groups = groups
         self._packs = packs
-        self._pack_groups = pack_groups
         self._chosen: dict[VersionId, Transfers] = {}
 
     def carry_out(self, effect: events.TransferEffect) -> None:
@@ -72,14 +64,10 @@ class TransferRouter:
     def _choose(self, version: FileVersion) -> Transfers:
         if isinstance(version, Group):
             return self._groups
-        if isinstance(version, PackGroup):
-            return self._pack_groups
-        return self._packs if is_pack(version) else self._files
+        return self._packs if isinstance(version, PackGroup) or is_pack(version) else self._files
 
     def serving(self, version_id: VersionId) -> Transfers:
         """Which kind serves a file version. Peers name only its id. Thread-safe."""
         if self._groups.serves(version_id):
             return self._groups
-        if self._pack_groups.serves(version_id):
-            return self._pack_groups
         return self._packs if self._packs.serves(version_id) else self._files

@@ -1,30 +1,113 @@
-"""Serves the chunks of a group of packs: from memory, or else from the files of a copy.
+"""Serves packs, and the chunks of groups of them: from memory, or else from the files of a copy.
 
 Invariant: a chunk that is read from a copy is sent only if it has its digest.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from blake3 import blake3
 
 from swarmcache.base.ids import Digest, VersionId
+from swarmcache.chunks import FileVersion, Manifest
 from swarmcache.core.group_layout import Fragment, GroupLayout
+from swarmcache.core.groups import PackGroup
 from swarmcache.core.node.torrenting.spans import SPAN_PACKS_MAX
-from swarmcache.daemon.transfers.packs import PackTransfers
+from swarmcache.daemon.context import Context
+from swarmcache.errors import LocalError
+from swarmcache.records.record import UNHASHED
+from swarmcache.storage.directories.packs import Pack, PackSource, pack_layout, read_from_copy
 from swarmcache.storage.downloads.member_buffers import MemberBuffers
-from swarmcache.storage.layout.chunk_sources import BufferedSource
+from swarmcache.storage.layout.chunk_sources import BufferedSource, ChunkSource
+
+log = logging.getLogger(__name__)
+
+
+class LocalPacks:
+    """The complete packs of this node, by their own ids."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._memory = context.packs
+
+    async def load(self, version_id: VersionId) -> Pack | None:
+        """The verified pack, if this node has it. Raises LocalError."""
+        pack = self._memory.find(version_id)
+        if pack is None and self._memory.is_in_a_copy(version_id):
+            pack = await self._context.on_disk(self.assemble, version_id)
+        return pack
+
+    async def manifest(self, version_id: VersionId) -> Manifest | None:
+        """The manifest of a pack; None if it cannot be served. An unhashed one is read for it."""
+        manifest = self._memory.manifest(version_id)
+        if manifest is None or UNHASHED not in manifest.digests:
+            return manifest
+        try:
+            pack = await self._context.on_disk(self.assemble, version_id)
+        except LocalError as error:
+            log.error("cannot assemble a pack: %s", error)
+            return None
+        return None if pack is None else Manifest(pack.layout, (pack.digest,))
+
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
+        """Open a pack for serving, from memory or else assembled from a copy. Blocks.
+
+        An assembled pack is then kept in memory.
+        """
+        if (pack := self._memory.find(version_id)) is not None:
+            return PackSource(pack)
+        promised, loop = self._memory.is_in_a_copy(version_id), self._context.loop
+        source = self._context.cache.open_source(version_id)
+        if isinstance(source, PackSource):
+            loop.call_soon_threadsafe(self._memory.add, version_id, source.pack)
+        elif source is None and promised:  # now, so that a waiting node gets a lease
+            loop.call_soon_threadsafe(self._memory.dropped, version_id)
+        return source
+
+    def is_in_memory(self, version_id: VersionId) -> bool:
+        return self._memory.find(version_id) is not None
+
+    def assemble(self, version_id: VersionId) -> Pack | None:
+        """The verified pack, from memory or from a copy. Blocks."""
+        source = self.open_source(version_id)
+        if source is not None:
+            source.close()
+        return source.pack if isinstance(source, PackSource) else None
+
+    def read_unverified(self, version_id: VersionId, place: slice) -> memoryview | None:
+        """Some whole files of a pack, from a copy. Blocks. Raises LocalError."""
+        for disk in self._context.cache.trees.disks():
+            found = disk.packs.find(version_id)
+            if found is not None:
+                cached, index = found
+                with disk.visiting(cached.record.user, "read the files of a pack") as files:
+                    return read_from_copy(cached, index, place, files)
+        return None
 
 
 @dataclass
 class ServedPacks:
-    """A group, complete or not. ``digests``: of the chunks that this node has."""
+    """A group, complete or not. ``digests``: of the chunks that this node has.
+
+    ``is_single``: it is one pack under its own id.
+    """
 
     pack_ids: Sequence[VersionId]
     layout: GroupLayout
     digests: dict[int, Digest] = field(default_factory=dict)
+    is_single: bool = False
+
+    @classmethod
+    def of(cls, version: FileVersion) -> ServedPacks:
+        """The group to download for a group of packs or a single pack."""
+        if isinstance(version, PackGroup):
+            return cls(version.member_ids, version.layout)
+        size_bytes, ends = version.size_bytes, (0, version.size_bytes)
+        layout = GroupLayout(size_bytes, pack_layout(size_bytes).chunk_size_bytes, ends, ends)
+        return cls([version.version_id], layout, is_single=True)
 
     def __post_init__(self) -> None:
         self.buffers = MemberBuffers(self.layout)
@@ -37,7 +120,7 @@ class PackGroupSource(BufferedSource):
     """
 
     def __init__(
-        self, served: ServedPacks, packs: PackTransfers, on_missing: Callable[[], object]
+        self, served: ServedPacks, packs: LocalPacks, on_missing: Callable[[], object]
     ) -> None:
         super().__init__(None, served.layout, self._load)
         self._served = served

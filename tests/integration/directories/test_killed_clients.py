@@ -21,7 +21,7 @@ gc.disable()
 gc.enable = gc.collect = lambda: None
 
 from swarmcache.daemon import pack_memory
-from swarmcache.daemon.transfers.pack_groups import Delivery
+from swarmcache.daemon.transfers.packs import Delivery
 pack_memory.RECENT_S = 0
 take = asyncio.Queue.get
 

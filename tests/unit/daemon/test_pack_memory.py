@@ -22,12 +22,13 @@ def test_a_held_pack_stays_and_the_others_are_bounded_in_size_and_time(monkeypat
     memory = memory_with_copy_of(b"unpacked", events)
 
     async def run():
-        with memory.holding(b"held"):
-            for version_id in (b"held", b"unpacked", b"1", b"2", b"3"):
-                memory.add(version_id, HALF)
-            memory.dropped(b"held")
-            assert memory.ids() == [b"held", b"3"]
-            assert events == [ReplicaDropped(b"1"), ReplicaDropped(b"2")]
+        memory.hold(b"held")
+        for version_id in (b"held", b"unpacked", b"1", b"2", b"3"):
+            memory.add(version_id, HALF)
+        memory.dropped(b"held")
+        assert memory.ids() == [b"held", b"3"]
+        assert events == [ReplicaDropped(b"1"), ReplicaDropped(b"2")]
+        memory.release(b"held")
         async with asyncio.timeout(10):
             while memory.ids():  # noqa: ASYNC110 (it has no event to wait for)
                 await asyncio.sleep(0.01)

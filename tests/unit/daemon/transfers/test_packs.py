@@ -1,4 +1,4 @@
-"""The driver of groups of packs hands over each pack once, with its own bytes and digest."""
+"""The driver of packs hands over each pack once, with its own bytes and digest."""
 
 import asyncio
 from itertools import combinations
@@ -7,11 +7,12 @@ from random import Random
 import pytest
 from blake3 import blake3
 
-from swarmcache.chunks import FileVersion
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.core.group_layout import GroupLayout
 from swarmcache.core.groups import PackGroup
 from swarmcache.core.node import events
-from swarmcache.daemon.transfers.pack_groups import FragmentsRead, PackGroupTransfers
+from swarmcache.daemon.transfers.packs import FragmentsRead, PackTransfers, Received
+from swarmcache.storage.directories.packs import Pack
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DEADLINE_S
 from tests.support.engine.daemon.driven_downloads import bench
@@ -49,7 +50,7 @@ async def from_a_peer(bench, driver, start, stop):
 @pytest.mark.parametrize("first_span", list(combinations(range(len(CHUNKS) + 1), 2)), ids=str)
 @pytest.mark.parametrize("get_span", [from_the_source, from_a_peer])
 async def test_each_pack_arrives_once_and_intact_from_any_spans(bench, get_span, first_span):
-    driver = PackGroupTransfers(bench.context, None, bench.io)
+    driver = PackTransfers(bench.context, bench.io)
     deliveries, has_all = [], asyncio.Event()
 
     async def unpack(delivery):
@@ -79,3 +80,56 @@ async def test_each_pack_arrives_once_and_intact_from_any_spans(bench, get_span,
     driver.publish(GROUP.version_id)
     driver.load_manifest(GROUP.version_id)
     assert (await bench.take(events.ManifestLoaded)).digests == tuple(DIGESTS)
+
+
+SINGLE = GROUP.members[0]
+ALIAS = GROUP.member_ids[2]
+
+
+def get_single(driver, received):
+    async def unpack(delivery):
+        received.append(delivery.received[0])
+        return [SINGLE.version_id, ALIAS]
+
+    getting = driver.get(SINGLE, "nfs", ME.name, read_as_client, unpack, is_counted=True)
+    return asyncio.create_task(getting)
+
+
+@pytest.mark.parametrize("is_reader", [True, False])
+async def test_a_single_pack_travels_and_is_served_under_its_own_id(bench, is_reader):
+    driver, received = PackTransfers(bench.context, bench.io), []
+    getting = get_single(driver, received)
+    wanted = await bench.take(events.FileWanted)
+    assert (wanted.version, wanted.chunk_size_bytes) == (SINGLE, CHUNK_SIZE_MIN_BYTES)
+    await bench.reserve(driver, SINGLE, wanted.chunk_size_bytes)
+    assert not driver.serves(SINGLE.version_id)
+
+    if is_reader:
+        await bench.read(driver, SINGLE, 0, 1)
+    else:
+        await bench.fetch(driver, SINGLE, 0, PACKS[0], DIGESTS[:1])
+    assert (await bench.take(events.ReplicasRecovered)).version_ids == [ALIAS]
+    driver.publish(SINGLE.version_id)
+    getting.cancel()
+
+    sizes_bytes = (0, len(PACKS[0])) if is_reader else (len(PACKS[0]), 0)
+    assert received == [Received(Pack.of(memoryview(PACKS[0])), *sizes_bytes)]
+    assert driver.open_source(SINGLE.version_id).view(0) == PACKS[0]
+    driver.load_manifest(SINGLE.version_id)
+    assert (await bench.take(events.ManifestLoaded)).digests == (DIGESTS[0],)
+
+
+async def test_a_pack_that_the_node_has_is_not_downloaded(bench):
+    pack, received = Pack.of(memoryview(PACKS[0])), []
+    bench.context.packs.add(SINGLE.version_id, pack)
+
+    await get_single(PackTransfers(bench.context, bench.io), received)
+
+    assert received == [Received(pack)]
+    assert not bench.submitted(events.FileWanted)
+
+
+async def test_a_torrent_that_splits_a_single_pack_is_refused(bench):
+    PackTransfers(bench.context, bench.io).reserve(events.ReserveSpace(SINGLE, 10))
+
+    assert "split a pack" in (await bench.take(events.SpaceRefused)).reason
