@@ -52,7 +52,7 @@ class SmallBatch(Exchanges):
     @property
     def advanced_s(self) -> float:
         """When its slowest part last showed a sign of life, by ``time.monotonic``. Thread-safe."""
-        running = list(self._look_ups.values())
+        running = list(self.in_flight.look_ups.values())
         return min((look_up.advanced_s for look_up in running), default=self._heard_s)
 
     def outcomes(self) -> Generator[Outcomes, None, None]:
@@ -99,7 +99,7 @@ class SmallBatch(Exchanges):
     def _ask(self, exchange: Exchange) -> None:
         """Let a file leave, in place of a single request."""
         self._left.append(exchange.index)
-        self._answered.append(exchange.source)
+        self._sources.answered.append(exchange.source)
 
     def _note_fallback(self, asked: bytes, reason_code: str) -> None:
         """Count nothing, since the file's own request decides on that."""

@@ -23,7 +23,7 @@ from swarmcache.protocol.local import Answer, AnyRequest
 SWEEP_S = 0.25
 KEEP_ALIVE_S = 1.0
 # How long after its timeout a request is answered, so that a timeout of 0 still finds a copy. The
-# client gives up after 2 s (``GRACE_S`` in ``client/files/exchanges.py``).
+# client gives up after 2 s (``GRACE_S`` in ``client/calls/threads.py``).
 LATE_S = 1.5
 
 

@@ -12,7 +12,7 @@ import pytest
 from swarmcache import aio
 from swarmcache.api import Client
 from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.files import exchanges
+from swarmcache.client.files import messages
 from swarmcache.errors import REASON_CODES, NotCached
 from testbed.box import wait_until
 from tests.support.engine.daemon.metrics import SMALL_CACHE_WITH_METRICS, figures, too_large
@@ -132,7 +132,7 @@ def test_the_daemon_counts_a_timeout(node, client, tmp_path):
 
 
 def test_a_suspended_daemon_learns_of_the_timeouts_later(node, client, tmp_path, monkeypatch):
-    monkeypatch.setattr(exchanges, "GRACE_S", 0.0)
+    monkeypatch.setattr(messages, "GRACE_S", 0.0)
     monkeypatch.setattr("swarmcache.client.directories.session.GRACE_S", 0.0)
     sources = [file_of(tmp_path / "directory" / str(number)) for number in range(100)]
     with counting(node, timeout=101):

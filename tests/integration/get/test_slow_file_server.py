@@ -16,7 +16,7 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.client.directories import scan
-from swarmcache.client.files import exchanges
+from swarmcache.client.files import messages
 from swarmcache.errors import ReasonCode
 from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
@@ -97,7 +97,7 @@ def test_a_hung_reader_gets_its_file_from_the_node_that_took_over(cluster, tree)
 
 
 def test_a_client_waits_for_a_daemon_whose_stat_hangs(cluster, tree, monkeypatch):
-    monkeypatch.setattr(exchanges, "SILENCE_MAX_S", 3.0)
+    monkeypatch.setattr(messages, "SILENCE_MAX_S", 3.0)
     waits = []
 
     with ThreadPoolExecutor() as threads:

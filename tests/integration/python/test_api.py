@@ -26,7 +26,7 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.files import exchanges
+from swarmcache.client.files import source as source_module
 from swarmcache.protocol.directories import Done, Tick
 from swarmcache.protocol.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Rm, Unpin
 from swarmcache.protocol.local import Answer as DaemonAnswer
@@ -491,9 +491,9 @@ def test_batches_shrink_to_the_file_descriptor_limit(
     client: swarmcache.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = small_files(tmp_path, 100)
-    opened, real_open = [0], exchanges.open_source
+    opened, real_open = [0], source_module.open_source
 
-    def open_few(asked: bytes, **options: Any) -> exchanges.Source:
+    def open_few(asked: bytes, **options: Any) -> source_module.Source:
         if len(opened_since(before)) > 10:
             opened[0] += 1
             refused = OSError(24, "Too many open files")
@@ -502,7 +502,7 @@ def test_batches_shrink_to_the_file_descriptor_limit(
 
     client.get(files[0])
     before = open_descriptors()
-    monkeypatch.setattr(exchanges, "open_source", open_few)
+    monkeypatch.setattr(source_module, "open_source", open_few)
 
     answers = client.get_many(files)
 
@@ -586,17 +586,17 @@ def test_an_interrupted_call_leaves_no_source_open(
 ) -> None:
     """^C in a notebook, or an alarm, can arrive at any moment."""
     files = small_files(tmp_path, 60)
-    real_open = exchanges.open_source
+    real_open = source_module.open_source
     still = 0
 
-    def open_or_stop(asked: bytes, **options: Any) -> exchanges.Source:
+    def open_or_stop(asked: bytes, **options: Any) -> source_module.Source:
         nonlocal still
         still -= 1
         if not still:
             raise KeyboardInterrupt
         return real_open(asked, **options)
 
-    monkeypatch.setattr(exchanges, "open_source", open_or_stop)
+    monkeypatch.setattr(source_module, "open_source", open_or_stop)
     for still in (10, 40):  # noqa: B007 (counted down above)
         with pytest.raises(KeyboardInterrupt):
             client.get_many(files)

@@ -27,7 +27,7 @@ from swarmcache.client.answers import Answer, Progress
 from swarmcache.client.connection import local_socket
 from swarmcache.client.connection.local_socket import Connection, Connections
 from swarmcache.client.daemon_client import Client
-from swarmcache.client.files import exchanges
+from swarmcache.client.files import exchanges, messages
 from swarmcache.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.client.files.source import open_source
 from swarmcache.core.node import batches
@@ -377,7 +377,7 @@ def test_an_interrupt_after_the_reply_raises_no_other_error(
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         nonlocal left
-        if frame.f_code is not Exchanges._forget.__code__:
+        if frame.f_code is not messages.InFlight.forget.__code__:
             return None
         if event == "line":
             left -= 1
@@ -754,7 +754,7 @@ def test_fragmented_replies_are_reassembled(run_dir: Path, tmp_path: Path, sourc
 def test_a_silent_daemon_times_out_once_per_call(
     run_dir: Path, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchanges, "SILENCE_MAX_S", 0.05)
+    monkeypatch.setattr(messages, "SILENCE_MAX_S", 0.05)
     paths = [bytes(source)] * (REQUESTS_MAX + 5)
 
     with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
@@ -830,13 +830,13 @@ class Stopped:
 def test_replies_that_arrive_during_a_suspension_are_not_late(
     run_dir: Path, tmp_path: Path, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchanges, "SILENCE_MAX_S", 0.0)
+    monkeypatch.setattr(messages, "SILENCE_MAX_S", 0.0)
     with ScriptedDaemon(run_dir, caching_in(tmp_path / "cache")) as daemon:
         connections = Connections(bytes(daemon.path))
         call = Exchanges(connections, [bytes(source)])
         while call.start():
             pass
-        assert select.select(call.awaited(), [], [], 10)[0], "the daemon has not answered"
+        assert select.select(call.in_flight.awaited(), [], [], 10)[0], "the daemon has not answered"
         monkeypatch.setattr(select, "poll", Stopped)
         call.receive(0.001)
         (answer,) = call.take()
@@ -874,7 +874,7 @@ def test_a_daemon_that_was_suspended_with_its_client_gets_time_to_answer(
 def test_progress_resets_the_silence_timeout(
     run_dir: Path, tmp_path: Path, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchanges, "SILENCE_MAX_S", 1.0)
+    monkeypatch.setattr(messages, "SILENCE_MAX_S", 1.0)
     told = threading.Event()
     cache = caching_in(tmp_path / "cache")
 
@@ -927,7 +927,7 @@ def test_the_timeout_covers_all_directories_together(run_dir: Path, tmp_path: Pa
 def test_the_client_times_out_if_the_daemon_ignores_the_timeout(
     run_dir: Path, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchanges, "GRACE_S", 0.02)
+    monkeypatch.setattr(messages, "GRACE_S", 0.02)
 
     with ScriptedDaemon(run_dir, lambda _: []) as daemon:
         assert_original(get(daemon, source, timeout_s=0.02), source, "in time")
@@ -938,7 +938,7 @@ def test_a_hold_of_a_daemon_that_hangs_ends_with_its_timeout(
     run_dir: Path, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The silence timeout of 30 s would outlast a job's grace period."""
-    for module in (exchanges, held):
+    for module in (messages, held):
         monkeypatch.setattr(module, "GRACE_S", 0.02)
 
     with ScriptedDaemon(run_dir, lambda _: []) as daemon, Client(bytes(daemon.path)) as client:
