@@ -5,10 +5,7 @@ The client writes with the user's rights. The daemon grants the time in which it
 the file is still copied.
 
 Each file is written under a temporary name, synced, verified and then renamed over the destination.
-Verification compares the size and reads the first and last block back from the server, which
-detects truncation and lost final writes (quota, full disk). Reading all of it back would double the
-transfer, and would only test the server's memory. ``writeback.py`` keeps the transfer within the
-slot.
+``content.py`` handles its bytes.
 
 A file server that hangs keeps the temporary file: the copy removes it when the server answers or,
 if this process has ended by then, the next copy into that directory does.
@@ -28,25 +25,22 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
-from blake3 import blake3
-
 from swarmcache.base import open_files
 from swarmcache.base.clock import now_s
 from swarmcache.base.ids import Digest
 from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
-from swarmcache.client.calls.threads import POLL_S, Cancelled, check_cancelled
+from swarmcache.client.calls.threads import Cancelled, check_cancelled
 from swarmcache.client.connection.slot import Slot
 from swarmcache.client.cp.captures import Capture
+from swarmcache.client.cp.content import Content
 from swarmcache.client.cp.link_targets import replaced_copy
 from swarmcache.client.cp.permissions import Permissions
 from swarmcache.client.cp.pipeline import Position, Step
 from swarmcache.client.cp.replica import WaitingOffers, Written, offer
 from swarmcache.client.cp.run import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.client.cp.source_changes import (
-    GROWN,
     MARKER_MAX_BYTES,
     has_grown,
-    is_log,
     is_open_for_writing,
     is_rewritten,
 )
@@ -68,15 +62,9 @@ from swarmcache.client.cp.updates import earlier_mtime_ns
 from swarmcache.client.cp.writeback import Writeback, writeback_for
 from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.client.files.source import Source, open_source, real_path_of
-from swarmcache.errors import (
-    CopyFailed,
-    SourceUnreadable,
-)
+from swarmcache.errors import CopyFailed, SourceUnreadable
 from swarmcache.fs.disk_calls import unlink_if_there
 
-PIECE_BYTES = 512 * 1024
-_PAGE_BYTES = 4096
-_ZEROS = bytes(PIECE_BYTES)
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 _CREATING = "create a temporary file in the destination directory"
 
@@ -117,8 +105,7 @@ class FileCopy:
         self._position = position
         self._using_slot = ExitStack()
         self._progress = CopyProgress(index, source, 0, 0)
-        self._digest = blake3()
-        self._ends: dict[int, bytes] = {}  # the first and last block, by offset
+        self._content = Content(run, self.outcome, self._progress)
         self._follow = follow  # replace the target of a link, not the link
         self._temporary = ""  # the name of the temporary file, while it exists
         self._renaming = False
@@ -225,7 +212,7 @@ class FileCopy:
         self.outcome.record(error)
 
     def _written(self, path: bytes, staged: bytes) -> Written:
-        digest = Digest(self._digest.digest())
+        digest = Digest(self._content.digest.digest())
         source_status = self._capture.status if self._capture else self._found
         written = Written(self.outcome, path, staged, self._status, source_status, digest)
         written.is_backdated = self._is_source_open
@@ -266,7 +253,8 @@ class FileCopy:
             self._position.give_way()
 
         self._using_slot.enter_context(self._run.window.room_for(source.size_bytes))
-        self._wait(slot)  # can take hours, in which source and destination may change
+        # This can take hours, in which source and destination may change.
+        self._run.wait_for(slot, self._progress)
 
         present_ns = time.time_ns() - TICK_NS_MAX  # an mtime lags behind the clock
         self._current_at_ns = self._capture.status.st_ctime_ns if self._capture else present_ns
@@ -309,34 +297,6 @@ class FileCopy:
     def _examine(self, fd: int) -> None:
         with copy_errors("examine the copy"):
             self._status = os.fstat(fd)
-
-    def _wait(self, slot: Slot) -> None:
-        """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
-        check_cancelled()
-        if now_s() >= self._run.end_s or not slot.is_valid():
-            with self._run.queueing:
-                self._queue_for(slot)
-        if slot.silent:
-            self._run.fault = slot.reason
-
-    def _queue_for(self, slot: Slot) -> None:
-        def show() -> None:
-            self._progress.waiting_for = slot.file_server or "the file server"
-            self._run.show(self._progress)
-
-        check_cancelled()
-        while not slot.wait(show, min(self._run.end_s, now_s() + POLL_S)):
-            check_cancelled()
-            if now_s() < self._run.end_s:
-                continue
-            server = self._progress.waiting_for
-            others = f": all slots of {server} are taken" if server else ""
-            raise self._run.timeout_error(others)
-        self._progress.waiting_for = ""
-
-    def _show(self, done_bytes: int) -> None:
-        self._progress.done_bytes = done_bytes
-        self._run.show(self._progress)
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -408,7 +368,13 @@ class FileCopy:
         self.outcome.unsupervised = slot.reason
 
     def _write(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
-        self._copy_bytes(slot, source, fd, self._writeback(source, place))
+        if not self._content.copy(slot, source, self._found, fd, self._writeback(source, place)):
+            present = os.fstat(source.fd)
+            self.source_grew = has_grown(self._found, present)
+            if self.source_grew or is_rewritten(self._found, present):
+                self.changed_to = present
+            raise CopyFailed("the source was changed while it was copied")
+
         self._finish(slot, source, place, fd)
         self._using_slot.close()  # before any wait for an earlier copy, which may need the slot
         self._wait_for_tick(slot)
@@ -486,97 +452,18 @@ class FileCopy:
         except OSError as error:
             self.outcome.notes.append(f"cannot remove {name}: {error.strerror}")
 
-    def _copy_bytes(self, slot: Slot, source: Source, fd: int, writeback: Writeback) -> None:
-        """Copy and hash the source block by block, preserving holes. Raises CopyFailed."""
-        sparse = self._found.st_blocks * 512 < source.size_bytes
-        buffer = memoryview(bytearray(min(PIECE_BYTES, source.size_bytes)))
-        offset = last_bytes = 0
-        writeback.begin_file()
-        while True:
-            with copy_errors("read the source"):
-                room = buffer[: source.size_bytes - offset]
-                piece = buffer[: os.preadv(source.fd, [room], offset)]
-            self._wait(slot)  # after the read, which may have outlasted the slot
-            writeback.before_write()
-            if not piece:
-                break
-            self._digest.update(piece)
-            with copy_errors("write the copy"):
-                if sparse and bytes(piece) == _ZEROS[: len(piece)]:
-                    os.ftruncate(fd, offset + len(piece))
-                else:
-                    writeback.write(fd, piece, offset)
-                flushed = writeback.after_write(fd, len(piece))
-
-            if offset == 0:
-                self._ends[0] = bytes(piece)
-            offset += len(piece)
-            last_bytes = len(piece)
-            if flushed:
-                self._show(offset)
-        with copy_errors("write the copy"):
-            writeback.flush(fd)
-        self._show(offset)
-        self._ends[offset - last_bytes] = bytes(buffer[:last_bytes])
-        if offset != source.size_bytes or self._is_changed(slot, source):
-            present = os.fstat(source.fd)
-            self.source_grew = has_grown(self._found, present)
-            if self.source_grew or is_rewritten(self._found, present):
-                self.changed_to = present
-            raise CopyFailed("the source was changed while it was copied")
-
-    def _is_changed(self, slot: Slot, source: Source) -> bool:
-        """Whether the source may have changed, other than by growing as a log. Raises CopyFailed.
-
-        An unlink, rename or new link changes only the ctime, but so does a write followed by a
-        reset of the mtime. In that case, and for a log, the source is hashed again: equal digests
-        prove a consistent copy.
-        """
-        with copy_errors("read the source"):
-            has_more = bool(os.pread(source.fd, 1, source.size_bytes))
-        found, status = self._found, os.fstat(source.fd)
-        is_written = (status.st_size, status.st_mtime_ns) != (found.st_size, found.st_mtime_ns)
-        if is_written:
-            if not is_log(self.outcome.source):
-                return True
-        elif has_more or status.st_ctime_ns == found.st_ctime_ns:
-            return has_more  # the size is wrong, as in /proc
-
-        digest = blake3()
-        for offset in range(0, source.size_bytes, PIECE_BYTES):
-            with copy_errors("read the source"):
-                digest.update(os.pread(source.fd, PIECE_BYTES, offset)[: found.st_size - offset])
-            self._wait(slot)  # raises at the deadline
-        if digest.digest() != self._digest.digest():
-            return True
-        # A new status, because an append sets the mtime before the size.
-        if is_written and has_grown(found, os.fstat(source.fd)):
-            self.outcome.note(GROWN)
-            return False
-        return is_written
-
     def _finish(self, slot: Slot, source: Source, place: Place, fd: int) -> None:
         """Set the permissions and mtime, fsync the copy, and verify it."""
         place.recheck(self._found)
         self._refuse_protected(source, place)
         self._set_permissions(source, place, fd)
         self._set_time(place, fd)
-        self._wait(slot)
+        self._run.wait_for(slot, self._progress)
         with copy_errors("write the copy"):
             os.fsync(fd)
             self._status = os.fstat(fd)
 
-        size_bytes = self._status.st_size
-        if size_bytes != source.size_bytes:
-            raise CopyFailed(f"the copy has {size_bytes} bytes instead of {source.size_bytes}")
-        for offset, written in self._ends.items():
-            self._wait(slot)
-            with copy_errors("read the copy back"):
-                os.posix_fadvise(fd, offset, len(written), os.POSIX_FADV_DONTNEED)
-                if os.pread(fd, len(written), offset) != written:
-                    raise CopyFailed(
-                        "the data read back from the file server differs from the source"
-                    )
+        self._content.verify(slot, source, fd, self._status.st_size)
 
     def _set_permissions(self, source: Source, place: Place, fd: int) -> None:
         mode, note = self._run.modes.of(source.real_path, os.fstat(source.fd))
@@ -614,19 +501,4 @@ class FileCopy:
             except FileNotFoundError:  # removed meanwhile
                 return None
         stack.callback(open_files.close, open_files.track(fd))
-        piece_bytes = min(PIECE_BYTES, source.size_bytes + _PAGE_BYTES)  # a large buffer is slow
-        offset = 0
-        while True:
-            with copy_errors("read the source"):
-                piece = os.pread(source.fd, piece_bytes, offset)
-            self._wait(slot)
-            with copy_errors("compare with the destination"):
-                if os.pread(fd, piece_bytes, offset) != piece:
-                    break
-            self._digest.update(piece)
-            offset += len(piece)
-            self._show(offset)
-            if not piece:
-                return fd
-        self._digest.reset()
-        return None
+        return fd if self._content.equals(slot, source, fd) else None

@@ -165,6 +165,30 @@ class Run:
                 if not self._slot_users:
                     self._slot_unused.notify_all()
 
+    def wait_for(self, slot: Slot, progress: CopyProgress) -> None:
+        """Block until the slot allows the next operation. Raises CopyFailed at the deadline."""
+        check_cancelled()
+        if now_s() >= self.end_s or not slot.is_valid():
+            with self.queueing:
+                self._queue_for(slot, progress)
+        if slot.silent:
+            self.fault = slot.reason
+
+    def _queue_for(self, slot: Slot, progress: CopyProgress) -> None:
+        def show() -> None:
+            progress.waiting_for = slot.file_server or "the file server"
+            self.show(progress)
+
+        check_cancelled()
+        while not slot.wait(show, min(self.end_s, now_s() + POLL_S)):
+            check_cancelled()
+            if now_s() < self.end_s:
+                continue
+            server = progress.waiting_for
+            others = f": all slots of {server} are taken" if server else ""
+            raise self.timeout_error(others)
+        progress.waiting_for = ""
+
     def _ask_for_slot(self, directory: bytes) -> Slot:
         if self._slot is not None and self._slot.silent:
             self.fault = self._slot.reason

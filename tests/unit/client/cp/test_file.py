@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.cp import file
+from swarmcache.client.cp import content, file
 from swarmcache.client.cp.copy import copy_files
 from swarmcache.client.cp.source_changes import GROWN
 from swarmcache.client.daemon_client import Client
@@ -19,7 +19,7 @@ CONTENT = b"3 pieces\0\1\2"  # not text, which would make any file a log
 
 @pytest.fixture(params=["model.pt", "train.log"])
 def source(request, tmp_path, monkeypatch):
-    monkeypatch.setattr(file, "PIECE_BYTES", 4)
+    monkeypatch.setattr(content, "PIECE_BYTES", 4)
     path = tmp_path / request.param
     path.write_bytes(CONTENT)
     path.chmod(0o640)
@@ -141,7 +141,7 @@ def test_a_source_that_is_longer_than_its_size_fails(target):
 
 def test_the_sync_and_each_read_back_go_to_the_server_within_the_slot(source, target, monkeypatch):
     calls = []
-    monkeypatch.setattr(file.FileCopy, "_wait", lambda *_: calls.append("slot"))
+    monkeypatch.setattr(file.Run, "wait_for", lambda *_: calls.append("slot"))
     monkeypatch.setattr(os, "utime", lambda *_, **__: calls.clear())  # it follows the last write
     monkeypatch.setattr(os, "fsync", lambda _: calls.append("sync"))
     monkeypatch.setattr(os, "posix_fadvise", lambda *_: calls.append("uncache"))
