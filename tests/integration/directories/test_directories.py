@@ -19,7 +19,7 @@ import pytest
 from swarmcache import Client
 from swarmcache.client.calls.workers import Workers
 from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.directories import scan, session, trees
+from swarmcache.client.directories import scan, scan_files, session, trees
 from swarmcache.client.directories.root import Root
 from swarmcache.core.directories.grants import GRANT_S
 from swarmcache.core.directories.snapshot import (
@@ -184,8 +184,8 @@ def test_files_with_one_inode_number_are_not_taken_for_one_file(cluster, tree, m
     tree.mkdir(parents=True)
     for name in ("cat", "dog"):
         (tree / name).symlink_to(put(tree.parent / name, name.encode()))
-    file_key, cat = scan._file_key, (tree / "cat").stat()
-    monkeypatch.setattr(scan, "_file_key", lambda path, _: file_key(path, cat))
+    file_key, cat = scan_files._file_key, (tree / "cat").stat()
+    monkeypatch.setattr(scan_files, "_file_key", lambda path, _: file_key(path, cat))
 
     assert contents(cluster.a.get(tree, strict=True)) == {"cat": b"cat", "dog": b"dog"}
 
