@@ -1,4 +1,4 @@
-"""Lists what one cache directory stores, and removes what an admin selects with ``forget``.
+"""Lists what one cache directory stores, and removes or pins what a command selects.
 
 ``CacheListing`` covers the replicas, and ``directory_catalog.py`` the directories.
 """
@@ -9,15 +9,25 @@ import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from enum import Enum
 
 from swarmcache.base.ids import CopyId, VersionId, as_version_ids
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.fs.user_tree import User
+from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.index.rows import Entry, Surveyed
-from swarmcache.storage.replicas.replica_store import ReplicaStore
 
 YOUNG_HINT = "--unused-for 0 removes it"
+
+
+class Removal(Enum):
+    """The outcome of an attempt to remove a replica."""
+
+    GONE = "the file is gone"
+    UNLINKED = "the user's link is gone; others have theirs"
+    PINNED = "it is pinned, and stays"
+    ABSENT = "there is none, or none for this user"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,12 +84,13 @@ def forget_among(
 
 
 class CacheListing:
-    """Lists replicas, and removes those that an admin selects. Thread-safe."""
+    """Lists, removes and pins replicas. Thread-safe."""
 
-    def __init__(self, store: ReplicaStore, evictor: Evictor, min_age_s: float) -> None:
+    def __init__(self, registry: Registry, evictor: Evictor, min_age_s: float) -> None:
+        self._store = store = registry.replicas
+        self._editor = registry.editor
         self._root = store.root.path
         self._index = store.index
-        self._last_used_s = store.last_used_s
         self._evictor = evictor
         self._min_age_s = min_age_s
 
@@ -116,7 +127,7 @@ class CacheListing:
     def _current(self, entry: Entry, outdated: set[VersionId]) -> Entry:
         """The entry with its root, its mark and its latest time of use."""
         replica = entry.replica
-        last_used_s = self._last_used_s(replica.version_id)
+        last_used_s = self._store.last_used_s(replica.version_id)
         if last_used_s > replica.last_used_s:
             replica = dataclasses.replace(replica, last_used_s=last_used_s)
         is_outdated = replica.version_id in outdated
@@ -142,5 +153,59 @@ class CacheListing:
 
     def _with_use(self, found: Surveyed) -> Surveyed:
         """The row with its latest time of use."""
-        used_s = max(self._last_used_s(VersionId(found.version_id)), found.last_used_s)
+        used_s = max(self._store.last_used_s(VersionId(found.version_id)), found.last_used_s)
         return dataclasses.replace(found, last_used_s=used_s)
+
+    def removal(self, version_id: VersionId, user: User | None, even_pinned: bool) -> Removal:
+        """What ``remove`` would do."""
+        links = self._index.links(version_id)
+        if user is not None and user not in links:
+            if links or user.name not in self._index.charged([version_id]).get(version_id, ()):
+                return Removal.ABSENT
+            # There is no link, but the user is charged for the file and so counts as having one.
+            links = [user]
+        if self._index.find(version_id) is None:
+            return Removal.ABSENT
+        pinned_by = self._index.pinned_by(version_id)
+        if not even_pinned and (pinned_by if user is None else user.uid in pinned_by):
+            return Removal.PINNED
+        is_last_user = user is None or (links == [user] and set(pinned_by) <= {user.uid})
+        return Removal.GONE if is_last_user else Removal.UNLINKED
+
+    def remove(
+        self, version_id: VersionId, user: User | None = None, even_pinned: bool = False
+    ) -> Removal:
+        """Remove a replica and its pins for one user, or (None) for all.
+
+        The file itself is deleted once no user has a link to it or a pin on it.
+        """
+        with self._store.lock:
+            removal = self.removal(version_id, user, even_pinned)
+            replica = self._index.find(version_id)
+            if replica is None or removal in (Removal.ABSENT, Removal.PINNED):
+                return removal
+            self._index.unpin(version_id, None if user is None else user.uid)
+            if user is None or removal is Removal.GONE:
+                for linked in self._index.links(version_id):
+                    self._editor.rescue_edit(replica, linked)
+                self._store.drop(replica)
+            else:
+                self._editor.unlink(replica, user)
+            return removal
+
+    def unlink_outdated(self, version_id: VersionId, user: User) -> None:
+        """Remove a user's link unless they pinned it.
+
+        The replica stays, first in line for eviction.
+        """
+        with self._store.lock:
+            replica = self._index.find(version_id)
+            if replica is not None and self.removal(version_id, user, False) is not Removal.PINNED:
+                self._editor.unlink(replica, user, outdated=True)
+
+    def pin(self, version_id: VersionId, uid: int) -> bool:
+        """Pin a file version until the same user unpins it; returns whether it is cached."""
+        self._store.uses.note_used(version_id, time.time())  # stops an eviction that has chosen it
+        with self._store.lock:  # excludes a concurrent removal
+            self._index.pin(version_id, uid)
+            return self._index.find(version_id) is not None

@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TypeVar
@@ -42,6 +42,7 @@ from swarmcache.records.manifest_files import (
 from swarmcache.storage.directories.registry import Registry
 from swarmcache.storage.directories.single_files import link_replica
 from swarmcache.storage.downloads.commit import commit
+from swarmcache.storage.downloads.file_batch import FileBatch
 from swarmcache.storage.downloads.partial import (
     JOURNAL_MAGIC,
     Partial,
@@ -90,12 +91,24 @@ class PartialStore:
         self,
         version: FileVersion,
         chunk_size_bytes: int,
-        user: str,
+        user: str = "",
         *,
         may_evict: bool = True,
         earmarks: Sequence[Earmark] = (),
     ) -> Partial:
-        """Reserve space for a file, and open or resume its partial file; see ``CacheDir.begin``."""
+        """Reserve space for a file and open it, or resume its partial file.
+
+        An unverified replica is resumed too: ``Partial.recover`` checks its chunks. A version can
+        be open only once. ``user`` is charged for it. ``earmarks``: the room that builds have
+        reserved for it. Raises NoSpace if the limits do not allow the file, and LocalError.
+        """
+        self._store.root.check_alive()
+        if is_of_a_directory(version):
+            self._registry.packs.spare.note(version.version_id)
+        taken_back = self._store.take_back(version.version_id)
+        if taken_back is not None:
+            chunk_size_bytes = taken_back.chunk_size_bytes
+
         layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
         wanted_bytes = self._files.wanted_bytes(version, layout)
 
@@ -179,7 +192,73 @@ class PartialStore:
 
         self._with_eviction(lambda: demand, attempt)
 
-    def reserve_all(
+    def knows(self, version_id: VersionId) -> bool:
+        """Whether there is a replica, trusted or not, or a partial file. Raises LocalError."""
+        # Checks the disk, because the index may not list all objects yet.
+        return self._files.knows(version_id) or self._store.objects.stamp(version_id) is not None
+
+    def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
+        """The files of which this directory has no trace. Raises LocalError.
+
+        Such a file has no replica of any version at its path and no partial file, and is not in
+        ``take_damaged``.
+        """
+        known_paths = self._store.index.known_paths([version.path for version in versions])
+        return [
+            version
+            for version in versions
+            if version.path not in known_paths
+            and not self._store.is_damaged(version.version_id)
+            and not self._files.knows(version.version_id)
+        ]
+
+    def begin_batch(
+        self,
+        versions: Sequence[FileVersion],
+        chunk_size_bytes: int,
+        user: str = "",
+        *,
+        may_evict: bool = True,
+        earmarks: Mapping[VersionId, Sequence[Earmark]] | None = None,
+    ) -> FileBatch | None:
+        """Reserve space for those files that are ``new_among`` these; None if none is.
+
+        The caller must not ``begin`` one of them meanwhile. ``earmarks``: the room that builds have
+        reserved for each. Raises NoSpace, LocalError.
+        """
+        self._store.root.check_alive()
+        new = self.new_among(versions)
+        # As for ``knows``: the index may not list all objects yet.
+        here = self._store.objects.ids([version.version_id for version in new])
+        wanted = [
+            (version, ChunkLayout(version.size_bytes, chunk_size_bytes))
+            for version in new
+            if version.version_id not in here
+        ]
+        if not wanted:
+            return None
+
+        own = [
+            (version.version_id, earmark)
+            for version, _ in wanted
+            for earmark in self.account.unreleased((earmarks or {}).get(version.version_id, ()))
+        ]
+        taken = [earmark for _, earmark in own]
+        return FileBatch(
+            wanted,
+            self._reserve_all(wanted, user, may_evict=may_evict, earmarks=taken),
+            self._files,
+            self._store.index,
+            self._store.tree,
+            self._store.lock,
+            objects=self._store.objects,
+            partial_fd=self._store.root.partial_fd,
+            check_mounted=self._store.root.check_mounted,
+            drop=self._store.drop,
+            earmarks=dict(own),
+        )
+
+    def _reserve_all(
         self,
         files: Sequence[tuple[FileVersion, ChunkLayout]],
         user: str,

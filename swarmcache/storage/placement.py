@@ -71,7 +71,7 @@ class Placement:
         version_id = version.version_id
         ranks = self.ranked(
             lambda disk: (
-                disk.knows(version_id),
+                disk.downloads.knows(version_id),
                 disk.index.count_beside(version.path),
                 disk.account.room_bytes() - (planned[disk] if planned else 0),
             )
@@ -104,7 +104,7 @@ class Placement:
         first = versions[0]
         with self._lock:
             of_tree = first.path in self._of_trees
-        if of_tree or any(self._disks.ask(lambda disk: disk.knows(first.version_id))):
+        if of_tree or any(self._disks.ask(lambda disk: disk.downloads.knows(first.version_id))):
             return places
 
         files = [(file, ChunkLayout(file.size_bytes, chunk_size_bytes)) for file in versions]

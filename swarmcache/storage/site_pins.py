@@ -86,7 +86,7 @@ class SitePins:
 
     def _move_to_file(self, pin: int, disk: CacheDir, replica: Replica) -> PinnedCopy | None:
         with disk.gate.visit():
-            if not disk.pin(replica.version_id, pin):
+            if not disk.listing.pin(replica.version_id, pin):
                 return None
         self.remove({owner_of_pin(pin)}, but_for=(replica.version_id, pin))
         return _of_file(replica, time.time())  # the ``get`` of a file is always exact

@@ -507,9 +507,9 @@ def test_a_planted_link_is_never_followed_and_is_replaced_below_the_users_direct
         with pytest.raises(
             CacheDirUnusable, match=r"me is not a (cached file|directory): move it away"
         ):
-            cache.lookup(version, ME)
+            cache.lookups.lookup(version, ME)
     else:
-        assert cache.lookup(version, ME) == f"{root}/me{os.fsdecode(PATH)}"
+        assert cache.lookups.lookup(version, ME) == f"{root}/me{os.fsdecode(PATH)}"
     assert (root / level).is_symlink() == (level == "me")
     cache.store.drop_if_there(version.version_id)
     assert os.listdir(elsewhere) == []
@@ -531,7 +531,7 @@ def test_removing_a_copy_does_not_follow_a_link_that_replaced_a_directory(
     cache.store.drop_if_there(version.version_id)
 
     assert sorted(moved.rglob("*")) == before
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     cache.close()
 
 
@@ -567,7 +567,7 @@ MOUNTS = """
 import ctypes, os, signal, sys
 from pathlib import Path
 import pytest
-from swarmcache.storage.cache_dir import Removal
+from swarmcache.storage.cache_listing import Removal
 from swarmcache.errors import CacheDirUnusable
 from swarmcache.fs.user_tree import User
 from tests.support.disk_helpers import ME, a_file, object_of, open_cache, publish
@@ -592,9 +592,9 @@ mount_hanging(place)
 other = User(6001, "ann")
 assert list(publish(cache, *below, ME, other)) == [other.uid]
 with pytest.raises(CacheDirUnusable, match="unmount it"):
-    cache.lookup(below[0], ME)
-assert cache.lookup_many([below[0]], ME) == [None]
-assert cache.remove(below[0].version_id) is Removal.GONE
+    cache.lookups.lookup(below[0], ME)
+assert cache.lookups.lookup_many([below[0]], ME) == [None]
+assert cache.listing.remove(below[0].version_id) is Removal.GONE
 """
 
 
@@ -609,11 +609,11 @@ for above in list(place.parents)[:3]:
     above.chmod(0o1700)
 mount_hanging(place)
 with pytest.raises(CacheDirUnusable, match="unmount it"):
-    cache.lookup(version, ME)
+    cache.lookups.lookup(version, ME)
 with pytest.raises(CacheDirUnusable, match="unmount it"):
     cache.editor.make_directories(version.path + b"/below/it", ME)
-assert cache.lookup(version, other) == copy
-assert cache.remove(version.version_id) is Removal.GONE
+assert cache.lookups.lookup(version, other) == copy
+assert cache.listing.remove(version.version_id) is Removal.GONE
 """
 
 

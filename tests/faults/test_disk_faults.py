@@ -100,14 +100,14 @@ class DaemonRun:
         self.attempt(self.make_all_durable, cache, TOGETHER)
         for end in (Partial.discard, Partial.close):
             version, data = GIVEN_UP if end is Partial.discard else LEFT
-            partial = self.attempt(cache.begin, version, CHUNK_BYTES)
+            partial = self.attempt(cache.downloads.begin, version, CHUNK_BYTES)
             if partial is not None:
                 self.attempt(write, partial, data, 0)
                 self.attempt(end, partial)
         self.attempt(cache.store.drop_if_there, NEW[0].version_id)
         self.attempt(cache.checks.verify, BEGUN[0].version_id)
-        self.attempt(cache.pin, NEWER[0].version_id, ME.uid)
-        self.attempt(cache.remove, OLD[0].version_id, OTHER)
+        self.attempt(cache.listing.pin, NEWER[0].version_id, ME.uid)
+        self.attempt(cache.listing.remove, OLD[0].version_id, OTHER)
         self.drop(OLD, BEGUN)
         self.max_usage_bytes = UNCOUNTED_MAX_BYTES + ROOM_BYTES
         self.attempt(self.get, cache, EVICTING, [OTHER])
@@ -125,11 +125,11 @@ class DaemonRun:
     def get(self, cache: CacheDir, file: tuple[FileVersion, bytes], users: list[User]) -> None:
         """As the daemon does for jobs of these users."""
         version, data = file
-        paths = [self.attempt(cache.lookup, version, user) for user in users]
+        paths = [self.attempt(cache.lookups.lookup, version, user) for user in users]
         self.note(cache, file, *paths)
         if None not in paths:
             return
-        partial = cache.begin(version, CHUNK_BYTES)
+        partial = cache.downloads.begin(version, CHUNK_BYTES)
         try:
             fetch(partial, data)
             assert_right(cache, version.version_id, None, data)
@@ -138,21 +138,24 @@ class DaemonRun:
             self.attempt(partial.discard)
             raise
         self.note(cache, file, *published.values())
-        cache.manifest(version.version_id)
+        cache.serving.manifest(version.version_id)
 
     def get_together(
         self, cache: CacheDir, files: list[tuple[FileVersion, bytes]], users: list[User]
     ) -> None:
         """As the daemon does with small files from a peer."""
         for version, _ in files:
-            cache.lookup(version, users[0])
+            cache.lookups.lookup(version, users[0])
         install_together(cache, files, users)
         served = {
-            each.version_id: each for each in cache.read_files([v.version_id for v, _ in files])
+            each.version_id: each
+            for each in cache.serving.read_files([v.version_id for v, _ in files])
         }
         for file in files:
             version, _ = file
-            self.note(cache, file, *[self.attempt(cache.lookup, version, user) for user in users])
+            self.note(
+                cache, file, *[self.attempt(cache.lookups.lookup, version, user) for user in users]
+            )
             if version.version_id in served:
                 assert served[version.version_id] == small_file(*file), "a peer gets wrong bytes"
 
@@ -213,11 +216,11 @@ def prepare(root: Path) -> None:
     """Create what earlier runs left: one durable replica and half a file."""
     cache = open_cache(root)
     list(cache.list_objects())
-    partial = cache.begin(OLD[0], CHUNK_BYTES)
+    partial = cache.downloads.begin(OLD[0], CHUNK_BYTES)
     fetch(partial, OLD[1])
     partial.publish([ME])
     cache.checks.make_durable(OLD[0].version_id)
-    partial = cache.begin(BEGUN[0], CHUNK_BYTES)
+    partial = cache.downloads.begin(BEGUN[0], CHUNK_BYTES)
     for chunk in range(2):
         write(partial, BEGUN[1], chunk)
     cache.close()
@@ -250,14 +253,14 @@ def run_again(daemon: DaemonRun) -> None:
         list(cache.checks.recover_undurable())
         assert_sound(cache, root)
         for version, data in ALL:
-            path = cache.lookup(version, ME)
+            path = cache.lookups.lookup(version, ME)
             assert_right(cache, version.version_id, path, data)
             if version.version_id in daemon.answered and version.version_id not in daemon.dropped:
                 assert path is not None, f"{version.path!r} was answered, and is lost"
         assert_sound(cache, root)
         for version, data in ALL:
-            if cache.lookup(version, ME) is None:
-                partial = cache.begin(version, CHUNK_BYTES)
+            if cache.lookups.lookup(version, ME) is None:
+                partial = cache.downloads.begin(version, CHUNK_BYTES)
                 fetch(partial, data)
                 paths = partial.publish([ME])
                 assert_right(cache, version.version_id, paths[ME.uid], data)

@@ -71,8 +71,8 @@ def first_life(root: Path, say: Say) -> None:
 def second_user(root: Path, say: Say) -> None:
     cache = open_cache(root)
     list(cache.list_objects())
-    cache.lookup(FILE[0], OTHER)
-    cache.lookup(FILE[0], ME)
+    cache.lookups.lookup(FILE[0], OTHER)
+    cache.lookups.lookup(FILE[0], ME)
     cache.flush()
     get(cache, BESIDE, say, ME, OTHER)
     cache.close()
@@ -97,10 +97,10 @@ def dropped(root: Path, say: Say) -> None:
 def resumed(root: Path, say: Say) -> None:
     cache = open_cache(root)
     list(cache.list_objects())
-    partial = cache.begin(BESIDE[0], CHUNK_BYTES)
+    partial = cache.downloads.begin(BESIDE[0], CHUNK_BYTES)
     write(partial, BESIDE[1], 1)
     partial.close()
-    partial = cache.begin(BESIDE[0], CHUNK_BYTES)
+    partial = cache.downloads.begin(BESIDE[0], CHUNK_BYTES)
     for chunk, _ in list(partial.recover()):
         assert chunk == 1
     write(partial, BESIDE[1], 0)
@@ -121,8 +121,8 @@ def found_corrupt(root: Path, say: Say) -> None:
     say(("dropped", version.version_id))
     os.chmod(copy, 0o600)
     cache.checks.verify(version.version_id)
-    cache.take_damaged()
-    partial = cache.begin(version, CHUNK_BYTES)
+    cache.serving.take_damaged()
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     list(partial.recover())
     fill(partial, data)
     partial.publish([ME])
@@ -140,7 +140,7 @@ def evicted(root: Path, say: Say) -> None:
     list(cache.list_objects())
     say(("dropped", FILE[0].version_id))
     get(cache, BESIDE, say, ME)
-    assert cache.lookup(FILE[0], ME) is None
+    assert cache.lookups.lookup(FILE[0], ME) is None
     cache.close()
 
 
@@ -182,7 +182,7 @@ def check(root: Path, promised: set[object], may_be_trusted: set[object], *, ord
 
     def look_up(version: FileVersion, data: bytes, user: User) -> str | None:
         try:
-            path = cache.lookup(version, user)
+            path = cache.lookups.lookup(version, user)
         except CacheDirUnusable:
             if ordered:
                 raise
@@ -202,10 +202,10 @@ def check(root: Path, promised: set[object], may_be_trusted: set[object], *, ord
                 assert os.stat(path).st_mtime_ns == version.mtime_ns
                 assert os.stat(path).st_mode & 0o777 == 0o444
         assert_sound(cache, root, exact=ordered)
-        cache.take_damaged()
+        cache.serving.take_damaged()
         for version, data in FILES:
             if look_up(version, data, ME) is None:
-                partial = cache.begin(version, CHUNK_BYTES)
+                partial = cache.downloads.begin(version, CHUNK_BYTES)
                 list(partial.recover())
                 lost = version.version_id in promised and not partial.complete
                 assert not lost, f"{version.path!r} was durable"

@@ -112,7 +112,7 @@ def assert_right(cache: CacheDir, version_id: bytes, path: str | None, data: byt
     """Assert that a returned path, and what peers would be served, have the right bytes."""
     if path is not None:
         assert Path(path).read_bytes() == data, f"wrong bytes in {path}"
-    source = cache.open_source(version_id)
+    source = cache.serving.open_source(version_id)
     if source is None:
         return
     try:

@@ -93,14 +93,14 @@ def fill(partial: Partial, data: bytes) -> Partial:
 
 
 def publish(cache: CacheDir, version: FileVersion, data: bytes, *users: User) -> dict[int, str]:
-    return fill(cache.begin(version, CHUNK_BYTES), data).publish(users or [ME])
+    return fill(cache.downloads.begin(version, CHUNK_BYTES), data).publish(users or [ME])
 
 
 def install_together(
     cache: CacheDir, files: Sequence[tuple[FileVersion, bytes]], users: Sequence[User]
 ) -> list[bytes]:
     """Store small files as a batch; returns the version ids of those stored."""
-    batch = cache.begin_batch([version for version, _ in files], CHUNK_SIZE_MIN_BYTES)
+    batch = cache.downloads.begin_batch([version for version, _ in files], CHUNK_SIZE_MIN_BYTES)
     if batch is None:
         return []
     try:

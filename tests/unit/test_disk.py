@@ -31,7 +31,8 @@ from swarmcache.fs import in_use
 from swarmcache.fs.disk_calls import reserve
 from swarmcache.fs.process_scan import Scan
 from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.cache_dir import CacheDir, Removal
+from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.cache_listing import Removal
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import CacheRoot
@@ -460,7 +461,7 @@ def test_holds_apply_to_a_disk_that_opens_late(root: Path) -> None:
     cache.disks.hold(version.version_id)
     limit_bytes = 8 * MIB + UNCOUNTED_MAX_BYTES
     directory = open_cache(root / "late", max_usage=lambda _: limit_bytes, min_age_s=0.0)
-    fill(directory.begin(version, CHUNK_BYTES), data).publish([ME])
+    fill(directory.downloads.begin(version, CHUNK_BYTES), data).publish([ME])
 
     late.set_result(directory)
     assert cache.disks.add("late") is directory

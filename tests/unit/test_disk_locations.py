@@ -46,11 +46,15 @@ def test_a_replica_is_located_whether_or_not_the_user_has_a_link(
     version, data = a_file(9000)
     publish(cache, version, data)
 
-    assert cache.place(version.version_id, "me") == ReplicaPlace(bytes(root / "me"), True)
-    assert cache.place(version.version_id, "ann") == ReplicaPlace(bytes(root / "ann"), False)
-    assert cache.lookup(version, User(ME.uid, "ann")) == f"{root}/ann{version.path.decode()}"
-    assert cache.place(version.version_id, "ann") == ReplicaPlace(bytes(root / "ann"), True)
-    assert cache.place(b"?" * 32, "me") is None
+    assert cache.lookups.place(version.version_id, "me") == ReplicaPlace(bytes(root / "me"), True)
+    assert cache.lookups.place(version.version_id, "ann") == ReplicaPlace(
+        bytes(root / "ann"), False
+    )
+    assert (
+        cache.lookups.lookup(version, User(ME.uid, "ann")) == f"{root}/ann{version.path.decode()}"
+    )
+    assert cache.lookups.place(version.version_id, "ann") == ReplicaPlace(bytes(root / "ann"), True)
+    assert cache.lookups.place(b"?" * 32, "me") is None
 
 
 @pytest.mark.parametrize("name", ["", ".swarmcache", "..", "a/b", "a\0"])
@@ -58,15 +62,15 @@ def test_an_invalid_user_name_has_no_location(cache: CacheDir, name: str) -> Non
     version, data = a_file(9000)
     publish(cache, version, data)
     with pytest.raises(CacheDirUnusable, match="cannot be the name"):
-        cache.place(version.version_id, name)
+        cache.lookups.place(version.version_id, name)
 
 
 def test_a_modified_copy_has_no_location_and_is_quarantined(cache: CacheDir) -> None:
     version, data = a_file(9000)
     path = publish(cache, version, data)[ME.uid]
     os.utime(path)
-    assert cache.place(version.version_id, "me") is None
-    assert list(cache.take_damaged()) == [version.version_id], "what is right of it is kept"
+    assert cache.lookups.place(version.version_id, "me") is None
+    assert list(cache.serving.take_damaged()) == [version.version_id], "what is right of it is kept"
 
 
 def test_an_unverified_copy_has_no_location(root: Path) -> None:
@@ -76,8 +80,8 @@ def test_an_unverified_copy_has_no_location(root: Path) -> None:
     cache.close()
     change_index(root, "UPDATE replica SET trust = 0")
     cache = open_cache(root)
-    assert cache.place(version.version_id, "me") is None
-    assert cache.take_damaged() == {}, "nothing is known of it yet"
+    assert cache.lookups.place(version.version_id, "me") is None
+    assert cache.serving.take_damaged() == {}, "nothing is known of it yet"
     cache.close()
 
 
@@ -90,22 +94,22 @@ def test_a_copy_being_evicted_has_no_location_and_is_left_alone(
     remove_rows = cache.store.remove_rows
 
     def look_first(replicas: object) -> None:
-        seen.append(cache.place(version.version_id, "me"))
+        seen.append(cache.lookups.place(version.version_id, "me"))
         remove_rows(replicas)  # type: ignore[arg-type]
 
     monkeypatch.setattr(cache.store, "remove_rows", look_first)
     monkeypatch.setattr(cache.account, "limits", replace(cache.account.limits, min_age_s=0.0))
     cache.evictor.make_room(9000)
 
-    assert seen == [None] and cache.take_damaged() == {}
-    assert cache.place(version.version_id, "me") is None
+    assert seen == [None] and cache.serving.take_damaged() == {}
+    assert cache.lookups.place(version.version_id, "me") is None
 
 
 def test_locating_a_file_is_not_a_use(cache: CacheDir) -> None:
     version, data = a_file(9000)
     publish(cache, version, data)
     cache.flush()
-    cache.place(version.version_id, "me")
+    cache.lookups.place(version.version_id, "me")
     assert cache.store.uses.used_s(version.version_id) == 0.0
 
 

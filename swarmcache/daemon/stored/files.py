@@ -25,7 +25,7 @@ from swarmcache.daemon.stored.interface import (
 from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.fs.user_tree import User
 from swarmcache.protocol.local import CachedFile, Outcome
-from swarmcache.storage.cache_dir import Removal
+from swarmcache.storage.cache_listing import Removal
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.eviction.postponed import postpone_removal
 from swarmcache.storage.index.rows import USERS_MAX, Entry

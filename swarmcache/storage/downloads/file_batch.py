@@ -38,7 +38,7 @@ _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class FileBatch:
-    """Reserved space for some tiny files, until ``close``. Made by ``CacheDir.begin_batch``."""
+    """Reserved space for some tiny files, until ``close``. Made by ``PartialStore.begin_batch``."""
 
     def __init__(
         self,

@@ -154,13 +154,13 @@ def check_cache_dir(root: Path, workload: Workload) -> None:
     try:
         list(cache.list_objects())
         list(cache.checks.recover_undurable())
-        cache.take_damaged()
+        cache.serving.take_damaged()
         for path, data in workload.data.items():
             version = workload.version(path)
-            copy = cache.lookup(version, me)
+            copy = cache.lookups.lookup(version, me)
             assert_right(cache, version.version_id, copy, data)
             if copy is None and path in workload.pinned and path in workload.answered:
-                partial = cache.begin(version, CHUNK_BYTES)
+                partial = cache.downloads.begin(version, CHUNK_BYTES)
                 list(partial.recover())
                 assert partial.complete, f"{path} is pinned, was answered, and is lost"
                 partial.publish([me])

@@ -160,12 +160,12 @@ def test_a_hit_that_needs_no_disk_access_notices_a_shut_down_disk(place: Path) -
         cache = open_cache(disk.path / "cache")
         version, data = a_file(1000)
         publish(cache, version, data)
-        assert cache.lookup(version, ME)  # the index's pages are now in memory
+        assert cache.lookups.lookup(version, ME)  # the index's pages are now in memory
         disk.shut_down()
 
         try:
             with pytest.raises(DiskFailed):
-                cache.lookup(version, ME)
+                cache.lookups.lookup(version, ME)
         finally:
             with suppress(DiskFailed):  # it cannot save the time of last use
                 cache.close()

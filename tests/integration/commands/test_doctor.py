@@ -593,7 +593,7 @@ def test_reading_the_index_beside_its_daemon_changes_nothing(settings: Path, roo
     [(after,)] = connection.execute("PRAGMA data_version")
     connection.close()
     assert before == after
-    assert cache.lookup(a_file(9000)[0], ME) is not None
+    assert cache.lookups.lookup(a_file(9000)[0], ME) is not None
     cache.close()
 
 

@@ -13,7 +13,7 @@ def test_an_ordinary_user_neither_removes_nor_sees_chunks_from_before_a_restart(
     source = root.parent / "private" / "model"
     version, data = a_file(3 * CHUNK_BYTES, bytes(source))
     cache = open_cache(root)
-    write(cache.begin(version, CHUNK_BYTES, "ann"), data, 0)
+    write(cache.downloads.begin(version, CHUNK_BYTES, "ann"), data, 0)
     cache.close()
     chunks = left_in_partial(root)
     assert chunks

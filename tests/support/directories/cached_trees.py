@@ -19,6 +19,7 @@ from swarmcache.core.directories.snapshot import (
 )
 from swarmcache.disk import Cache
 from swarmcache.fs.user_tree import User
+from swarmcache.storage.cache_dir import CacheDir
 from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 
 ME = User(os.geteuid(), "me")
@@ -86,11 +87,13 @@ def version_of(path, data):
 
 
 def store(cache, path, data, user=ME, version=None):
-    """Cache a single file; returns the path of the user's copy."""
+    """Cache a single file, on any disk or on a given one; returns the path of the user's copy."""
+    is_disk = isinstance(cache, CacheDir)
+    lookups, downloads = (cache.lookups, cache.downloads) if is_disk else (cache, cache)
     version = version or version_of(path, data)
-    if (found := cache.lookup(version, user)) is not None:
+    if (found := lookups.lookup(version, user)) is not None:
         return Path(found)
-    partial = cache.begin(version, choose_chunk_size(len(data)))
+    partial = downloads.begin(version, choose_chunk_size(len(data)))
     for chunk in range(partial.layout.chunk_count):
         start = partial.layout.offset_bytes(chunk)
         piece = data[start : start + partial.layout.length_bytes(chunk)]

@@ -67,28 +67,28 @@ def test_a_published_file_has_bytes_mtime_and_path_of_its_source(
     cache: CacheDir, root: Path, size_bytes: int
 ) -> None:
     version, data = a_file(size_bytes, b"/nfs/a b\n/\xff.hdf")
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
 
     paths = publish(cache, version, data)
 
     path = paths[ME.uid]
     assert os.fsencode(path) == os.fsencode(root) + b"/me/nfs/a b\n/\xff.hdf"
-    assert cache.lookup(version, ME) == path == cache.user_path(version, ME)
+    assert cache.lookups.lookup(version, ME) == path == cache.lookups.user_path(version, ME)
     assert Path(path).read_bytes() == data
     status = os.stat(path)
     assert status.st_mtime_ns == version.mtime_ns
     assert stat.S_IMODE(status.st_mode) == 0o444
     assert left_in_partial(root) == []
-    assert list(cache.replicas()) == [version.version_id]
+    assert list(cache.serving.replicas()) == [version.version_id]
     assert cache.status().file_count == 1
 
 
 def test_the_manifest_of_a_replica_lists_the_digests_of_its_chunks(cache: CacheDir) -> None:
     version, data = a_file(2 * CHUNK_BYTES + 5)
-    assert cache.manifest(version.version_id) is None
+    assert cache.serving.manifest(version.version_id) is None
     publish(cache, version, data)
 
-    manifest = cache.manifest(version.version_id)
+    manifest = cache.serving.manifest(version.version_id)
 
     assert manifest is not None
     assert manifest.layout == ChunkLayout(len(data), CHUNK_BYTES)
@@ -115,7 +115,7 @@ def test_a_new_version_replaces_the_users_link(cache: CacheDir) -> None:
 
     assert publish(cache, new, new_data)[ME.uid] == path
     assert Path(path).read_bytes() == new_data
-    assert cache.lookup(old, ME) == path  # the source was put back
+    assert cache.lookups.lookup(old, ME) == path  # the source was put back
     assert Path(path).read_bytes() == old_data
     cache.store.drop_if_there(
         new.version_id
@@ -131,14 +131,14 @@ def test_an_older_stat_does_not_replace_the_link_of_a_newer_one(
     publish(cache, old, old_data)
     publish(cache, new, new_data)
 
-    path = cache.lookup(new, ME, seen_s=2.0)
+    path = cache.lookups.lookup(new, ME, seen_s=2.0)
     assert path is not None
     with pytest.raises(SourceChanged):
-        cache.lookup(old, ME, seen_s=1.0)
-    assert cache.lookup_many([old], ME, seen_s=1.0) == [None]
+        cache.lookups.lookup(old, ME, seen_s=1.0)
+    assert cache.lookups.lookup_many([old], ME, seen_s=1.0) == [None]
     assert Path(path).read_bytes() == new_data
 
-    assert cache.lookup(old, ME, seen_s=3.0) == path  # the source was put back
+    assert cache.lookups.lookup(old, ME, seen_s=3.0) == path  # the source was put back
     assert Path(path).read_bytes() == old_data
 
 
@@ -151,8 +151,8 @@ def test_a_copy_open_for_writing_is_fetched_again_instead_of_repaired(
 
     with path.open("r+b", buffering=0) as file:
         file.write(b"changed")
-        assert cache.lookup(version, ME) is None
-        partial = cache.begin(version, CHUNK_BYTES)
+        assert cache.lookups.lookup(version, ME) is None
+        partial = cache.downloads.begin(version, CHUNK_BYTES)
         assert not partial.resumable
         file.write(b"once more")
         assert Path(fill(partial, data).publish([ME])[ME.uid]).read_bytes() == data
@@ -171,8 +171,8 @@ def test_a_repaired_copy_does_not_replace_the_link_of_another_version(
     with where.open("r+b") as file:
         file.write(b"broken")
     if asked:
-        assert cache.lookup(old, ME) is None
-    repaired = cache.begin(old, CHUNK_BYTES)
+        assert cache.lookups.lookup(old, ME) is None
+    repaired = cache.downloads.begin(old, CHUNK_BYTES)
     assert [chunk for chunk, _ in repaired.recover()] == [1]
 
     path = publish(cache, new, new_data)[ME.uid]
@@ -198,10 +198,12 @@ def test_a_directory_can_replace_a_file_and_the_reverse(
     else:
         assert list(publish(cache, *new)) == [ME.uid]
 
-    place = cache.lookup(new[0], ME)
+    place = cache.lookups.lookup(new[0], ME)
     assert place is not None
     assert Path(place).read_bytes() == new[1]
-    assert Path(cache.user_path(old[0], other)).read_bytes() == old[1], "ann has not asked for new"
+    assert Path(cache.lookups.user_path(old[0], other)).read_bytes() == old[1], (
+        "ann has not asked for new"
+    )
 
 
 def test_a_users_own_file_can_replace_a_copy_unless_it_is_held(
@@ -214,12 +216,12 @@ def test_a_users_own_file_can_replace_a_copy_unless_it_is_held(
         cache.editor.make_directories(b"/nfs/model/part", ME)
     cache.store.uses.release(old[0].version_id)
     cache.editor.make_directories(b"/nfs/model/part", ME)
-    assert Path(cache.user_path(old[0], ME)).is_dir()
+    assert Path(cache.lookups.user_path(old[0], ME)).is_dir()
 
 
 def test_pieces_count_only_after_their_chunk_is_committed(cache: CacheDir) -> None:
     version, data = a_file(CHUNK_BYTES + 100)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     partial.write_piece(0, data[:1000])
     partial.write_piece(1000, data[1000:CHUNK_BYTES])
     assert not partial.has(0)
@@ -234,8 +236,8 @@ def test_pieces_count_only_after_their_chunk_is_committed(cache: CacheDir) -> No
 
 def test_many_threads_write_and_serve_one_file_at_once(cache: CacheDir) -> None:
     version, data = a_file(64 * CHUNK_BYTES + 17)
-    partial = cache.begin(version, CHUNK_BYTES)
-    source = cache.open_source(version.version_id)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
+    source = cache.serving.open_source(version.version_id)
     assert source is not None
     chunks = list(range(partial.layout.chunk_count)) * 2  # each one from two peers
     Random(1).shuffle(chunks)
@@ -272,7 +274,7 @@ def test_publish_waits_for_a_second_copy_of_a_chunk_that_is_still_being_written(
     cache: CacheDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version, data = a_file(CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     in_write, go_on = hold_up_writes(monkeypatch)
     slow = threading.Thread(target=partial.write_piece, args=(0, data), name="slow")
     slow.start()
@@ -286,7 +288,7 @@ def test_publish_waits_for_a_second_copy_of_a_chunk_that_is_still_being_written(
         published.result(timeout=10)
     slow.join()
 
-    assert cache.lookup(version, ME) is not None
+    assert cache.lookups.lookup(version, ME) is not None
 
 
 @pytest.mark.parametrize("end", [Partial.discard, Partial.close])
@@ -294,7 +296,7 @@ def test_a_closed_partial_file_stays_open_for_running_writers(
     cache: CacheDir, monkeypatch: pytest.MonkeyPatch, end: Callable[[Partial], None]
 ) -> None:
     version, data = a_file(CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     in_write, go_on = hold_up_writes(monkeypatch)
     slow = threading.Thread(target=partial.write_piece, args=(0, data), name="slow")
     slow.start()
@@ -321,7 +323,7 @@ def test_a_download_can_begin_while_another_is_committed(
 
         def begin_the_second(partial: Partial, users: Sequence[User]) -> dict[int, str]:
             paths = put_in_place(partial, users)
-            begun.append(cache.begin(second, CHUNK_BYTES))
+            begun.append(cache.downloads.begin(second, CHUNK_BYTES))
             return paths
 
         monkeypatch.setattr(cache.downloads, "_install", begin_the_second)
@@ -334,26 +336,26 @@ def test_a_download_can_begin_while_another_is_committed(
 def test_nothing_can_be_written_after_a_partial_file_has_ended(cache: CacheDir, root: Path) -> None:
     version, data = a_file(CHUNK_BYTES)
     for end in (Partial.discard, Partial.close):
-        partial = cache.begin(version, CHUNK_BYTES)
+        partial = cache.downloads.begin(version, CHUNK_BYTES)
         end(partial)
         end(partial)
         with pytest.raises(LocalError, match="no longer open"):
             write(partial, data, 0)
-    cache.begin(version, CHUNK_BYTES).discard()
+    cache.downloads.begin(version, CHUNK_BYTES).discard()
     assert left_in_partial(root) == []
 
 
 def test_a_chunk_source_outlives_its_file(cache: CacheDir) -> None:
     version, data = a_file(CHUNK_BYTES)
     publish(cache, version, data)
-    source = cache.open_source(version.version_id)
+    source = cache.serving.open_source(version.version_id)
     assert source is not None
     assert (source.has(0), source.has(1)) == (True, False)
 
     cache.store.drop_if_there(version.version_id)
 
     assert os.pread(source.fd, CHUNK_BYTES, 0) == data
-    assert cache.open_source(version.version_id) is None
+    assert cache.serving.open_source(version.version_id) is None
     source.close()
     with pytest.raises(OSError, match=os.strerror(errno.EBADF)):
         os.fstat(source.fd)
@@ -363,7 +365,7 @@ def test_chunks_committed_together_are_present_and_recovered(cache: CacheDir) ->
     version, data = a_file(4 * CHUNK_BYTES)
     pieces = [data[at : at + CHUNK_BYTES] for at in range(0, len(data), CHUNK_BYTES)]
     digests = [blake3(piece).digest() for piece in pieces]
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     for chunk in (0, 1, 3):
         partial.write_piece(chunk * CHUNK_BYTES, pieces[chunk])
 
@@ -375,15 +377,15 @@ def test_chunks_committed_together_are_present_and_recovered(cache: CacheDir) ->
     assert [partial.has(chunk) for chunk in range(4)] == [True, True, False, True]
 
     partial.close()
-    found = dict(cache.begin(version, CHUNK_BYTES).recover())
+    found = dict(cache.downloads.begin(version, CHUNK_BYTES).recover())
     assert found == {chunk: digests[chunk] for chunk in (0, 1, 3)}
 
 
 def test_a_discarded_partial_file_serves_nothing(cache: CacheDir) -> None:
     version, data = a_file(2 * CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     write(partial, data, 1)
-    source = cache.open_source(version.version_id)
+    source = cache.serving.open_source(version.version_id)
     assert source is not None
     assert source.has(1)
     partial.discard()
@@ -395,7 +397,7 @@ def test_a_discarded_partial_file_serves_nothing(cache: CacheDir) -> None:
 
 WRITE_THREE = """
     version, data = a_file(5 * CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     for chunk in (4, 0, 2): write(partial, data, chunk)
 """
 
@@ -404,7 +406,7 @@ def test_a_killed_download_resumes_with_its_chunks(root: Path) -> None:
     killed(root, WRITE_THREE)
     version, data = a_file(5 * CHUNK_BYTES)
     cache = open_cache(root)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert partial.resumable
 
     expected = {c: blake3(data[c * CHUNK_BYTES :][:CHUNK_BYTES]).digest() for c in (0, 2, 4)}
@@ -428,19 +430,19 @@ def test_a_torn_journal_and_corrupt_chunks_lose_only_those_chunks(root: Path) ->
         file.write(bytes([data[4 * CHUNK_BYTES + 7] ^ 1]))
     cache = open_cache(root)
 
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0]
     write(partial, data, 4)
     partial.close()
 
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0, 4]
     cache.close()
 
 
 def test_a_partial_file_with_an_empty_journal_is_removed_at_the_start(root: Path) -> None:
     with closing(open_cache(root)) as cache:
-        cache.begin(a_file(CHUNK_BYTES)[0], CHUNK_BYTES).close()
+        cache.downloads.begin(a_file(CHUNK_BYTES)[0], CHUNK_BYTES).close()
     (journal,) = (root / ".swarmcache/partial").glob("*.chunks")
     os.truncate(journal, 0)
 
@@ -452,7 +454,7 @@ def test_a_journal_with_another_chunk_size_is_discarded(root: Path) -> None:
     killed(root, WRITE_THREE)
     version, data = a_file(5 * CHUNK_BYTES)
     cache = open_cache(root)
-    partial = cache.begin(version, 2 * CHUNK_BYTES)
+    partial = cache.downloads.begin(version, 2 * CHUNK_BYTES)
     assert not partial.resumable
     assert Path(fill(partial, data).publish([ME])[ME.uid]).read_bytes() == data
     assert cache.status().used_bytes == 5 * CHUNK_BYTES + 4096
@@ -480,7 +482,7 @@ def test_a_kill_right_after_publishing_loses_nothing(root: Path) -> None:
     version, data = a_file(9000)
     cache = open_cache(root)
     assert recovered(cache) == [version.version_id]
-    path = cache.lookup(version, ME)
+    path = cache.lookups.lookup(version, ME)
     assert path is not None
     assert Path(path).read_bytes() == data
     cache.close()
@@ -513,22 +515,22 @@ def test_a_kill_around_any_write_of_the_index_leaves_no_wrong_row(
             if "{when}" == "after": real(*args, **more)
             die()
         CacheIndex.{method} = deadly
-        if "{doing}" == "link": cache.lookup(version, User(ME.uid, "other"))
+        if "{doing}" == "link": cache.lookups.lookup(version, User(ME.uid, "other"))
         else: publish(cache, version, data)
     """
     killed(root, script)
     cache = open_cache(root)
-    found = cache.lookup(version, ME) is not None
+    found = cache.lookups.lookup(version, ME) is not None
     in_place = doing == "link" or method != "insert"
     as_before_or_settled = (method, when) in (("doubt", "before"), ("settle", "after"))
     assert found == (doing == "link" and as_before_or_settled)
 
     assert recovered(cache) == ([version.version_id] if in_place - found else [])
     if not in_place:
-        cache.begin(version, CHUNK_BYTES).discard()
+        cache.downloads.begin(version, CHUNK_BYTES).discard()
         publish(cache, version, data)
     for user in (ME, User(ME.uid, "other")):
-        assert Path(cache.lookup(version, user) or "").read_bytes() == data
+        assert Path(cache.lookups.lookup(version, user) or "").read_bytes() == data
     cache.store.drop_if_there(version.version_id)
     assert os.listdir(root / "me") == os.listdir(root / "other") == []
     assert cache.status().used_bytes == 0
@@ -545,9 +547,9 @@ def test_a_kill_before_the_file_is_in_place_leaves_the_partial_file(root: Path) 
     )
     version, data = a_file(9000)
     cache = open_cache(root)
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert recovered(cache) == []
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0, 1, 2]
     assert Path(partial.publish([ME])[ME.uid]).read_bytes() == data
     assert cache.status().file_count == 1
@@ -578,7 +580,7 @@ def test_times_of_last_use_reach_the_index_with_flush(cache: CacheDir, root: Pat
         assert replica is not None
         return replica.last_used_s
 
-    cache.lookup(version, ME)
+    cache.lookups.lookup(version, ME)
     assert last_used_s() == 1
     cache.flush()
     assert last_used_s() > 1
@@ -630,18 +632,18 @@ def test_a_modified_copy_is_quarantined_for_all_users(
     tamper(object_of(root, version))
 
     # The first call detects it; the user's own link may still look unchanged.
-    source = cache.open_source(version.version_id)
+    source = cache.serving.open_source(version.version_id)
     assert source is None
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert not object_of(root, version).exists()
     assert not Path(paths[ME.uid]).exists()
     assert not (root / "me" / "nfs").exists()  # no empty directories either
     assert cache.status().used_bytes == (16384 if use else 0)
-    assert [bool(damaged) for damaged in cache.take_damaged().values()] == [use]
-    partial = cache.begin(version, CHUNK_BYTES)
+    assert [bool(damaged) for damaged in cache.serving.take_damaged().values()] == [use]
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == ([1, 2] if use else [])
     path = fill(partial, data).publish([ME])[ME.uid]
-    assert cache.lookup(version, ME) == path
+    assert cache.lookups.lookup(version, ME) == path
     assert Path(path).read_bytes() == data
 
 
@@ -649,7 +651,7 @@ def test_a_lookup_alone_notices_a_change_through_the_users_link(cache: CacheDir)
     version, data = a_file(9000)
     path = publish(cache, version, data)[ME.uid]
     restore_mtime_after_flip(Path(path))
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
 
 
 def test_a_link_that_the_user_removed_is_made_again(cache: CacheDir, root: Path) -> None:
@@ -657,7 +659,7 @@ def test_a_link_that_the_user_removed_is_made_again(cache: CacheDir, root: Path)
     path = publish(cache, version, data)[ME.uid]
     shutil.rmtree(root / "me")
     # Removing a link changes the ctime, so the copy counts as touched.
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert publish(cache, version, data)[ME.uid] == path
     assert Path(path).read_bytes() == data
 
@@ -672,11 +674,11 @@ def test_each_user_reaches_the_one_inode_through_their_own_directory_only(
     version, data = a_file(9000)
     bob, eve = User(ANN, "bob"), User(BEN, "eve")
     publish(cache, version, data, bob)
-    theirs = cache.lookup(version, eve)
+    theirs = cache.lookups.lookup(version, eve)
     assert theirs is not None
-    path = Path(cache.user_path(version, bob))
+    path = Path(cache.lookups.user_path(version, bob))
     assert path.stat().st_ino == Path(theirs).stat().st_ino
-    assert cache.lookup(version, bob) == str(path)
+    assert cache.lookups.lookup(version, bob) == str(path)
 
     assert run_as(bob.uid, "cat", path).stdout == data
     assert run_as(eve.uid, "cat", theirs).stdout == data
@@ -689,7 +691,7 @@ def test_each_user_reaches_the_one_inode_through_their_own_directory_only(
     assert run_as(bob.uid, "touch", path.parent / "notes").returncode == 0
     assert run_as(bob.uid, "chmod", "u+w", path).returncode != 0
     assert run_as(bob.uid, "sh", "-c", f"echo >> '{path}'").returncode != 0
-    assert cache.lookup(version, bob) == str(path)
+    assert cache.lookups.lookup(version, bob) == str(path)
 
     cache.store.drop_if_there(version.version_id)
     assert sorted(os.listdir(path.parent)) == ["notes"]
@@ -712,8 +714,8 @@ def test_a_user_who_plants_something_in_the_way_loses_only_their_own_link(
     paths = publish(cache, version, data, bob, eve)
     assert list(paths) == [eve.uid]
     with pytest.raises(CacheDirUnusable, match="corpus"):
-        cache.lookup(version, bob)
-    assert cache.lookup(version, eve) == paths[eve.uid]
+        cache.lookups.lookup(version, bob)
+    assert cache.lookups.lookup(version, eve) == paths[eve.uid]
     assert os.listdir(target) == []
     cache.store.drop_if_there(version.version_id)
     assert in_the_way.exists()
@@ -723,18 +725,18 @@ def test_a_users_own_file_in_the_place_of_the_link_is_left_alone(
     cache: CacheDir, root: Path
 ) -> None:
     version, data = a_file(9000)
-    path = Path(cache.user_path(version, ME))
+    path = Path(cache.lookups.user_path(version, ME))
     path.parent.mkdir(parents=True)
     path.write_text("mine")
     before = path.lstat()
 
     assert publish(cache, version, data) == {}
     with pytest.raises(CacheDirUnusable, match=r"train\.hdf is not a cached file"):
-        cache.lookup(version, ME)
+        cache.lookups.lookup(version, ME)
     assert path.lstat() == before
 
     path.unlink()
-    assert cache.lookup(version, ME) == str(path)
+    assert cache.lookups.lookup(version, ME) == str(path)
 
 
 def test_a_users_file_that_replaced_the_link_survives_a_drop(cache: CacheDir) -> None:
@@ -752,9 +754,9 @@ def test_a_directory_of_another_user_with_the_same_name_is_not_opened(cache: Cac
     version, data = a_file(9000)
     publish(cache, version, data, User(ANN, "bob"))
     with pytest.raises(CacheDirUnusable, match=f"uid {BEN}"):
-        cache.lookup(version, User(BEN, "bob"))
+        cache.lookups.lookup(version, User(BEN, "bob"))
     with pytest.raises(CacheDirUnusable, match="is open to a user other"):
-        cache.lookup(version, User(ME.uid, "bob"))
+        cache.lookups.lookup(version, User(ME.uid, "bob"))
 
 
 @needs_root
@@ -764,7 +766,7 @@ def test_a_directory_half_created_before_a_kill_is_finished(cache: CacheDir, roo
     version, data = a_file(9000)
     assert publish(cache, version, data, User(ANN, "bob")) == {}  # not empty, owner unknown
     (root / "bob" / "nfs").rmdir()
-    path = cache.lookup(version, User(ANN, "bob"))
+    path = cache.lookups.lookup(version, User(ANN, "bob"))
     assert path is not None
     assert run_as(ANN, "cat", path).stdout == data
 
@@ -775,7 +777,7 @@ def test_a_closed_cache_directory_is_named_as_the_reason(cache: CacheDir, root: 
     publish(cache, version, data)
     root.chmod(0o700)
     with pytest.raises(CacheDirUnusable, match=r"chmod o\+x"):
-        cache.lookup(version, User(ANN, "bob"))
+        cache.lookups.lookup(version, User(ANN, "bob"))
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", ".swarmcache", "a\0b"])
@@ -783,7 +785,7 @@ def test_a_user_name_that_is_not_a_valid_directory_name_is_refused(
     cache: CacheDir, name: str
 ) -> None:
     with pytest.raises(CacheDirUnusable):
-        cache.user_path(a_file(1)[0], User(ME.uid, name))
+        cache.lookups.user_path(a_file(1)[0], User(ME.uid, name))
 
 
 @pytest.mark.parametrize(
@@ -791,7 +793,7 @@ def test_a_user_name_that_is_not_a_valid_directory_name_is_refused(
 )
 def test_a_path_that_cannot_be_below_the_cache_is_refused(cache: CacheDir, path: bytes) -> None:
     with pytest.raises(CacheDirUnusable):
-        cache.user_path(FileVersion(path, 1, 1), ME)
+        cache.lookups.user_path(FileVersion(path, 1, 1), ME)
 
 
 # --- space ----------------------------------------------------------------------------------------
@@ -819,14 +821,14 @@ def test_keep_limits_evicts_all_but_recent_and_pinned_copies(root: Path, limit: 
     make_old(root, oldest, old, pinned)
     cache = open_cache(root, **options)
     assert len(recovered(cache)) == 4
-    assert cache.pin(pinned.version_id, ME.uid)
+    assert cache.listing.pin(pinned.version_id, ME.uid)
 
     cache.keep_limits()
     assert cache.status().file_count == 4
     lacking_bytes = 1 << 30
     cache.keep_limits()
 
-    here = [version for version, _ in files if cache.lookup(version, ME)]
+    here = [version for version, _ in files if cache.lookups.lookup(version, ME)]
     assert here == [pinned, young]
     cache.close()
 
@@ -842,7 +844,7 @@ def test_a_held_copy_does_not_stop_eviction_of_others(root: Path) -> None:
     cache.store.uses.hold(files[2][0].version_id)
     limits_bytes.append(0)
     cache.keep_limits()
-    assert list(cache.replicas()) == [files[2][0].version_id]
+    assert list(cache.serving.replicas()) == [files[2][0].version_id]
     cache.close()
 
 
@@ -855,7 +857,7 @@ def test_the_limits_hold_for_concurrent_reservations(root: Path) -> None:
 
     def begin(version: FileVersion) -> Partial | None:
         try:
-            return cache.begin(version, 2 * 4096)
+            return cache.downloads.begin(version, 2 * 4096)
         except NoSpace as error:
             assert "cache.max_usage" in str(error)
             return None
@@ -868,7 +870,7 @@ def test_the_limits_hold_for_concurrent_reservations(root: Path) -> None:
     blocks = [os.fstat(partial.file.fd).st_blocks * 512 for partial in begun]
     assert min(blocks) >= size_bytes  # allocated on the disk, not only in the account
     begun[0].discard()
-    cache.begin(versions[39], 2 * 4096).discard()
+    cache.downloads.begin(versions[39], 2 * 4096).discard()
     for partial in begun[1:]:
         partial.close()
     assert cache.status().used_bytes == 9 * (size_bytes + 4096)
@@ -885,9 +887,9 @@ def test_min_free_is_kept(root: Path) -> None:
     keep_bytes = disk.f_bavail * disk.f_frsize - UNCOUNTED_MAX_BYTES - room_bytes
     cache = open_cache(root, min_free=lambda capacity_bytes: keep_bytes)
     with pytest.raises(NoSpace, match=r"cache\.min_free"):
-        cache.begin(FileVersion(b"/nfs/a", room_bytes * 2, 1), 1 << 20)
+        cache.downloads.begin(FileVersion(b"/nfs/a", room_bytes * 2, 1), 1 << 20)
     assert left_in_partial(root) == []
-    cache.begin(FileVersion(b"/nfs/a", room_bytes // 8, 1), 1 << 20).discard()
+    cache.downloads.begin(FileVersion(b"/nfs/a", room_bytes // 8, 1), 1 << 20).discard()
     cache.close()
 
 
@@ -895,7 +897,7 @@ def test_a_failed_begin_leaves_nothing_new(
     cache: CacheDir, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (fresh, _), (resumed, data) = a_file(9000, b"/nfs/fresh"), a_file(9000, b"/nfs/resumed")
-    partial = cache.begin(resumed, CHUNK_BYTES)
+    partial = cache.downloads.begin(resumed, CHUNK_BYTES)
     write(partial, data, 1)
     partial.close()
     cache.store.uses.hold(resumed.version_id)  # or the full disk would evict it
@@ -907,13 +909,13 @@ def test_a_failed_begin_leaves_nothing_new(
     monkeypatch.setattr(os, "ftruncate", broken)
     for version in (fresh, resumed):
         with pytest.raises(NoSpace):
-            cache.begin(version, CHUNK_BYTES)
+            cache.downloads.begin(version, CHUNK_BYTES)
     monkeypatch.undo()
 
     name = resumed.version_id.hex()
     assert left_in_partial(root) == [name, name + ".chunks"]
     assert cache.status().used_bytes == used_bytes
-    assert [chunk for chunk, _ in cache.begin(resumed, CHUNK_BYTES).recover()] == [1]
+    assert [chunk for chunk, _ in cache.downloads.begin(resumed, CHUNK_BYTES).recover()] == [1]
 
 
 def test_publishing_and_dropping_keep_the_account_right(cache: CacheDir) -> None:
@@ -931,7 +933,7 @@ def test_a_full_disk_in_the_middle_of_a_chunk_raises_no_space(
     cache: CacheDir, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version, data = a_file(3 * CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     write(partial, data, 0)
     real_pwrite = os.pwrite
     room = [CHUNK_BYTES + 10]  # the chunk, and a part of its record in the journal
@@ -951,7 +953,7 @@ def test_a_full_disk_in_the_middle_of_a_chunk_raises_no_space(
 
     write(partial, data, 2)
     partial.close()
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
     partial.discard()
 
@@ -961,7 +963,7 @@ def test_a_publication_that_fails_leaves_nothing_behind(
     cache: CacheDir, root: Path, call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version, data = a_file(9000)
-    partial = fill(cache.begin(version, CHUNK_BYTES), data)
+    partial = fill(cache.downloads.begin(version, CHUNK_BYTES), data)
 
     def broken(*args: object, **more: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -970,18 +972,18 @@ def test_a_publication_that_fails_leaves_nothing_behind(
     if call == "link":  # only the user's path is missing
         assert partial.publish([ME]) == {}
         monkeypatch.undo()
-        assert cache.lookup(version, ME) is not None
+        assert cache.lookups.lookup(version, ME) is not None
         return
     with pytest.raises(NoSpace):
         partial.publish([ME])
     partial.discard()
     monkeypatch.undo()
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert left_in_partial(root) == []
     assert not object_of(root, version).exists()
     assert cache.status().used_bytes == 0
     publish(cache, version, data)
-    assert cache.lookup(version, ME) is not None
+    assert cache.lookups.lookup(version, ME) is not None
 
 
 IN_A_MOUNT = """
@@ -1007,12 +1009,12 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
         cache = open_cache(Path(sys.argv[2]))
         size = 20 << 20 if cache.status().free_bytes > 49 << 20 else 14 << 20
         files = [a_file(size, b"/nfs/%d" % i, i) for i in range(3)]
-        first = cache.begin(files[0][0], 1 << 20)
+        first = cache.downloads.begin(files[0][0], 1 << 20)
         assert os.fstat(first.file.fd).st_blocks == 0
-        second = cache.begin(files[1][0], 1 << 20)
+        second = cache.downloads.begin(files[1][0], 1 << 20)
         for attempt in range(2):  # before and after the space is taken
             try:
-                cache.begin(files[2][0], 1 << 20)
+                cache.downloads.begin(files[2][0], 1 << 20)
             except NoSpace as error:
                 assert "the disk leaves" in str(error)
                 assert "free, less 8.0 MiB of headroom" in str(error)
@@ -1023,7 +1025,7 @@ def test_the_account_covers_a_disk_without_preallocation(root: Path) -> None:
         path = fill(second, files[1][1]).publish([ME])[ME.uid]
         assert Path(path).read_bytes() == files[1][1]
         cache.store.drop_if_there(files[0][0].version_id)
-        cache.begin(files[2][0], 1 << 20).discard()
+        cache.downloads.begin(files[2][0], 1 << 20).discard()
         cache.close()
     """
     done = subprocess.run(
@@ -1171,7 +1173,7 @@ def test_a_download_discarded_during_enospc_handling_fails_cleanly(
     cache: CacheDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     version, data = a_file(CHUNK_BYTES)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
 
     def full(fd: int, data: bytes, offset: int) -> int:
         partial.discard()
@@ -1184,8 +1186,8 @@ def test_a_download_discarded_during_enospc_handling_fails_cleanly(
 
 def test_recovery_goes_on_after_a_chunk_that_was_fetched_again(cache: CacheDir) -> None:
     version, data = a_file(3 * CHUNK_BYTES)
-    fill(cache.begin(version, CHUNK_BYTES), data).close()
-    partial = cache.begin(version, CHUNK_BYTES)
+    fill(cache.downloads.begin(version, CHUNK_BYTES), data).close()
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
 
     write(partial, data, 1)
 
@@ -1194,11 +1196,11 @@ def test_recovery_goes_on_after_a_chunk_that_was_fetched_again(cache: CacheDir) 
 
 def test_a_file_is_whole_until_its_check_finds_a_corrupt_chunk(cache: CacheDir) -> None:
     version, data = a_file(2 * CHUNK_BYTES)
-    first = cache.begin(version, CHUNK_BYTES)
+    first = cache.downloads.begin(version, CHUNK_BYTES)
     write(first, data, 0)
     first.write_chunk(1, bytes(CHUNK_BYTES), blake3(data[CHUNK_BYTES:]).digest())
     first.close()
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert partial.is_whole
 
     assert [chunk for chunk, _ in partial.recover()] == [0]
@@ -1208,13 +1210,13 @@ def test_a_file_is_whole_until_its_check_finds_a_corrupt_chunk(cache: CacheDir) 
 
 def test_a_corrupt_chunk_costs_no_waiting_user_the_link(cache: CacheDir) -> None:
     version, data = a_file(2 * CHUNK_BYTES)
-    first = cache.begin(version, CHUNK_BYTES)
+    first = cache.downloads.begin(version, CHUNK_BYTES)
     first.write_chunk(0, bytes(CHUNK_BYTES), blake3(data[:CHUNK_BYTES]).digest())
     first.close()
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     partial.users.append(ME)
 
     assert list(partial.recover()) == []
     fill(partial, data).publish([])
 
-    assert Path(cache.user_path(version, ME)).read_bytes() == data
+    assert Path(cache.lookups.user_path(version, ME)).read_bytes() == data

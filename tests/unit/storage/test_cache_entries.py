@@ -11,7 +11,8 @@ import pytest
 
 from swarmcache.fs.disk_calls import Stamp
 from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir, Removal
+from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.cache_listing import Removal
 from swarmcache.storage.index import cache_index
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Trust
@@ -79,8 +80,8 @@ def test_an_entry_has_the_copys_path_and_last_use(cache: CacheDir, root: Path) -
     version, data = a_file(3 * CHUNK_BYTES)
     path = publish(cache, version, data)[ME.uid]
     (before,) = listed(cache)
-    cache.lookup(version, ME)
-    cache.pin(version.version_id, 7)
+    cache.lookups.lookup(version, ME)
+    cache.listing.pin(version.version_id, 7)
 
     (entry,) = listed(cache)
 
@@ -147,15 +148,15 @@ def test_the_file_is_deleted_with_its_last_link(cache: CacheDir, root: Path) -> 
     made = publish(cache, version, data, ANN, BEN)
     version_id = version.version_id
 
-    assert cache.remove(version_id, ME) is Removal.ABSENT
-    assert cache.remove(version_id, ANN) is Removal.UNLINKED
+    assert cache.listing.remove(version_id, ME) is Removal.ABSENT
+    assert cache.listing.remove(version_id, ANN) is Removal.UNLINKED
     assert not os.path.exists(made[ANN.uid])
-    assert cache.lookup(version, BEN) == made[BEN.uid]
+    assert cache.lookups.lookup(version, BEN) == made[BEN.uid]
     assert Path(made[BEN.uid]).read_bytes() == data
 
-    assert cache.remove(version_id, ANN) is Removal.ABSENT
-    assert cache.remove(version_id, BEN) is Removal.GONE
-    assert cache.lookup(version, BEN) is None
+    assert cache.listing.remove(version_id, ANN) is Removal.ABSENT
+    assert cache.listing.remove(version_id, BEN) is Removal.GONE
+    assert cache.lookups.lookup(version, BEN) is None
     assert not object_of(root, version).exists()
     assert cache.status().used_bytes == 0
 
@@ -163,12 +164,12 @@ def test_the_file_is_deleted_with_its_last_link(cache: CacheDir, root: Path) -> 
 def test_a_pinned_file_is_removed_only_by_force(cache: CacheDir) -> None:
     version, data = a_file(10)
     publish(cache, version, data)
-    cache.pin(version.version_id, ME.uid)
+    cache.listing.pin(version.version_id, ME.uid)
 
-    assert cache.remove(version.version_id, ME) is Removal.PINNED
-    assert cache.remove(version.version_id) is Removal.PINNED
-    assert cache.lookup(version, ME) is not None
-    assert cache.remove(version.version_id, ME, even_pinned=True) is Removal.GONE
+    assert cache.listing.remove(version.version_id, ME) is Removal.PINNED
+    assert cache.listing.remove(version.version_id) is Removal.PINNED
+    assert cache.lookups.lookup(version, ME) is not None
+    assert cache.listing.remove(version.version_id, ME, even_pinned=True) is Removal.GONE
 
     publish(cache, version, data)
     assert listed(cache)[0].pinned_by == (), "a pin goes with what its user removes"
@@ -178,12 +179,12 @@ def test_a_pinned_file_is_removed_only_by_force(cache: CacheDir) -> None:
 def test_a_file_that_another_user_has_pinned_outlives_all_links(cache: CacheDir) -> None:
     version, data = a_file(10)
     publish(cache, version, data, ANN)
-    cache.pin(version.version_id, 0)
+    cache.listing.pin(version.version_id, 0)
 
-    assert cache.remove(version.version_id, ANN) is Removal.UNLINKED
+    assert cache.listing.remove(version.version_id, ANN) is Removal.UNLINKED
     assert [(entry.links, entry.pinned_by) for entry in listed(cache)] == [((), (0,))]
-    assert cache.remove(version.version_id) is Removal.PINNED
-    assert cache.remove(version.version_id, even_pinned=True) is Removal.GONE
+    assert cache.listing.remove(version.version_id) is Removal.PINNED
+    assert cache.listing.remove(version.version_id, even_pinned=True) is Removal.GONE
 
 
 @needs_root
@@ -192,13 +193,13 @@ def test_pins_move_to_the_next_version_with_the_links(cache: CacheDir) -> None:
     latter = replace(former, mtime_ns=former.mtime_ns + 1)
     publish(cache, former, data, ANN, BEN)
     for uid in (0, ANN.uid, BEN.uid):
-        cache.pin(former.version_id, uid)
+        cache.listing.pin(former.version_id, uid)
 
     publish(cache, latter, data, ANN)
     pins = {entry.replica.version_id: entry.pinned_by for entry in listed(cache)}
     assert pins == {former.version_id: (BEN.uid,), latter.version_id: (0, ANN.uid)}
 
-    cache.lookup(latter, BEN)
+    cache.lookups.lookup(latter, BEN)
     pins = {entry.replica.version_id: entry.pinned_by for entry in listed(cache)}
     assert pins == {former.version_id: (), latter.version_id: (0, ANN.uid, BEN.uid)}
 
@@ -208,7 +209,7 @@ def test_an_unverified_replica_can_be_removed(cache: CacheDir, root: Path) -> No
     (path,) = publish(cache, version, data).values()
     change_index(root, "UPDATE replica SET trust = 0")
 
-    assert cache.remove(version.version_id, ME) is Removal.GONE
+    assert cache.listing.remove(version.version_id, ME) is Removal.GONE
     assert not os.path.exists(path)
 
 
@@ -218,11 +219,11 @@ def test_unlinking_an_unverified_replica_leaves_it_unverified(cache: CacheDir, r
     made = publish(cache, version, data, ANN, BEN)
     change_index(root, "UPDATE replica SET trust = 0")
 
-    assert cache.remove(version.version_id, ANN) is Removal.UNLINKED
+    assert cache.listing.remove(version.version_id, ANN) is Removal.UNLINKED
     assert not os.path.exists(made[ANN.uid])
-    assert cache.lookup(version, BEN) is None
+    assert cache.lookups.lookup(version, BEN) is None
     assert recovered(cache) == [version.version_id]
-    assert cache.lookup(version, BEN) == made[BEN.uid]
+    assert cache.lookups.lookup(version, BEN) == made[BEN.uid]
 
 
 @needs_root
@@ -238,15 +239,15 @@ def test_a_kill_during_an_unlink_does_not_lose_the_file(root: Path, last: str) -
             whole(*arguments)
             die()
         cache.index.{last} = once
-        cache.remove(version.version_id, ann)
+        cache.listing.remove(version.version_id, ann)
     """
     killed(root, script)
 
     cache = open_cache(root)
     version, data = a_file(10)
     assert recovered(cache) == [version.version_id]
-    path = cache.lookup(version, BEN)
+    path = cache.lookups.lookup(version, BEN)
     assert path is not None and Path(path).read_bytes() == data
-    assert cache.remove(version.version_id, ANN) in (Removal.UNLINKED, Removal.ABSENT)
-    assert cache.remove(version.version_id, BEN) is Removal.GONE
+    assert cache.listing.remove(version.version_id, ANN) in (Removal.UNLINKED, Removal.ABSENT)
+    assert cache.listing.remove(version.version_id, BEN) is Removal.GONE
     cache.close()

@@ -38,7 +38,7 @@ def test_a_file_that_fits_is_not_refused_for_the_failed_eviction_of_another(root
     cache = small_cache(root, MIB)
     cache.account.evicting_for = Demand(FileVersion(b"/nfs/huge", 2 * MIB, 1), 2 * MIB)
 
-    cache.begin(FileVersion(b"/nfs/small", 100, 1), CHUNK_BYTES)
+    cache.downloads.begin(FileVersion(b"/nfs/small", 100, 1), CHUNK_BYTES)
 
     cache.close()
 
@@ -75,7 +75,7 @@ def test_runs_cover_the_data_and_find_every_block_of_zeros(data, offset):
 
 def test_a_piece_of_a_sparse_file_is_written_on_both_sides_of_a_hole(cache):
     version, _ = sparse_file(16 * MIB, 5000, 8192)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     piece = b"before" + bytes(MIB) + b"after"
 
     partial.write_piece(0, piece)
@@ -87,12 +87,12 @@ def test_a_piece_of_a_sparse_file_is_written_on_both_sides_of_a_hole(cache):
 def test_a_sparse_file_stays_sparse_and_is_charged_for_its_data(root):
     version, data = sparse_file(16 * MIB, 5000, 8192)
     cache = small_cache(root, MIB)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     write(partial, data, MIB // CHUNK_BYTES)
     cache.close()
 
     cache = small_cache(root, MIB)  # resumed after a restart
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert len(list(partial.recover())) == 1
     partial.write_piece(0, b"left by a read that failed")
     path = fill(partial, data).publish([ME])[ME.uid]
@@ -108,9 +108,9 @@ def test_a_sparse_file_stays_sparse_and_is_charged_for_its_data(root):
     assert allocated_bytes(path) <= cache.status().used_bytes < MIB // 4
 
     os.utime(path)  # a modified copy is verified again, within the same space
-    assert cache.lookup(version, ME) is None
-    [damaged] = cache.take_damaged().values()
-    assert allocated_bytes(cache.begin(damaged.version, CHUNK_BYTES).file.fd) < MIB // 4
+    assert cache.lookups.lookup(version, ME) is None
+    [damaged] = cache.serving.take_damaged().values()
+    assert allocated_bytes(cache.downloads.begin(damaged.version, CHUNK_BYTES).file.fd) < MIB // 4
     cache.close()
 
 
@@ -120,7 +120,7 @@ def test_more_data_than_estimated_never_exceeds_the_limit(root, monkeypatch, can
         monkeypatch.setattr(sparse, "punch_hole", lambda *_: False)
     version, data = sparse_file(16 * MIB, 8 * MIB if can_punch else 1, MIB)
     cache = small_cache(root, 6 * MIB)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     with pytest.raises(NoSpace, match=r"cache\.max_usage"):
         fill(partial, data)
     assert MIB < allocated_bytes(partial.file.fd) <= cache.status().used_bytes <= 6 * MIB
@@ -138,7 +138,7 @@ def test_a_wrong_estimate_evicts_only_for_a_file_that_may_fit(root, data_mib, es
     else:
         with pytest.raises(NoSpace):
             publish(cache, version, data)
-    assert (cache.lookup(old[0], ME) is None) == bool(estimate_mib)
+    assert (cache.lookups.lookup(old[0], ME) is None) == bool(estimate_mib)
     cache.close()
 
 
@@ -151,15 +151,15 @@ def test_space_that_fallocate_only_claims_to_reserve_is_not_counted_twice(
     monkeypatch.setattr(disk_calls, "_fallocate", lambda *_: 0)  # as ZFS does
     cache = open_cache(own_disk, min_free=lambda _: 20 * MIB)
     first, second = (FileVersion(p, 21 * MIB, 1, data_bytes=data_bytes) for p in (b"/a", b"/b"))
-    cache.begin(first, MIB)
+    cache.downloads.begin(first, MIB)
     with pytest.raises(NoSpace, match=r"cache\.min_free"):
-        cache.begin(second, MIB)
+        cache.downloads.begin(second, MIB)
     cache.close()
 
     cache = open_cache(own_disk, min_free=lambda _: 20 * MIB)
-    cache.begin(second, MIB)  # the first one takes no space until it is resumed
+    cache.downloads.begin(second, MIB)  # the first one takes no space until it is resumed
     with pytest.raises(NoSpace, match=r"cache\.min_free"):
-        cache.begin(first, MIB)
+        cache.downloads.begin(first, MIB)
     cache.close()
 
 
@@ -214,15 +214,15 @@ def test_an_outdated_version_is_evicted_only_if_that_is_needed_and_enough(root, 
     elif kept_by == "hold":
         cache.store.uses.hold(old.version_id)
     elif kept_by == "pin":
-        cache.pin(old.version_id, ME.uid)
+        cache.listing.pin(old.version_id, ME.uid)
 
     with open(path if kept_by == "open" else os.devnull):
         if kept_by in (None, "room"):
             assert cache.wanted_bytes(new, CHUNK_BYTES) <= cache.attainable_bytes()
-            cache.begin(new, CHUNK_BYTES)
+            cache.downloads.begin(new, CHUNK_BYTES)
         else:
             with pytest.raises(NoSpace):
-                cache.begin(new, CHUNK_BYTES)
+                cache.downloads.begin(new, CHUNK_BYTES)
 
     assert object_of(root, old).exists() == os.path.exists(path) == (kept_by is not None)
     cache.close()

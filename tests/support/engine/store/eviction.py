@@ -26,14 +26,14 @@ def numbered(number: int, size_bytes: int = SIZE_BYTES) -> tuple[FileVersion, by
 
 
 def here(cache: CacheDir, versions: Sequence[FileVersion]) -> list[bool]:
-    replicas = set(cache.replicas())
+    replicas = set(cache.serving.replicas())
     return [version.version_id in replicas for version in versions]
 
 
 def begin(cache: CacheDir, files: int = 1) -> None:
     """Reserve and release the space of ``files`` files."""
     size_bytes = SIZE_BYTES + (files - 1) * FILE_BYTES
-    cache.begin(a_file(size_bytes, b"/nfs/new")[0], 1 << 20).discard()
+    cache.downloads.begin(a_file(size_bytes, b"/nfs/new")[0], 1 << 20).discard()
 
 
 def age(disk, version_id, used_s):

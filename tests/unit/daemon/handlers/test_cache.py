@@ -357,7 +357,7 @@ async def test_the_tracker_is_notified_before_a_removal(
 
     assert told_before == [ReplicaDropped(version.version_id)]
     assert [type(answer) for answer in answers] == [Outcome, End]
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
 
 
 async def test_a_file_pinned_during_its_removal_stays_and_is_announced_again(
@@ -368,7 +368,7 @@ async def test_a_file_pinned_during_its_removal_stays_and_is_announced_again(
     remove = daemon.cache.remove
 
     def late(*arguments: Any) -> object:
-        cache.pin(version.version_id, 1)
+        cache.listing.pin(version.version_id, 1)
         return remove(*arguments)
 
     monkeypatch.setattr(daemon.cache, "remove", late)
@@ -379,7 +379,7 @@ async def test_a_file_pinned_during_its_removal_stays_and_is_announced_again(
         ReplicaDropped(version.version_id),
         ReplicasRecovered([version.version_id]),
     ]
-    assert cache.lookup(version, ME) is not None
+    assert cache.lookups.lookup(version, ME) is not None
 
 
 async def test_pinning_a_file_that_was_just_removed_fails(

@@ -52,7 +52,7 @@ async def test_chunks_are_removed_for_their_user_or_an_admin(unfinished, cache, 
 async def test_chunks_that_are_recent_or_pinned_stay(unfinished, cache):
     assert not await unfinished.remove(lambda _: True, None, unused_s=3600)
 
-    cache.pin(FILE.version_id, 1000)
+    cache.listing.pin(FILE.version_id, 1000)
     assert not await unfinished.remove_at(b"/nfs", None)
 
 

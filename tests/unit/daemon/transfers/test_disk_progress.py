@@ -91,7 +91,7 @@ def test_making_a_replica_counts_its_bytes(cache, tmp_path):
     copy = ReplicaCopy(cache, version, CHUNK_BYTES, blake3(data).digest(), [], waits)
 
     with (tmp_path / "copy").open() as file:
-        copy._fill(cache.begin(version, CHUNK_BYTES), file.fileno())
+        copy._fill(cache.downloads.begin(version, CHUNK_BYTES), file.fileno())
 
     assert waits.done_bytes == len(data)
 

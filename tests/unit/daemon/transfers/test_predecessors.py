@@ -34,7 +34,7 @@ def middle_span():
 
 def test_a_span_is_read_one_section_at_a_time(open_cache):
     cache = open_cache()
-    publish(cache, OLD, DATA)
+    publish(cache.disks.all[0], OLD, DATA)
     predecessors, partial = Predecessors(cache, NEW), cache.begin(NEW, CHUNK_BYTES)
 
     with closing(partial), mock.patch("os.pread", wraps=os.pread) as pread:
@@ -45,7 +45,7 @@ def test_a_span_is_read_one_section_at_a_time(open_cache):
 
 def test_each_section_from_an_older_copy_is_progress(open_cache):
     cache, on_progress = open_cache(), mock.Mock()
-    publish(cache, OLD, DATA)
+    publish(cache.disks.all[0], OLD, DATA)
 
     with closing(cache.begin(NEW, CHUNK_BYTES)) as partial:
         Predecessors(cache, NEW).copy_span(OLD.version_id, middle_span(), partial, on_progress)
@@ -56,8 +56,8 @@ def test_each_section_from_an_older_copy_is_progress(open_cache):
 def test_a_span_comes_from_the_older_copy_that_has_its_digests(open_cache):
     cache = open_cache()
     other, other_data = a_file(4 * CHUNK_BYTES, seed=3)
-    publish(cache, OLD, DATA)
-    publish(cache, other, other_data)
+    publish(cache.disks.all[0], OLD, DATA)
+    publish(cache.disks.all[0], other, other_data)
     predecessors, partial = Predecessors(cache, NEW), cache.begin(NEW, CHUNK_BYTES)
 
     assert predecessors.holder(1, middle_digests(DATA)) == OLD.version_id

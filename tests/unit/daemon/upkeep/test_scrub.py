@@ -73,8 +73,8 @@ def test_an_intact_copy_passes_and_stays(cache: CacheDir, root: Path) -> None:
 
     assert cache.checks.verify(version.version_id) == []
     assert verified_s(root)[version.version_id] > 1
-    assert cache.lookup(version, ME) == path
-    assert cache.take_damaged() == {}
+    assert cache.lookups.lookup(version, ME) == path
+    assert cache.serving.take_damaged() == {}
     assert cache.checks.verify(bytes(32)) is None
 
 
@@ -83,9 +83,9 @@ def test_a_corrupt_chunk_is_found_and_its_copy_quarantined(cache: CacheDir, root
     version, data = a_file(3 * CHUNK_BYTES)
     publish(cache, version, data, other, ME)
     rot(root, version, 1)
-    path = cache.lookup(version, ME)
+    path = cache.lookups.lookup(version, ME)
     assert path is not None, "it left a trace"
-    served = cache.open_source(version.version_id)
+    served = cache.serving.open_source(version.version_id)
     assert served is not None
     assert served.has(1)
 
@@ -93,19 +93,19 @@ def test_a_corrupt_chunk_is_found_and_its_copy_quarantined(cache: CacheDir, root
 
     assert not served.has(1), "still served to the peer that was being served"
     served.close()
-    assert cache.open_source(version.version_id) is None
-    assert cache.lookup(version, ME) is None
+    assert cache.serving.open_source(version.version_id) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert not list(root.glob("*/nfs"))
-    assert list(cache.replicas()) == []
-    damaged = cache.take_damaged()[version.version_id]
+    assert list(cache.serving.replicas()) == []
+    damaged = cache.serving.take_damaged()[version.version_id]
     assert damaged is not None
     assert (damaged.version, damaged.chunk_size_bytes) == (version, CHUNK_BYTES)
     assert set(damaged.users) == {ME, other}
 
-    partial = cache.begin(version, damaged.chunk_size_bytes)
+    partial = cache.downloads.begin(version, damaged.chunk_size_bytes)
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
     fill(partial, data).publish(damaged.users)
-    assert cache.lookup(version, ME) == path
+    assert cache.lookups.lookup(version, ME) == path
     assert Path(path).read_bytes() == data
     assert cache.checks.verify(version.version_id) == []
 
@@ -117,8 +117,8 @@ def test_a_copy_without_a_manifest_cannot_be_repaired(cache: CacheDir, root: Pat
     where.with_name(where.name + ".manifest").write_bytes(b"corrupt")
 
     assert cache.checks.verify(version.version_id) == [0]
-    assert cache.take_damaged() == {version.version_id: None}
-    assert cache.lookup(version, ME) is None
+    assert cache.serving.take_damaged() == {version.version_id: None}
+    assert cache.lookups.lookup(version, ME) is None
     assert cache.status().used_bytes == 0
 
 
@@ -136,7 +136,7 @@ def test_an_unreadable_chunk_is_corrupt(
 
     monkeypatch.setattr(os, "preadv", bad_sector)
     assert cache.checks.verify(version.version_id) == [1]
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
     partial.discard()
 
@@ -164,7 +164,7 @@ def test_an_unreadable_manifest_counts_as_missing(
     unreadable_manifest(monkeypatch, root, version)
 
     assert cache.checks.verify(version.version_id) == [0]
-    assert cache.take_damaged() == {version.version_id: None}
+    assert cache.serving.take_damaged() == {version.version_id: None}
     assert cache.index.stalest(time.time()) is None
     path = publish(cache, version, data)[ME.uid]
     assert Path(path).read_bytes() == data
@@ -190,7 +190,7 @@ def test_an_unreadable_manifest_does_not_leave_other_copies_unverified(
         pass
     assert set(recovered(cache)) == {version.version_id for version, _ in files[1:]}
     assert cache.status().file_count == 2
-    partial = cache.begin(files[0][0], CHUNK_BYTES)
+    partial = cache.downloads.begin(files[0][0], CHUNK_BYTES)
     assert Path(fill(partial, files[0][1]).publish([ME])[ME.uid]).read_bytes() == files[0][1]
     cache.close()
 
@@ -203,14 +203,14 @@ def test_a_copy_replaced_during_its_verification_is_not_quarantined(
     rot(root, version, 2)
 
     def replace(size_bytes: int) -> None:
-        if cache.lookup(version, ME) and not replaced:
+        if cache.lookups.lookup(version, ME) and not replaced:
             replaced.append(True)
             cache.store.drop_if_there(version.version_id)
             publish(cache, version, data)
 
     replaced: list[bool] = []
     assert cache.checks.verify(version.version_id, replace) == []
-    assert cache.lookup(version, ME) is not None
+    assert cache.lookups.lookup(version, ME) is not None
 
 
 @pytest.mark.parametrize("of_use", [True, False])
@@ -227,12 +227,14 @@ def test_a_copy_fetched_again_before_its_repair_is_left_alone(
         where.with_name(where.name + ".manifest").write_bytes(b"corrupt")
     assert cache.checks.verify(version.version_id)
 
-    assert cache.begin_batch([version], CHUNK_SIZE_MIN_BYTES) is None, "told of as a whole"
-    partial = cache.begin(version, CHUNK_BYTES)
+    assert cache.downloads.begin_batch([version], CHUNK_SIZE_MIN_BYTES) is None, (
+        "told of as a whole"
+    )
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert len(dict(partial.recover())) == (2 if of_use else 0)
     fill(partial, data).publish([ME])
 
-    assert cache.take_damaged() == {}
+    assert cache.serving.take_damaged() == {}
     [entry] = chain.from_iterable(cache.listing.entries(version.path))
     assert set(entry.links) == ({ME, other} if of_use else {ME})
 
@@ -319,7 +321,7 @@ def test_the_start_up_check_is_retried_after_a_disk_error(
         assert told.get(timeout=PATIENCE_S) is None
 
     assert told.get(timeout=PATIENCE_S) == ReplicasRecovered([version.version_id])
-    assert cache.lookup(version, ME) is not None
+    assert cache.lookups.lookup(version, ME) is not None
     cache.close()
 
 

@@ -26,7 +26,7 @@ def cache(tmp_path):
 
 @pytest.fixture
 def copy(cache):
-    return Path(publish(cache, VERSION, DATA)[ME.uid])
+    return Path(publish(cache.disks.all[0], VERSION, DATA)[ME.uid])
 
 
 def overwrite(path, content):

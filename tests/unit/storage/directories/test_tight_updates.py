@@ -77,13 +77,13 @@ def test_the_room_of_a_build_is_never_free_before_its_download_has_it(
     cache = open_cache(room_mib=3)
     (disk,) = cache.disks.all
     build = shards("a").begin(cache)
-    begin, reserved = disk.begin, []
+    begin, reserved = disk.downloads.begin, []
 
     def note_and_begin(*arguments, **options):
         reserved.append(disk.account.reserved_bytes())
         return begin(*arguments, **options)
 
-    monkeypatch.setattr(disk, "begin", note_and_begin)
+    monkeypatch.setattr(disk.downloads, "begin", note_and_begin)
     if another_evicts:  # which refuses the first attempt
         disk.account.evicting_for = Demand(version_of(b"/nfs/other", b""), 2 * MIB)
 

@@ -49,7 +49,7 @@ def test_a_batch_becomes_replicas_with_links_for_its_users(root: Path) -> None:
 
     for version, data in FILES:
         for user in (ME, OTHER):
-            path = cache.lookup(version, user)
+            path = cache.lookups.lookup(version, user)
             assert_right(cache, version.version_id, path, data)
             assert path is not None and os.stat(path).st_mtime_ns == version.mtime_ns
             assert os.stat(path).st_mode & 0o777 == 0o444
@@ -63,7 +63,7 @@ def test_an_abandoned_call_releases_its_batchs_reservation(cache: CacheDir) -> N
     closed = threading.Event()
 
     def fetch() -> None:
-        batch = cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
+        batch = cache.downloads.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
         call = current_call()
         assert batch is not None and call is not None
         assert cache.status().used_bytes > 0
@@ -78,7 +78,7 @@ def test_an_abandoned_call_releases_its_batchs_reservation(cache: CacheDir) -> N
 
 
 def test_a_batch_that_arrives_after_a_disk_hang_leaves_nothing(cache: CacheDir, root: Path) -> None:
-    batch = cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
+    batch = cache.downloads.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
     assert batch is not None
     cache.partials.close()  # as when the disk responds again
     with pytest.raises(LocalError, match="because the disk hung"):
@@ -96,7 +96,7 @@ def test_a_batched_lookup_needs_no_query_per_absent_file(
     install_together(cache, here, [ME])
     monkeypatch.setattr(CacheIndex, "find_for", lambda *_: pytest.fail("a query for one file"))
 
-    found = cache.lookup_many([version for version, _ in FILES], ME)
+    found = cache.lookups.lookup_many([version for version, _ in FILES], ME)
 
     assert [path is not None for path in found] == [True] * len(here) + [False] * len(absent)
     cache.close()
@@ -106,7 +106,7 @@ def test_a_batched_lookup_finds_an_unlinked_replica_among_absent_files(root: Pat
     cache = open_cache(root)
     install_together(cache, FILES[:1], [OTHER])
 
-    found = cache.lookup_many([version for version, _ in FILES], ME)
+    found = cache.lookups.lookup_many([version for version, _ in FILES], ME)
 
     assert found[0] is not None and os.path.samefile(found[0], object_of(root, FILES[0][0]))
     assert found[1:] == [None] * len(FILES[1:])
@@ -121,7 +121,7 @@ def test_small_files_are_served_unmodified_or_not_at_all(root: Path) -> None:
     touched = object_of(root, FILES[2][0])
     os.utime(touched)
 
-    served = cache.read_files([*ids(FILES), big.version_id, b"n" * 32])
+    served = cache.serving.read_files([*ids(FILES), big.version_id, b"n" * 32])
 
     expected = [small_file(*file) for file in FILES if file is not FILES[2]]
     assert sorted(served, key=lambda file: file.version_id) == sorted(
@@ -134,33 +134,35 @@ def test_a_batch_skips_files_that_are_already_known(root: Path) -> None:
     cache = open_cache(root)
     (replica, _), (begun, _), (left, _), (older, data), *others = FILES
     publish(cache, *FILES[0])
-    cache.begin(begun, CHUNK_BYTES)
-    cache.begin(left, CHUNK_BYTES).close()
+    cache.downloads.begin(begun, CHUNK_BYTES)
+    cache.downloads.begin(left, CHUNK_BYTES).close()
     former = FileVersion(older.path, older.size_bytes, older.mtime_ns - 1)
     publish(cache, former, data)
 
     assert install_together(cache, FILES, [ME]) == ids(others)
 
-    assert cache.lookup(former, ME) is not None
-    assert cache.lookup(replica, ME) is not None
-    assert cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES) is None
+    assert cache.lookups.lookup(former, ME) is not None
+    assert cache.lookups.lookup(replica, ME) is not None
+    assert (
+        cache.downloads.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES) is None
+    )
     cache.close()
 
 
 def test_a_file_in_the_way_of_a_link_stays_and_lookup_reports_it(root: Path) -> None:
     cache = open_cache(root)
     publish(cache, *FILES[3])  # makes the directory
-    mine = Path(cache.user_path(FILES[0][0], ME))
+    mine = Path(cache.lookups.user_path(FILES[0][0], ME))
     mine.write_text("mine")
 
     assert install_together(cache, FILES[:3], [ME]) == ids(FILES[:3])
 
     assert mine.read_text() == "mine"
     with pytest.raises(CacheDirUnusable, match="move it away"):
-        cache.lookup(FILES[0][0], ME)
-    assert cache.lookup(FILES[1][0], ME) is not None
+        cache.lookups.lookup(FILES[0][0], ME)
+    assert cache.lookups.lookup(FILES[1][0], ME) is not None
     mine.unlink()
-    assert cache.lookup(FILES[0][0], ME) == str(mine)
+    assert cache.lookups.lookup(FILES[0][0], ME) == str(mine)
     assert_sound(cache, root)
     cache.close()
 
@@ -168,7 +170,7 @@ def test_a_file_in_the_way_of_a_link_stays_and_lookup_reports_it(root: Path) -> 
 def test_a_batch_reserves_and_releases_its_space(root: Path) -> None:
     cache = open_cache(root)
     before = cache.status().used_bytes
-    batch = cache.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
+    batch = cache.downloads.begin_batch([version for version, _ in FILES], CHUNK_SIZE_MIN_BYTES)
     assert batch is not None
     reserved_bytes = cache.status().used_bytes - before
     assert reserved_bytes == 8 * 4096  # a block for each; their manifests share a file
@@ -192,7 +194,9 @@ def test_a_batch_evicts_for_its_space_or_does_not_begin(root: Path) -> None:
     make_old(root, *[version for version, _ in FILES])
     assert install_together(cache, more, [ME]) == ids(more)
 
-    assert [cache.lookup(version, ME) is None for version, _ in FILES] == [True] * 3 + [False] * 5
+    assert [cache.lookups.lookup(version, ME) is None for version, _ in FILES] == [True] * 3 + [
+        False
+    ] * 5
     assert cache.status().used_bytes <= limit_bytes
     assert_sound(cache, root)
     cache.close()
@@ -207,7 +211,7 @@ def test_a_strict_umask_does_not_change_the_mode(root: Path) -> None:
         os.umask(former)
     for version, _ in FILES[:2]:
         assert object_of(root, version).stat().st_mode & 0o777 == 0o444
-        assert cache.lookup(version, ME) is not None
+        assert cache.lookups.lookup(version, ME) is not None
     cache.close()
 
 
@@ -229,7 +233,7 @@ def test_a_failure_keeps_earlier_slices_and_leaves_nothing_of_the_rest(
         install_together(cache, files, [ME])
     monkeypatch.undo()
 
-    here = [cache.lookup(version, ME) is not None for version, _ in files]
+    here = [cache.lookups.lookup(version, ME) is not None for version, _ in files]
     assert here == [True] * SLICE_FILES + [False] * 4
     assert left_in_partial(root) == []
     assert_sound(cache, root)
@@ -247,7 +251,7 @@ def test_a_pack_is_deleted_with_its_last_manifest(root: Path) -> None:
     assert len({manifest.stat().st_ino for manifest in manifests}) == 1
     assert alone.st_nlink == 1
     cache.store.drop_if_there(FILES[0][0].version_id)
-    assert [cache.manifest(each) is not None for each in ids([*FILES[:3], far])] == [
+    assert [cache.serving.manifest(each) is not None for each in ids([*FILES[:3], far])] == [
         False,
         True,
         True,
@@ -268,7 +272,7 @@ def test_a_manifest_left_by_a_power_cut_is_replaced(root: Path) -> None:
 
     assert install_together(cache, FILES, [ME]) == ids(FILES)
 
-    assert len(cache.read_files(ids(FILES))) == len(FILES)
+    assert len(cache.serving.read_files(ids(FILES))) == len(FILES)
     assert_sound(cache, root)
     cache.close()
 
@@ -286,16 +290,16 @@ def test_a_lost_index_is_rebuilt_from_packed_manifests(root: Path) -> None:
 
     assert sorted(good) == sorted(ids(FILES))
     assert cache.status().used_bytes == used_bytes
-    assert len(cache.read_files(ids(FILES))) == len(FILES)
+    assert len(cache.serving.read_files(ids(FILES))) == len(FILES)
     assert_sound(cache, root)
     cache.close()
 
 
 def test_ordinary_downloads_work_beside_a_batch(root: Path) -> None:
     cache = open_cache(root)
-    batch = cache.begin_batch([FILES[0][0]], CHUNK_SIZE_MIN_BYTES)
+    batch = cache.downloads.begin_batch([FILES[0][0]], CHUNK_SIZE_MIN_BYTES)
     assert batch is not None
-    fill(cache.begin(FILES[1][0], CHUNK_BYTES), FILES[1][1]).publish([ME])
+    fill(cache.downloads.begin(FILES[1][0], CHUNK_BYTES), FILES[1][1]).publish([ME])
     stranger = SmallFile(FILES[1][0].version_id, b"d" * 32, b"not asked for")
 
     assert batch.install([stranger, small_file(*FILES[0])], [ME]) == ids(FILES[:1])

@@ -15,7 +15,7 @@ BOUNDS = [0, 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES - 1, 2 * CHUNK_BYT
 
 @pytest.mark.parametrize("present", [(), (0,), (1,), (2,), (0, 1), (0, 2), (1, 2)], ids=str)
 def test_a_piece_is_written_everywhere_but_in_present_chunks(cache, present):
-    partial = cache.begin(VERSION, CHUNK_BYTES)
+    partial = cache.downloads.begin(VERSION, CHUNK_BYTES)
     expected = bytearray(len(DATA))
     for chunk in present:
         write(partial, DATA, chunk)
@@ -32,7 +32,7 @@ def test_a_piece_is_written_everywhere_but_in_present_chunks(cache, present):
 
 
 def test_a_closed_file_takes_neither_a_piece_nor_a_commit(cache):
-    partial = cache.begin(VERSION, CHUNK_BYTES)
+    partial = cache.downloads.begin(VERSION, CHUNK_BYTES)
     partial.close()
 
     with pytest.raises(LocalError, match="no longer open"):

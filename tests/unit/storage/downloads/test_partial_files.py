@@ -20,7 +20,7 @@ def test_the_links_to_a_former_replica_are_removed_before_its_files(root, monkey
     with closing(open_cache(root)) as cache:
         link = Path(publish(cache, version, data)[ME.uid])
         object_of(root, version).touch()
-        cache.begin(version, CHUNK_BYTES).close()
+        cache.downloads.begin(version, CHUNK_BYTES).close()
     assert link.exists()
 
     unlink = partial_files.unlink_if_there

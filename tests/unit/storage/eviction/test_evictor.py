@@ -66,7 +66,7 @@ def test_the_least_recently_used_file_is_evicted_completely(
     three: tuple[CacheDir, list[FileVersion]], root: Path
 ) -> None:
     cache, versions = three
-    path = cache.user_path(versions[0], ME)
+    path = cache.lookups.user_path(versions[0], ME)
 
     publish(cache, *numbered(3))
 
@@ -74,7 +74,7 @@ def test_the_least_recently_used_file_is_evicted_completely(
     assert not os.path.lexists(path)
     assert not object_of(root, versions[0]).exists()
     assert not object_of(root, versions[0]).with_suffix(".manifest").exists()
-    assert cache.lookup(versions[0], ME) is None
+    assert cache.lookups.lookup(versions[0], ME) is None
     assert cache.status().used_bytes == 3 * (SIZE_BYTES + 4096)
 
 
@@ -140,7 +140,7 @@ def test_users_own_files_survive_the_eviction_of_a_neighbour(
     three: tuple[CacheDir, list[FileVersion]],
 ) -> None:
     cache, versions = three
-    place = Path(cache.user_path(versions[0], ME)).parent
+    place = Path(cache.lookups.user_path(versions[0], ME)).parent
     (place / "notes").write_text("mine")
     (place / "link").symlink_to("/etc")
 
@@ -152,7 +152,7 @@ def test_users_own_files_survive_the_eviction_of_a_neighbour(
 
 def test_a_lookup_keeps_a_file(three: tuple[CacheDir, list[FileVersion]]) -> None:
     cache, versions = three
-    assert cache.lookup(versions[0], ME)
+    assert cache.lookups.lookup(versions[0], ME)
     begin(cache)
     assert here(cache, versions) == [True, False, True]
 
@@ -233,11 +233,11 @@ def test_pinned_held_open_or_served_files_stay_and_the_error_says_why(root: Path
     versions = [numbered(number)[0] for number in range(5)]
     paths = [publish(cache, *numbered(number))[ME.uid] for number in range(5)]
     pinned, held, _, served, _ = versions
-    cache.pin(pinned.version_id, ME.uid)
+    cache.listing.pin(pinned.version_id, ME.uid)
     cache.store.uses.hold(held.version_id)
     cache.flush()
     make_old(root, *versions)
-    source = cache.open_source(served.version_id)
+    source = cache.serving.open_source(served.version_id)
     assert source is not None
 
     with Path(paths[2]).open("rb"), pytest.raises(NoSpace) as refused:
@@ -270,7 +270,7 @@ def test_a_superseded_copy_is_evictable_immediately(root: Path) -> None:
     with pytest.raises(NoSpace, match=r"within cache\.min_age"):
         begin(cache)
 
-    assert cache.lookup(new, ann) is not None
+    assert cache.lookups.lookup(new, ann) is not None
     begin(cache)
     assert here(cache, [old, new]) == [False, True]
     cache.close()
@@ -297,8 +297,8 @@ def test_the_tracker_is_notified_first_and_victims_are_not_served_meanwhile(
 
     def tell(version_ids: Sequence[bytes]) -> Future[None]:
         there = [object_of(root, version).exists() for version in versions]
-        path = cache.lookup(versions[0], ME)
-        source = cache.open_source(versions[0].version_id)
+        path = cache.lookups.lookup(versions[0], ME)
+        source = cache.serving.open_source(versions[0].version_id)
         seen.append((len(version_ids), there, path, source))
         told: Future[None] = Future()
         told.set_result(None)
@@ -319,7 +319,7 @@ def test_a_victim_requested_after_the_choice_is_spared_and_replaced(
     with ExitStack() as stack:
 
         def leave(version_id: bytes, newest_s: float) -> bool:
-            path = cache.lookup(versions[0], ME)  # between the choice and its removal
+            path = cache.lookups.lookup(versions[0], ME)  # between the choice and its removal
             assert path is not None
             monkeypatch.setattr(cache.store.uses, "leave", real)
             return real(version_id, newest_s)
@@ -344,9 +344,9 @@ def test_a_victim_that_comes_into_use_after_the_choice_stays(
 
     def use_and_evict(*arguments, **options) -> int:
         if use == "opened":
-            job.callback(os.close, os.open(cache.user_path(victim, ME), os.O_RDONLY))
+            job.callback(os.close, os.open(cache.lookups.user_path(victim, ME), os.O_RDONLY))
         elif use == "pinned":
-            cache.index.pin(victim.version_id, ME.uid)  # ``cache.pin`` would also count as a use
+            cache.index.pin(victim.version_id, ME.uid)  # ``listing.pin`` would also count as a use
         else:
             cache.store.uses.hold(victim.version_id)
         return evict(*arguments, **options)
@@ -356,7 +356,7 @@ def test_a_victim_that_comes_into_use_after_the_choice_stays(
         begin(cache, 2)
 
     assert here(cache, versions) == [version == victim for version in versions]
-    assert cache.lookup(victim, ME) is not None
+    assert cache.lookups.lookup(victim, ME) is not None
 
 
 def test_a_just_returned_path_is_protected_even_with_zero_min_age(root: Path) -> None:
@@ -384,7 +384,7 @@ def test_concurrent_downloads_keep_the_space_that_they_freed(root: Path) -> None
     def put(number: int) -> bool:
         version, data = numbered(number)
         try:
-            partial = cache.begin(version, CHUNK_BYTES)
+            partial = cache.downloads.begin(version, CHUNK_BYTES)
         except NoSpace:
             return False
         with cache.account.lock:  # else a file being committed may count twice
@@ -405,20 +405,20 @@ def test_a_download_with_a_waiting_client_displaces_one_without(root: Path) -> N
     cache = small_cache(root, 2)
     waited_for, new = numbered(0)[0], numbered(1)[0]
     cache.store.uses.hold(waited_for.version_id)
-    cache.begin(waited_for, CHUNK_BYTES)
+    cache.downloads.begin(waited_for, CHUNK_BYTES)
     version, data = numbered(2)
-    unwanted = cache.begin(version, CHUNK_BYTES)
+    unwanted = cache.downloads.begin(version, CHUNK_BYTES)
     write(unwanted, data, 0)
     with pytest.raises(NoSpace):
-        cache.begin(new, CHUNK_BYTES)
+        cache.downloads.begin(new, CHUNK_BYTES)
 
     cache.store.uses.hold(new.version_id)
-    cache.begin(new, CHUNK_BYTES)
+    cache.downloads.begin(new, CHUNK_BYTES)
     with pytest.raises(LocalError, match="no longer open"):
         write(unwanted, data, 1)
     cache.store.uses.hold(version.version_id)
     with pytest.raises(NoSpace):
-        cache.begin(version, CHUNK_BYTES)
+        cache.downloads.begin(version, CHUNK_BYTES)
     cache.close()
 
 
@@ -458,10 +458,10 @@ def test_a_write_to_a_disk_filled_by_others_evicts_and_continues(tmp_path: Path)
         root = disk.path / "cache"
         cache = open_cache(root)
         old, old_data = a_file(16 << 20, b"/nfs/old", 1)
-        fill(cache.begin(old, 1 << 20), old_data).publish([ME])
+        fill(cache.downloads.begin(old, 1 << 20), old_data).publish([ME])
         make_old(root, old)
         new, data = a_file(8 << 20, b"/nfs/new", 2)
-        partial = cache.begin(new, 1 << 20)
+        partial = cache.downloads.begin(new, 1 << 20)
         with (disk.path / "others").open("wb", buffering=0) as others, pytest.raises(OSError):
             while others.write(bytes(1 << 20)):
                 pass
@@ -469,7 +469,7 @@ def test_a_write_to_a_disk_filled_by_others_evicts_and_continues(tmp_path: Path)
         fill(partial, data)
 
         assert Path(partial.publish([ME])[ME.uid]).read_bytes() == data
-        assert list(cache.replicas()) == [new.version_id]
+        assert list(cache.serving.replicas()) == [new.version_id]
         cache.close()
 
 
@@ -515,7 +515,7 @@ def test_removing_a_copy_interrupts_its_scrub(three):
     cache, versions = three
     version_id = versions[0].version_id
 
-    assert cache.checks.verify(version_id, lambda _: cache.remove(version_id)) is None
+    assert cache.checks.verify(version_id, lambda _: cache.listing.remove(version_id)) is None
 
 
 def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeypatch):

@@ -28,7 +28,7 @@ open_or_closed = pytest.mark.parametrize("is_open", [True, False], ids=["open", 
 def leave(cache, number, *, is_open=False, age_s=0.0):
     """Start a download, write one chunk, and backdate that."""
     version, data = numbered(number)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     write(partial, data, 0)
     if not is_open:
         partial.close()
@@ -44,7 +44,7 @@ def request(cache, number):
     """Begin a file that a client waits for."""
     version, _ = numbered(number)
     cache.store.uses.hold(version.version_id)
-    return cache.begin(version, CHUNK_BYTES)
+    return cache.downloads.begin(version, CHUNK_BYTES)
 
 
 def check(cache, root, number):
@@ -52,7 +52,7 @@ def check(cache, root, number):
     version, data = numbered(number)
     publish(cache, version, data)
     object_of(root, version).touch()
-    return cache.begin(version, CHUNK_BYTES)
+    return cache.downloads.begin(version, CHUNK_BYTES)
 
 
 @open_or_closed
@@ -117,7 +117,7 @@ def test_a_download_resumes_on_a_cache_above_its_limit_and_keeps_its_own_chunks(
         leave(cache, 1)
 
     with closing(small_cache(root, 1)) as cache:
-        resumed = cache.begin(numbered(0)[0], CHUNK_BYTES)
+        resumed = cache.downloads.begin(numbered(0)[0], CHUNK_BYTES)
 
         assert [chunk for chunk, _ in resumed.recover()] == [0]
 
@@ -129,7 +129,7 @@ def test_a_copy_under_check_is_not_evicted(root, protection):
         if protection != "open":
             checked.close()
         if protection == "pinned":
-            cache.pin(checked.version.version_id, ME.uid)
+            cache.listing.pin(checked.version.version_id, ME.uid)
         if protection == "held":
             cache.store.uses.hold(checked.version.version_id)
 
@@ -142,11 +142,11 @@ def test_a_copy_under_check_is_not_evicted(root, protection):
 def test_the_check_of_a_pinned_copy_resumes_after_a_restart(root):
     with closing(open_cache(root)) as cache:
         pinned = check(cache, root, 0).version
-        cache.pin(pinned.version_id, ME.uid)
+        cache.listing.pin(pinned.version_id, ME.uid)
         leave(cache, 1)
 
     with closing(open_cache(root)) as cache:
-        damaged = cache.take_damaged()
+        damaged = cache.serving.take_damaged()
 
     assert list(damaged) == [pinned.version_id]
     assert [user.uid for user in damaged[pinned.version_id].users] == [ME.uid], "who gets a link"

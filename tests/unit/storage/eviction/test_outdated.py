@@ -65,7 +65,7 @@ def test_a_version_is_marked_and_then_removed_also_after_a_restart(root):
 
 
 def test_a_version_that_was_only_prefetched_is_removed_too(cache):
-    fill(cache.begin(OLD[0], CHUNK_BYTES), OLD[1]).publish([])
+    fill(cache.downloads.begin(OLD[0], CHUNK_BYTES), OLD[1]).publish([])
     publish(cache, *NEW)
 
     assert remaining(cache) == [False, True]
@@ -82,15 +82,15 @@ def test_a_superseded_version_stays_as_long_as_something_has_it(cache, root, mon
         with cache.store.lock, cache.editor.links.restamping(key):
             os.link(copy, root / ME.name / "in-a-view")
     elif keeper == "other user":
-        cache.lookup(OLD[0], OTHER)
+        cache.lookups.lookup(OLD[0], OTHER)
     publish(cache, *NEW)
     keep, release = {
         "hold": (lambda: cache.store.uses.hold(key), lambda: cache.store.uses.release(key)),
-        "pin": (lambda: cache.pin(key, 7), lambda: cache.index.unpin(key, 7)),
+        "pin": (lambda: cache.listing.pin(key, 7), lambda: cache.index.unpin(key, 7)),
         "descriptor": (None, lambda: os.close(fd)),
         "view": (None, (root / ME.name / "in-a-view").unlink),
         "mount": (lambda: mounts.add(Mount(1, PATH, copy.encode() + b"//deleted")), mounts.clear),
-        "other user": (None, lambda: cache.lookup(NEW[0], OTHER)),
+        "other user": (None, lambda: cache.lookups.lookup(NEW[0], OTHER)),
     }[keeper]
     if keep is not None:
         keep()
@@ -107,7 +107,7 @@ def test_an_earlier_state_that_is_seen_again_does_not_remove_the_later_one(cache
 
     assert remaining(cache) == [True, True]
     assert marked(cache) == [NEW[0].version_id]
-    assert cache.lookup(NEW[0], ME)
+    assert cache.lookups.lookup(NEW[0], ME)
     assert marked(cache) == [OLD[0].version_id]
 
 
@@ -124,7 +124,11 @@ def test_a_version_that_is_requested_just_before_its_removal_stays(cache, monkey
     publish(cache, *NEW)
 
     def request(*_):
-        assert cache.lookup(OLD[0], ME) if how == "lookup" else cache.renew(OLD[0].version_id)
+        assert (
+            cache.lookups.lookup(OLD[0], ME)
+            if how == "lookup"
+            else cache.lookups.renew(OLD[0].version_id)
+        )
 
     monkeypatch.setattr(outdated.OutdatedCopies, "mark_unpacked", request)
 
@@ -140,7 +144,7 @@ def test_an_outdated_version_makes_room_before_an_older_live_file(root, knowledg
         make_old(root, OLD[0])
         make_old(root, live, age_s=10**6)
         if knowledge == "unlinked":
-            cache.unlink_outdated(OLD[0].version_id, ME)
+            cache.listing.unlink_outdated(OLD[0].version_id, ME)
             cache.evictor.remove_superseded()
             assert here(cache, [OLD[0]]) == [True]  # it has no successor
         else:

@@ -74,7 +74,7 @@ def test_expired_copies_are_removed_after_the_tracker_is_notified(
     cache: CacheDir, clocks: Clocks, root: Path
 ) -> None:
     (version,) = publish_some(cache, 1)
-    path = cache.user_path(version, ME)
+    path = cache.lookups.user_path(version, ME)
     told: list[bytes] = []
 
     def tell(version_ids: Sequence[bytes]) -> Future[None]:
@@ -106,11 +106,11 @@ def test_open_pinned_held_served_or_read_copies_stay(root: Path, clocks: Clocks)
     opened, pinned, held, served, read, answered, _ = versions
     make_old(root, *versions, age_s=MAX_AGE_S + DAY_S)
     os.utime(object_of(root, read), ns=(time.time_ns(), read.mtime_ns))
-    cache.pin(pinned.version_id, ME.uid)
+    cache.listing.pin(pinned.version_id, ME.uid)
     cache.store.uses.hold(held.version_id)
-    source = cache.open_source(served.version_id)
+    source = cache.serving.open_source(served.version_id)
     assert source is not None
-    cache.lookup(answered, ME)
+    cache.lookups.lookup(answered, ME)
 
     with open(object_of(root, opened), "rb"):
         clocks.drop_all(cache)
@@ -241,7 +241,7 @@ def test_nothing_expires_before_min_age(root: Path, clocks: Clocks) -> None:
 def test_an_index_without_the_clock_table_keeps_its_pins(root: Path, clocks: Clocks) -> None:
     cache = open_with_retention(root)
     (version,) = publish_some(cache, 1)
-    cache.pin(version.version_id, ME.uid)
+    cache.listing.pin(version.version_id, ME.uid)
     cache.close()
     connection = sqlite3.connect(root / ".swarmcache" / "index.sqlite")
     with connection:

@@ -25,10 +25,10 @@ def test_a_hit_corrects_the_mode_of_an_earlier_copy_and_a_restart_keeps_it(root)
     cache = open_cache(root)
     path = publish(cache, version, data)[ME.uid]
     for executable, expected in [(True, 0o555), (None, 0o555), (False, 0o444)]:
-        assert cache.lookup(replace(version, executable=executable), ME) == path
+        assert cache.lookups.lookup(replace(version, executable=executable), ME) == path
         assert mode(path) == expected
-    assert cache.lookup_many([replace(version, executable=True)], ME) == [path]
-    assert not cache.take_damaged()
+    assert cache.lookups.lookup_many([replace(version, executable=True)], ME) == [path]
+    assert not cache.serving.take_damaged()
     cache.close()
 
     cache = open_cache(root)
@@ -39,8 +39,8 @@ def test_a_hit_corrects_the_mode_of_an_earlier_copy_and_a_restart_keeps_it(root)
 
 def test_a_program_runs_during_an_upload_from_its_download(cache):
     version, data = a_program()
-    partial = fill(cache.begin(version, CHUNK_BYTES), data)
-    upload = cache.open_source(version.version_id)
+    partial = fill(cache.downloads.begin(version, CHUNK_BYTES), data)
+    upload = cache.serving.open_source(version.version_id)
     path = partial.publish([ME])[ME.uid]
     assert subprocess.run([path, "0"], check=False).returncode == 0
     assert os.pread(upload.fd, 100, 0) == data[:100]

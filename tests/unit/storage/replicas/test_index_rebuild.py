@@ -107,12 +107,14 @@ def test_every_file_is_served_again_after_any_index_loss(
     assert "rebuilding it from the files" in warnings[0]
     list_objects(cache)
     assert cache.status().file_count == 4
-    assert all(cache.lookup(version, ME) is None for version, _ in files), "not digested yet"
+    assert all(cache.lookups.lookup(version, ME) is None for version, _ in files), (
+        "not digested yet"
+    )
     assert set(recovered(cache)) == {version.version_id for version, _ in files}
 
     for version, data in files:
         for user in (ME, other):
-            path = cache.lookup(version, user)
+            path = cache.lookups.lookup(version, user)
             assert path is not None
             assert Path(path).read_bytes() == data
     assert {path: path.stat().st_ino for path in before} == {
@@ -148,18 +150,18 @@ def test_an_unverified_file_is_served_once_its_own_chunks_are_hashed(
         list_objects(cache)
 
     # A different chunk size from the one proposed now.
-    partial = cache.begin(version, 2 * CHUNK_BYTES)
+    partial = cache.downloads.begin(version, 2 * CHUNK_BYTES)
     assert len(dict(partial.recover())) == 5
     assert partial.complete
     assert cache.status().used_bytes == 6 * CHUNK_BYTES
     assert Path(partial.publish([ME])[ME.uid]) == path
     assert path.stat().st_ino == inode, "it was copied"
-    assert cache.lookup(version, ME) == str(path)
+    assert cache.lookups.lookup(version, ME) == str(path)
     list_objects(cache)
     assert cache.status().used_bytes == 6 * CHUNK_BYTES
 
     # A link that the index does not know is still removed with the copy.
-    assert os.stat(cache.user_path(version, other)).st_ino == inode
+    assert os.stat(cache.lookups.user_path(version, other)).st_ino == inode
     cache.store.drop_if_there(version.version_id)
     assert not list(root.glob("*/nfs"))
     assert cache.status().used_bytes == 0
@@ -178,7 +180,7 @@ def test_only_the_corrupt_chunk_of_an_unverified_file_is_fetched(root: Path) -> 
         file.write(bytes(10))
 
     cache = open_cache(root)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == [0, 1, 2, 4]
     assert not path.exists(), "wrong bytes in a user's directory"
     path = Path(fill(partial, data).publish([ME])[ME.uid])
@@ -232,7 +234,7 @@ def test_a_directorys_first_object_may_arrive_during_its_scan(
     monkeypatch.setattr(CacheIndex, "listed", listed)
     list_objects(cache)
 
-    path = cache.lookup(version, ME)
+    path = cache.lookups.lookup(version, ME)
     assert path is not None
     assert Path(path).read_bytes() == data
     cache.close()
@@ -303,17 +305,17 @@ def test_a_kill_while_an_object_becomes_a_partial_file_loses_nothing(root: Path)
             publish(cache, version, data, ME)
             cache.checks.make_durable(version.version_id)
             os.{call} = lambda *names, **directories: die()
-            cache.begin(version, CHUNK_BYTES)
+            cache.downloads.begin(version, CHUNK_BYTES)
         """
         killed(root, script)
         cache = open_cache(root)
         list_objects(cache)
         recovered(cache)
-        if cache.lookup(version, ME) is None:
-            partial = cache.begin(version, CHUNK_BYTES)
+        if cache.lookups.lookup(version, ME) is None:
+            partial = cache.downloads.begin(version, CHUNK_BYTES)
             assert len(dict(partial.recover())) == 5
             partial.publish([ME])
-        path = cache.lookup(version, ME)
+        path = cache.lookups.lookup(version, ME)
         assert path is not None
         assert Path(path).read_bytes() == data
         cache.store.drop_if_there(version.version_id)
@@ -331,9 +333,9 @@ def test_all_used_space_counts_as_cached_until_the_index_is_complete(
     index_of(root).unlink()
     cache = open_cache(root, max_usage=lambda _: UNCOUNTED_MAX_BYTES + (1 << 20))
     with pytest.raises(NoSpace, match="max_usage"):
-        cache.begin(a_file(5000, b"/nfs/new")[0], CHUNK_BYTES)
+        cache.downloads.begin(a_file(5000, b"/nfs/new")[0], CHUNK_BYTES)
     list_objects(cache)
-    cache.begin(a_file(5000, b"/nfs/new")[0], CHUNK_BYTES).discard()
+    cache.downloads.begin(a_file(5000, b"/nfs/new")[0], CHUNK_BYTES).discard()
     cache.close()
 
 
@@ -402,7 +404,7 @@ def test_the_links_of_all_users_are_found_again(root: Path) -> None:
     index = CacheIndex(str(index_of(root)))
     assert set(index.links(version.version_id)) == {bob, eve}
     index.close()
-    path = cache.lookup(version, bob)
+    path = cache.lookups.lookup(version, bob)
     assert path is not None
     assert run_as(bob.uid, "cat", path).stdout == data
 
@@ -429,12 +431,12 @@ def test_corruption_found_later_raises_and_a_restart_repairs_it(root: Path) -> N
 
     cache = open_cache(root)
     with pytest.raises(LocalError, match="restart the daemon to rebuild it"):
-        cache.lookup(a_file(0, b"/nfs/7", 7)[0], ME)
+        cache.lookups.lookup(a_file(0, b"/nfs/7", 7)[0], ME)
     cache.close()
     cache = open_cache(root)
     list_objects(cache)
     assert len(recovered(cache)) == 300
-    assert cache.lookup(a_file(0, b"/nfs/7", 7)[0], ME) is not None
+    assert cache.lookups.lookup(a_file(0, b"/nfs/7", 7)[0], ME) is not None
     cache.close()
 
 

@@ -42,24 +42,26 @@ def test_after_a_restart_only_durable_replicas_are_served_without_hashing(root: 
     os.utime(object_of(root, good[0]), ns=(0, 0))  # neither did this time
 
     cache = open_cache(root)
-    assert [cache.lookup(version, ME) is not None for version, _ in (durable, good, corrupt)] == [
+    assert [
+        cache.lookups.lookup(version, ME) is not None for version, _ in (durable, good, corrupt)
+    ] == [
         True,
         False,
         False,
     ]
-    assert list(cache.replicas()) == [durable[0].version_id]
+    assert list(cache.serving.replicas()) == [durable[0].version_id]
     for version, _ in (good, corrupt, unchanged):
-        assert cache.open_source(version.version_id) is None
+        assert cache.serving.open_source(version.version_id) is None
 
     assert set(recovered(cache)) == {good[0].version_id, unchanged[0].version_id}
-    assert set(cache.replicas()) == {v.version_id for v, _ in (durable, good, unchanged)}
-    path = cache.lookup(good[0], ME)
+    assert set(cache.serving.replicas()) == {v.version_id for v, _ in (durable, good, unchanged)}
+    path = cache.lookups.lookup(good[0], ME)
     assert path is not None
     assert Path(path).read_bytes() == good[1]
     assert os.stat(path).st_mtime_ns == good[0].mtime_ns
-    assert cache.lookup(corrupt[0], ME) is None
+    assert cache.lookups.lookup(corrupt[0], ME) is None
     assert not where.exists()
-    assert not Path(cache.user_path(corrupt[0], ME)).exists()
+    assert not Path(cache.lookups.user_path(corrupt[0], ME)).exists()
     cache.close()
 
 
@@ -72,8 +74,8 @@ def test_users_keep_reading_while_an_unverified_copy_is_hashed(root: Path) -> No
     cache.close()
 
     cache = open_cache(root)
-    assert cache.lookup(version, user) is None
-    partial = cache.begin(version, CHUNK_BYTES)
+    assert cache.lookups.lookup(version, user) is None
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert partial.resumable
     assert run_as(user.uid, "cat", path).stdout == data
     assert run_as(user.uid, "test", "-w", path).returncode == 1
@@ -96,10 +98,10 @@ def test_a_failed_fsync_drops_the_copy_and_is_not_retried(
         cache.checks.make_durable(version.version_id)
 
     assert len(calls) == 1
-    assert cache.lookup(version, ME) is None
+    assert cache.lookups.lookup(version, ME) is None
     assert not Path(path).exists()
     assert not object_of(root, version).exists()
-    assert cache.take_damaged() == {version.version_id: None}, "the tracker is to know"
+    assert cache.serving.take_damaged() == {version.version_id: None}, "the tracker is to know"
 
 
 def test_many_copies_are_made_durable_with_one_call(
@@ -138,16 +140,20 @@ def test_a_failed_sync_drops_all_its_copies(
     with pytest.raises(LocalError, match="sync"):
         cache.checks.make_all_durable([version.version_id for version, _ in files[:2]])
 
-    assert [cache.lookup(version, ME) is not None for version, _ in files] == [False, False, True]
+    assert [cache.lookups.lookup(version, ME) is not None for version, _ in files] == [
+        False,
+        False,
+        True,
+    ]
     assert [object_of(root, version).exists() for version, _ in files] == [False, False, True]
-    assert cache.take_damaged() == {version.version_id: None for version, _ in files[:2]}
+    assert cache.serving.take_damaged() == {version.version_id: None for version, _ in files[:2]}
 
 
 def test_linking_keeps_a_replica_durable(cache: CacheDir, root: Path) -> None:
     version, data = a_file(9000)
     publish(cache, version, data)
     cache.checks.make_durable(version.version_id)
-    cache.lookup(version, User(ME.uid, "me-too"))
+    cache.lookups.lookup(version, User(ME.uid, "me-too"))
     index = CacheIndex(str(root / ".swarmcache" / "index.sqlite"))
     replica = index.find(version.version_id)
     index.close()

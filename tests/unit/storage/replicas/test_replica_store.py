@@ -12,7 +12,8 @@ import pytest
 
 from swarmcache.errors import LocalError
 from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir, Removal
+from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.cache_listing import Removal
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.index.rows import Replica
 from tests.support.disk_helpers import (
@@ -38,13 +39,13 @@ def test_a_copy_fetched_again_after_a_failed_drop_stays(
     with monkeypatch.context() as patch, pytest.raises(LocalError):
         patch.setattr(os, "unlink", failing)
         cache.store.drop_if_there(version.version_id)
-    partial = cache.begin(version, CHUNK_BYTES)
+    partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert not partial.resumable, "why it was to go is not known here"
     path = fill(partial, data).publish([ME])[ME.uid]
 
     cache.flush()
 
-    assert cache.lookup(version, ME) == path
+    assert cache.lookups.lookup(version, ME) == path
     assert Path(path).read_bytes() == data
 
 
@@ -59,7 +60,7 @@ def test_a_replica_being_evicted_is_not_reported_as_modified(
 
     def asked_meanwhile(index: CacheIndex, replicas: Sequence[Replica]) -> None:
         """The files are gone, and the rows are not."""
-        answers.extend([cache.open_source(version_id), cache.renew(version_id)])
+        answers.extend([cache.serving.open_source(version_id), cache.lookups.renew(version_id)])
         answers.append(cache.checks.verify(version_id))
         delete_all(index, replicas)
 
@@ -67,7 +68,7 @@ def test_a_replica_being_evicted_is_not_reported_as_modified(
     [forgotten] = cache.listing.forget(lambda path: True, 0.0)
 
     assert (forgotten.dropped, answers) == (1, [None, False, None])
-    assert cache.take_damaged() == {}
+    assert cache.serving.take_damaged() == {}
     assert "modified" not in caplog.text
 
 
@@ -85,14 +86,14 @@ def test_lookups_do_not_wait_while_a_large_file_is_freed(
         status = os.fstat(fd)
         if (status.st_ino, status.st_nlink) == (inode, 0):
             with ThreadPoolExecutor(1) as meanwhile:
-                looked_up = meanwhile.submit(cache.lookup, other[0], User(ME.uid, "new"))
+                looked_up = meanwhile.submit(cache.lookups.lookup, other[0], User(ME.uid, "new"))
                 paths.append(looked_up.result(timeout=20))
         close(fd)
 
     monkeypatch.setattr(os, "close", close_slowly)
-    assert cache.remove(big[0].version_id) is Removal.GONE
+    assert cache.listing.remove(big[0].version_id) is Removal.GONE
 
-    assert paths == [cache.user_path(other[0], User(ME.uid, "new"))]
+    assert paths == [cache.lookups.user_path(other[0], User(ME.uid, "new"))]
 
 
 def test_a_permanently_failing_removal_does_not_block_the_flush(
@@ -114,7 +115,7 @@ def test_a_permanently_failing_removal_does_not_block_the_flush(
             cache.store.drop_if_there(version.version_id)
     failing.remove(goes)
     change_index(root, "UPDATE replica SET last_used_s = 1")
-    cache.lookup(used[0], ME)
+    cache.lookups.lookup(used[0], ME)
 
     with pytest.raises(LocalError, match="remove"):
         cache.flush()

@@ -125,7 +125,7 @@ def test_the_links_of_trees_make_no_check_read_the_shared_files(open_cache, monk
         wait_for_next_ctime()
         step()
         assert tree.is_hit(cache, exact=True)
-    assert cache.disks.all[0].take_damaged() == {}
+    assert cache.disks.all[0].serving.take_damaged() == {}
 
 
 def edit_secretly(path):
