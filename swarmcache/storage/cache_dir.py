@@ -13,7 +13,8 @@ The parts, each of which calls only those listed after it:
     Lookups, Serving             find replicas for users; open them for peers
     PartialStore, FileBatch      reserve space and ``commit`` new replicas
     CacheListing, Retention      listings, removals and pins; expiry after ``cache.max_age``
-    Evictor, victims.Search      free space
+    Evictor, Estimates           free space; predict how much can be freed
+    Remover, victims.Search      remove idle copies; find victims
     Registry, single_files       cached directories, and single files in them
     TreeEditor                   replaces and removes the entries of the users' directories
     ReplicaChecks, IndexRebuild  fsync, scrub and crash recovery
@@ -38,7 +39,6 @@ from pathlib import Path
 
 from swarmcache.base.clock import boot_id
 from swarmcache.base.path_expansion import user_name
-from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.core.directories.snapshot import is_of_a_directory
 from swarmcache.core.site_list.owners import OWNER_MIN
 from swarmcache.errors import NoSpace
@@ -53,20 +53,21 @@ from swarmcache.storage.directories.registry import Registry, held_replicas
 from swarmcache.storage.directories.spare_replicas import SPARE_IDLE_S
 from swarmcache.storage.downloads.partial import Partial
 from swarmcache.storage.downloads.partial_files import PartialFiles
+from swarmcache.storage.eviction.estimates import Estimates
 from swarmcache.storage.eviction.evictor import Evictor
 from swarmcache.storage.eviction.postponed import finish_removals
+from swarmcache.storage.eviction.remover import Remover
 from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.storage.migrations.sequence import migrate
 from swarmcache.storage.partial_store import PartialStore
-from swarmcache.storage.pinned_room import listed_bytes
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
 from swarmcache.storage.replicas.lookups import Lookups
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
 from swarmcache.storage.replicas.serving import Serving
-from swarmcache.storage.space import Demand, SpaceAccount, SpaceLimits, UserLimits
+from swarmcache.storage.space import Measure, SpaceAccount, SpaceLimits, UserLimits
 from swarmcache.storage.views.store import Views
 
 log = logging.getLogger(__name__)
@@ -121,11 +122,13 @@ class CacheDir:
             self.account.directory_usage = lambda: self.registry.usage() + self.views.usage()
             self.account.listed_replicas = self.registry.listed_replicas
 
-            self.evictor = Evictor(self.store, self.registry)
-            self.listing = CacheListing(self.registry, self.evictor, min_age_s)
-            self.downloads = PartialStore(self.store, self.registry, self.evictor)
+            self.remover = Remover(self.registry)
+            self.evictor = Evictor(self.registry, self.remover)
+            self.estimates = Estimates(self.registry, self.remover)
+            self.listing = CacheListing(self.registry, self.remover, min_age_s)
+            self.downloads = PartialStore(self.registry, self.evictor, self.estimates)
             kept_s = math.inf if max_age_s is None else max(max_age_s, min_age_s)
-            self.retention = Retention(self.index, self.store.uses, self.evictor, boot_id(), kept_s)
+            self.retention = Retention(self.registry, self.remover, boot_id(), kept_s)
             self.lookups, self.serving = Lookups(self.registry), Serving(self.registry)
             self.views = Views(self)
             self._resume_checks()
@@ -148,10 +151,10 @@ class CacheDir:
         self.store.objects.modes = replace(
             self.store.objects.modes, editable=editable, is_kept=is_kept
         )
-        self.evictor.hooks.is_kept = is_kept
+        self.store.hooks.is_kept = is_kept
         self.editor.is_for_run = True
         start_s = time.time() if start_s is None else start_s
-        self.evictor.hooks.job_start_s = start_s if keeps_used else None
+        self.store.hooks.job_start_s = start_s if keeps_used else None
         self.store.objects.editable_since_ns = int(start_s * 1e9) if editable else None
 
     def _check_new_index(self) -> None:
@@ -244,9 +247,9 @@ class CacheDir:
         self.registry.flush()
         self.registry.claims.flush()
         self.registry.remove_replaced()
-        self.evictor.directories.remove_abandoned(self.evictor.newest_s())
-        self.views.remove_unused(self.evictor.newest_s())
-        finish_removals(self.registry, self.evictor)
+        self.remover.directories.remove_abandoned(self.store.newest_evictable_s())
+        self.views.remove_unused(self.store.newest_evictable_s())
+        finish_removals(self.registry, self.remover)
 
     def list_objects(self) -> Iterator[None]:
         """Reconcile the index with the disk, right after start-up. Slow. Raises LocalError.
@@ -256,44 +259,6 @@ class CacheDir:
         for _ in IndexRebuild(self.store).slices():
             self.index.database.shorten_log()
             yield
-
-    def attainable_bytes(self, user: str = "") -> int:
-        """The space available after evicting all that may be evicted. Slow. Raises LocalError.
-
-        For a ``user``, with what others must give up, and at most that user's limit.
-        """
-        room_bytes = self.account.balance_bytes() + self.evictor.spare_bytes()
-        if user:
-            room_bytes += self.evictor.yielded_bytes(Demand(FileVersion(b"/", 0, 0), 0, user=user))
-            if (max_bytes := self.account.user_max_bytes(user)) is not None:
-                room_bytes = min(room_bytes, max_bytes)
-        return max(0, room_bytes)
-
-    def pinnable_bytes(self) -> int:
-        """How many more bytes users may pin; negative if they have pinned too much.
-
-        Their limit is half of the space that the site list does not take. Slow. Raises LocalError.
-        """
-        list_bytes = listed_bytes(self.registry)
-        others_bytes = max(0, self.evictor.pinned_bytes() - list_bytes)
-        return (self.account.usage_max_bytes() - list_bytes) // 2 - others_bytes
-
-    def needed_bytes(self, version: FileVersion) -> int | None:
-        """The part of ``attainable_bytes`` that keeping this replica or download uses up.
-
-        None if there is neither. Raises LocalError.
-        """
-        version_id = version.version_id
-        if not self.downloads.knows(version_id):
-            return None
-        return self.evictor.spare_bytes(version_id)
-
-    def wanted_bytes(self, version: FileVersion, chunk_size_bytes: int) -> int:
-        """The part of ``attainable_bytes`` that a new file needs, less what evicting its outdated
-        versions frees. Raises LocalError."""
-        layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
-        freed_bytes = self.evictor.outdated_bytes(self.store.other_versions(version))
-        return max(0, self.partials.wanted_bytes(version, layout) - freed_bytes)
 
     def status(self) -> DiskStatus:
         """The disk's space; reservations count as used. Raises LocalError."""
@@ -330,10 +295,11 @@ class CacheDir:
         excess_bytes = self.account.excess_bytes()
         if excess_bytes:
             with suppress(NoSpace):  # some are in use; the next call tries again
-                self.evictor.make_room(min(excess_bytes, self.evictor.spare_bytes()))
+                self.evictor.make_room(min(excess_bytes, self.estimates.spare_bytes()))
         if excess_files := self.account.excess_files():
             with suppress(NoSpace):
-                self.evictor.evict_files(excess_files)
+                _, evictable_files = self.estimates.unprotected()
+                self.evictor.make_room(min(excess_files, evictable_files), Measure.COPIES)
 
     def _remove_idle_spares(self) -> None:
         """Remove the idle snapshots and stored packs that no copy or request holds.
@@ -345,4 +311,4 @@ class CacheDir:
             for cached in self.registry.all():
                 listed = spare.intersection(cached.record.pack_ids)
                 spare -= {pack for pack in listed if packs.manifest(pack) != stored(pack)}
-            self.evictor.take_away(spare, time.time() - SPARE_IDLE_S, time.time())
+            self.remover.take_away(spare, time.time() - SPARE_IDLE_S, time.time())

@@ -15,7 +15,7 @@ from swarmcache.base.ids import CopyId, VersionId, as_version_ids
 from swarmcache.core.directories.snapshot import is_synthetic
 from swarmcache.fs.user_tree import User
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.eviction.remover import Remover
 from swarmcache.storage.index.rows import Entry, Surveyed
 
 YOUNG_HINT = "--unused-for 0 removes it"
@@ -86,12 +86,12 @@ def forget_among(
 class CacheListing:
     """Lists, removes and pins replicas. Thread-safe."""
 
-    def __init__(self, registry: Registry, evictor: Evictor, min_age_s: float) -> None:
+    def __init__(self, registry: Registry, remover: Remover, min_age_s: float) -> None:
         self._store = store = registry.replicas
         self._editor = registry.editor
         self._root = store.root.path
         self._index = store.index
-        self._evictor = evictor
+        self._remover = remover
         self._min_age_s = min_age_s
 
     def entries(self, path: bytes, user: User | None = None) -> Iterator[list[Entry]]:
@@ -144,7 +144,7 @@ class CacheListing:
         """Remove the replicas whose source path is ``wanted``, by the rules of ``forget_among``."""
 
         def take_away(going: Iterable[CopyId], newest_s: float) -> dict[CopyId, tuple[int, int]]:
-            removed = self._evictor.take_away(
+            removed = self._remover.take_away(
                 as_version_ids(going), newest_s, time.time(), even_pinned=force
             )
             return {replica.version_id: (1, replica.stamp.size_bytes) for replica in removed}

@@ -197,11 +197,11 @@ class Selected:
                 if record.scope is Scope.DIRECTORY:
                     disk.editor.rescue_all(record.user, self.path)
                 if self.part:
-                    ids = self.directory.evictor.directories.remove_parts([cached], [self.path])
+                    ids = self.directory.remover.directories.remove_parts([cached], [self.path])
                 else:
                     disk.remove(cached)
                     ids = list(filter(None, [*record.pack_ids, record.snapshot_id]))
-                self.directory.evictor.take_away(ids, math.inf, time.time())
+                self.directory.remover.take_away(ids, math.inf, time.time())
         finally:
             disk.release(cached)
         return True
@@ -269,7 +269,7 @@ class _Forgetting:
 
     def __init__(self, directory: CacheDir, wanted: Callable[[bytes], bool], force: bool) -> None:
         self._directory = directory
-        self._evictor = directory.evictor
+        self._remover = directory.remover
         self._wanted = wanted
         self._force = force
         self._copies = {
@@ -300,12 +300,12 @@ class _Forgetting:
         """Evict copies unused since ``newest_s``; return the file count and bytes of each."""
         with self._directory.gate.visit():
             directory_ids = list(map(DirectoryId, ids))
-            gone = self._evictor.take_directories_away(
+            gone = self._remover.take_directories_away(
                 directory_ids, newest_s, even_pinned=self._force
             )
             records = [self._copies[key].record for key in gone]
             packs = [pack_id for record in records for pack_id in record.pack_ids]
-            self._evictor.take_away(packs, math.inf, time.time())
+            self._remover.take_away(packs, math.inf, time.time())
         return {record.directory_id: (record.files, record.size_bytes) for record in records}
 
     def parts(self) -> Iterator[list[Surveyed]]:
@@ -340,11 +340,11 @@ class _Forgetting:
         for key in map(DirectoryId, ids):
             paths, files, size_bytes = self._parts.pop(key)
             with self._directory.gate.visit():
-                packs = self._evictor.directories.evict_parts(
+                packs = self._remover.directories.evict_parts(
                     self._copies[key], paths, newest_s, even_pinned=self._force
                 )
                 if packs is not None:
-                    self._evictor.take_away(packs, math.inf, time.time())
+                    self._remover.take_away(packs, math.inf, time.time())
                     gone[key] = files, size_bytes
         return gone
 

@@ -49,9 +49,10 @@ from swarmcache.storage.downloads.partial import (
     journal_size_bytes,
 )
 from swarmcache.storage.downloads.partial_files import JOURNAL_SUFFIX
+from swarmcache.storage.eviction.estimates import Estimates
 from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.eviction.victims import Search
 from swarmcache.storage.index.rows import Replica, Trust
-from swarmcache.storage.replicas.replica_store import ReplicaStore
 from swarmcache.storage.space import (
     OVERHEAD_BYTES,
     Demand,
@@ -76,10 +77,10 @@ HOLE_MIN_BYTES = 4096
 class PartialStore:
     """Opens partial files and owns them until they end. Thread-safe."""
 
-    def __init__(self, store: ReplicaStore, registry: Registry, evictor: Evictor) -> None:
-        self._store = store
+    def __init__(self, registry: Registry, evictor: Evictor, estimates: Estimates) -> None:
+        self._store = store = registry.replicas
         self._registry = registry
-        self._evictor = evictor
+        self._evictor, self._estimates = evictor, estimates
         self._files = store.partials
         self._fd = store.partials.fd
         self.account = store.partials.account
@@ -191,11 +192,6 @@ class PartialStore:
                 self.account.unallocated[version_id] = data_bytes
 
         self._with_eviction(lambda: demand, attempt)
-
-    def knows(self, version_id: VersionId) -> bool:
-        """Whether there is a replica, trusted or not, or a partial file. Raises LocalError."""
-        # Checks the disk, because the index may not list all objects yet.
-        return self._files.knows(version_id) or self._store.objects.stamp(version_id) is not None
 
     def new_among(self, versions: Sequence[FileVersion]) -> list[FileVersion]:
         """The files of which this directory has no trace. Raises LocalError.
@@ -477,7 +473,7 @@ class PartialStore:
 
     def _keep_user_limit(self, demand: Demand) -> None:
         """Evict the user's own copies until their limit allows ``demand``. Raises NoSpace."""
-        account, evictor = self.account, self._evictor
+        account, evictor, estimates = self.account, self._evictor, self._estimates
         if (over_bytes := account.over_user_limit(demand)) <= 0:
             return
         if demand.charged_bytes > (account.user_max_bytes(demand.user) or 0):
@@ -485,9 +481,9 @@ class PartialStore:
         outdated = self._store.other_versions(demand.version)
         if (missing_bytes := account.missing_bytes(demand)[0] - over_bytes) > 0:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
-            spare_bytes = evictor.spare_bytes() + evictor.outdated_bytes(outdated)
-            if missing_bytes > spare_bytes + evictor.yielded_bytes(rest):  # so evict none in vain
-                raise NoSpace(evictor.kept().why(evictor.why_young()))
+            spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
+            if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
+                raise NoSpace(Search(self._registry).kept().why(evictor.why_young()))
         try:
             evictor.lower_charge(demand, over_bytes, outdated)
         except NoSpace as error:

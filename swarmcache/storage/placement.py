@@ -71,7 +71,7 @@ class Placement:
         version_id = version.version_id
         ranks = self.ranked(
             lambda disk: (
-                disk.downloads.knows(version_id),
+                disk.store.knows(version_id),
                 disk.index.count_beside(version.path),
                 disk.account.room_bytes() - (planned[disk] if planned else 0),
             )
@@ -104,7 +104,7 @@ class Placement:
         first = versions[0]
         with self._lock:
             of_tree = first.path in self._of_trees
-        if of_tree or any(self._disks.ask(lambda disk: disk.downloads.knows(first.version_id))):
+        if of_tree or any(self._disks.ask(lambda disk: disk.store.knows(first.version_id))):
             return places
 
         files = [(file, ChunkLayout(file.size_bytes, chunk_size_bytes)) for file in versions]
@@ -176,7 +176,9 @@ class Placement:
 
     def _for_new_tree(self, tree: bytes, places: Sequence[CacheDir]) -> CacheDir:
         """The first of these disks that has room, or else the one with the oldest victims."""
-        smallest_bytes = min(self._disks.ask(lambda disk: disk.attainable_bytes()), default=0)
+        smallest_bytes = min(
+            self._disks.ask(lambda disk: disk.estimates.attainable_bytes()), default=0
+        )
         demand = Demand(FileVersion(tree, 0, 0), int(smallest_bytes * TREE_FRACTION))
         return eviction_order(dict.fromkeys(places, demand))[0]
 

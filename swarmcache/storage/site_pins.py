@@ -120,7 +120,9 @@ def _end_youth(disk: CacheDir, cached: CachedDirectory) -> None:
     borrowers = map(registry.get, registry.charges.borrowers_of([cached.record.directory_id]))
     uses_s = [borrower.record.used_s for borrower in borrowers if borrower is not None]
     with registry.lock:
-        cached.record.used_s = min(cached.record.used_s, max([disk.evictor.newest_s(), *uses_s]))
+        cached.record.used_s = min(
+            cached.record.used_s, max([disk.store.newest_evictable_s(), *uses_s])
+        )
         cached.saved = False
 
     for any_disk in registry.holds.disks:

@@ -86,7 +86,7 @@ def evict(cache, wanted):
     for disk in cache.disks.all:
         ids = [each.record.directory_id for each in disk.registry.all() if wanted(each.record)]
         with disk.gate.visit():
-            disk.evictor.take_directories_away(ids, math.inf)
+            disk.remover.take_directories_away(ids, math.inf)
 
 
 def assert_equal(tree, copy):

@@ -64,11 +64,11 @@ def _is_capped_on(directory: CacheDir) -> bool:
 
 def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[bytes]:
     """The room of the copies and downloads at or below each path that eviction would not free."""
-    evictor, registry = directory.evictor, directory.registry
-    newest_s = evictor.newest_s()
+    estimates, registry = directory.estimates, directory.registry
+    newest_s = directory.store.newest_evictable_s()
     protected = {
         summary.directory_id: summary.stored_bytes
-        for summary in evictor.directories.summaries()
+        for summary in directory.remover.directories.summaries()
         if not summary.may_go(newest_s)
     }
 
@@ -81,12 +81,12 @@ def _held_on(directory: CacheDir, user: User, paths: set[bytes]) -> Counter[byte
     for partial in directory.partials.listed():
         version = partial.version
         if not paths.isdisjoint(with_ancestors(version.path)):
-            held[version.path] += partial.reserved_bytes - evictor.spare_bytes(version.version_id)
+            held[version.path] += partial.reserved_bytes - estimates.spare_bytes(version.version_id)
 
     for path in paths:
         replicas = directory.index.find_all(list(directory.index.versions_of(path)))
         for version_id, replica in replicas.items():
-            held[path] += replica.stored_bytes - evictor.spare_bytes(version_id)
+            held[path] += replica.stored_bytes - estimates.spare_bytes(version_id)
 
         for cached in registry.covering(user, path):
             entry = cached.entry_at(path)

@@ -25,9 +25,8 @@ async def follow_members(cache: Cache, directories: Directories) -> None:
     while (shared := directories.shared) is not None:
         await asyncio.sleep(_POLL_S)
         start_s = min(await asyncio.to_thread(shared.starts_s), default=0.0)
-        evictors = [each.evictor for each in cache.disks.all]
-        for evictor in (each for each in evictors if each.hooks.job_start_s is not None):
-            evictor.hooks.job_start_s = start_s
+        for disk in cache.disks.all if cache.hooks.job_start_s is not None else ():
+            cache.hooks.job_start_s = start_s
             if (
                 directories.kept
                 or start_s == cleared_s
@@ -36,5 +35,5 @@ async def follow_members(cache: Cache, directories: Directories) -> None:
                 continue
             with suppress(LocalError):
                 limits = (start_s, time.time(), _FILES_AT_ONCE)
-                _, examined = await asyncio.to_thread(evictor.drop_unused, *limits)
+                _, examined = await asyncio.to_thread(disk.retention.drop_older, *limits)
                 cleared_s = start_s if examined < _FILES_AT_ONCE else cleared_s

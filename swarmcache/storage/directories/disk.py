@@ -24,11 +24,16 @@ class Reserver(Protocol):
         """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
 
 
-class Evicting(Forecaster, Protocol):
-    """The part of ``Evictor`` that a build calls."""
+class Removing(Protocol):
+    """The part of ``Remover`` that a build calls."""
 
-    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool:
-        """Evict these cached directories for a user's request, unless one of them has to stay."""
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool: ...
+
+
+class Estimating(Protocol):
+    """The part of ``Estimates`` that a build calls."""
+
+    def attainable_bytes(self, user: str = "") -> int: ...
 
 
 class Disk(Protocol):
@@ -48,7 +53,10 @@ class Disk(Protocol):
     def downloads(self) -> Reserver: ...
 
     @property
-    def evictor(self) -> Evicting: ...
+    def evictor(self) -> Forecaster: ...
 
-    def attainable_bytes(self, user: str = "") -> int:
-        """The space available after evicting all that may be evicted."""
+    @property
+    def remover(self) -> Removing: ...
+
+    @property
+    def estimates(self) -> Estimating: ...

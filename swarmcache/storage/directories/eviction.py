@@ -1,7 +1,7 @@
 """Evicts a cached directory or an extraction: for space, for its age, or by ``forget``.
 
 ``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
-``Evictor`` takes the large files that an evicted directory no longer holds. The rest of it is
+``Remover`` takes the large files that an evicted directory no longer holds. The rest of it is
 renamed into the ``trash``, as far as nothing in it has to stay.
 """
 

@@ -357,7 +357,7 @@ class DirectoryStore:
         if home is None or whole_bytes > self._attainable_bytes(blank.user):
             return False
         with home.gate.visit():
-            return home.evictor.take_all_or_none([key], blank.user.name)
+            return home.remover.take_all_or_none([key], blank.user.name)
 
     def _begin(
         self,
@@ -439,7 +439,7 @@ class DirectoryStore:
         room_bytes = 0
         for directory in self._directories():
             with directory.gate.visit():
-                room_bytes += directory.attainable_bytes(user.name)
+                room_bytes += directory.estimates.attainable_bytes(user.name)
         return room_bytes
 
     def places(self, blank: Record) -> list[Disk]:

@@ -5,7 +5,7 @@ extraction go even without that need. Only a later state of a source supersedes 
 (``FileVersion.succeeds``), so a node that sees an old state never removes the new one.
 
 Invariant: nothing is offered that a user's link, a job's claim, a view or a mount has. The
-``Evictor`` checks pins, holds and open files, as for any victim.
+``Remover`` checks pins, holds and open files, as for any victim.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from swarmcache.base.ids import VersionId
 from swarmcache.records.record import CachedDirectory, PostponedRemoval
 from swarmcache.storage.directories.mounted import MountedCopy
 from swarmcache.storage.directories.registry import Registry
-from swarmcache.storage.eviction.evictor import Evictor
+from swarmcache.storage.eviction.remover import Remover
 
 
 def postpone_removal(
@@ -31,7 +31,7 @@ def postpone_removal(
         copy.cached.saved = False
 
 
-def finish_removals(disk: Registry, evictor: Evictor) -> None:
+def finish_removals(disk: Registry, remover: Remover) -> None:
     """Carry out the removals from the copies that are no longer in use. Raises LocalError."""
     waiting = {
         cached.record.directory_id: cached for cached in disk.all() if cached.record.postponed
@@ -39,10 +39,10 @@ def finish_removals(disk: Registry, evictor: Evictor) -> None:
     in_use = disk.in_use(waiting)
     for directory_id, cached in waiting.items():
         if directory_id not in in_use:
-            _finish(disk, evictor, cached)
+            _finish(disk, remover, cached)
 
 
-def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
+def _finish(disk: Registry, remover: Remover, cached: CachedDirectory) -> None:
     """Carry out one copy's postponed removal: first the small files, then the replicas.
 
     Stops if the copy is held or has been requested again.
@@ -56,10 +56,10 @@ def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
         paths = sorted(map(record.path_of, removal.parts))
         replicas = sorted(removal.replicas)
 
-    packs = _remove_small_files(evictor, cached, paths, began_s)
+    packs = _remove_small_files(remover, cached, paths, began_s)
     if packs is None:
         return
-    evictor.take_away(packs, math.inf, began_s)
+    remover.take_away(packs, math.inf, began_s)
 
     with disk.lock:
         if cached.record.postponed is None or cached.busy:
@@ -67,11 +67,11 @@ def _finish(disk: Registry, evictor: Evictor, cached: CachedDirectory) -> None:
         cached.record.postponed = None
         cached.saved = False
         disk.holds.keep_only(cached, cached.kept.difference(replicas))
-    evictor.take_from_user(record.user.name, replicas, removal.requested_s)
+    remover.take_from_user(record.user.name, replicas, removal.requested_s)
 
 
 def _remove_small_files(
-    evictor: Evictor, cached: CachedDirectory, paths: list[bytes], newest_s: float
+    remover: Remover, cached: CachedDirectory, paths: list[bytes], newest_s: float
 ) -> list[VersionId] | None:
     """Evict these paths of a copy, or all of it if they include its root.
 
@@ -81,7 +81,7 @@ def _remove_small_files(
     if not paths:
         return []
     if record.root not in paths:
-        return evictor.directories.evict_parts(cached, paths, newest_s, even_pinned=True)
-    if evictor.directories.evict(record.directory_id, newest_s, even_pinned=True) is None:
+        return remover.directories.evict_parts(cached, paths, newest_s, even_pinned=True)
+    if remover.directories.evict(record.directory_id, newest_s, even_pinned=True) is None:
         return None
     return [*record.pack_ids, record.snapshot_id]

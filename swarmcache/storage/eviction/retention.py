@@ -12,12 +12,17 @@ from __future__ import annotations
 
 import logging
 import threading
+from itertools import islice
 
+from swarmcache.base.batches import batches
+from swarmcache.base.ids import DirectoryId, VersionId
 from swarmcache.errors import NoSpace
-from swarmcache.storage.eviction.evictor import Evictor
-from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.fs import in_use
+from swarmcache.storage.directories.registry import Registry
+from swarmcache.storage.eviction.idle_partials import IdlePartials
+from swarmcache.storage.eviction.remover import Remover
+from swarmcache.storage.eviction.victims import Search
 from swarmcache.storage.index.steady_clock import ClockReading, read_clock, unused_since_s
-from swarmcache.storage.replicas.uses import Uses
 
 log = logging.getLogger(__name__)
 
@@ -36,11 +41,11 @@ class Retention:
     """
 
     def __init__(
-        self, index: CacheIndex, uses: Uses, evictor: Evictor, boot_id: bytes, max_age_s: float
+        self, registry: Registry, remover: Remover, boot_id: bytes, max_age_s: float
     ) -> None:
-        self._index = index
-        self._uses = uses
-        self._evictor = evictor
+        self._registry, self._remover = registry, remover
+        self._store = store = registry.replicas
+        self._index, self._uses, self._partials = store.index, store.uses, IdlePartials(store)
         self._boot_id = boot_id
         self._max_age_s = max_age_s
         self._lock = threading.Lock()
@@ -81,7 +86,34 @@ class Retention:
         since_s = unused_since_s(self.check_clock(wall_s, up_s), self._max_age_s)
         if since_s is None:
             return False
-        dropped, examined = self._evictor.drop_unused(since_s, wall_s, FILES_MAX)
+        dropped, examined = self.drop_older(since_s, wall_s, FILES_MAX)
         if dropped:
             log.info("dropped %d copies that were not used for %g s", dropped, self._max_age_s)
         return examined == FILES_MAX
+
+    def drop_older(self, since_s: float, now_s: float, files_max: int) -> tuple[int, int]:
+        """Remove the copies and partial files last used by ``since_s``, regardless of free space.
+
+        Examines at most ``files_max``; returns the numbers removed and examined. Those in use are
+        marked as used at ``now_s``. Slow. Raises LocalError.
+        """
+        if self._store.hooks.job_start_s is not None:
+            since_s = min(since_s, self._store.hooks.job_start_s)
+        search = Search(self._registry, since_s)
+        dropped = examined = 0
+        expired = (copy for copy in search.directories() if copy.last_used_s <= since_s)
+        old = [DirectoryId(copy.copy_id) for copy in expired]
+        # Emptying the trash of a kept cache must not delay the end of its job.
+        gone = self._remover.take_directories_away(
+            old, since_s, leaves_links=True, leaves_trash=self._store.hooks.is_kept
+        )
+        dropped += len(gone)
+        for partial in self._partials.oldest_first():
+            if partial.last_used_s <= since_s:
+                dropped += self._partials.evict(partial.version_id) is not None
+
+        candidates = (VersionId(copy.copy_id) for copy in search.replicas())
+        for batch in batches(islice(candidates, files_max), in_use.FILES_MAX):
+            examined += len(batch)
+            dropped += len(self._remover.take_away(batch, since_s, now_s, leaves_links=True))
+        return dropped, examined

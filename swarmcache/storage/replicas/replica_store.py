@@ -124,6 +124,11 @@ class ReplicaStore:
         with self._damaged_lock:
             self._damaged[version_id] = None
 
+    def knows(self, version_id: VersionId) -> bool:
+        """Whether there is a replica, trusted or not, or a partial file. Raises LocalError."""
+        # Checks the disk, because the index may not list all objects yet.
+        return self.partials.knows(version_id) or self.objects.stamp(version_id) is not None
+
     def other_versions(self, version: FileVersion) -> list[VersionId]:
         """The other cached versions of this source. A file at the same path on another file system,
         such as a user's own mount, is not one of them."""

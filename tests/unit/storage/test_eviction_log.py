@@ -102,7 +102,7 @@ def test_an_eviction_after_the_limits_were_lowered_counts(open_cache):
     "remove",
     [
         lambda cache: list(cache.forget(lambda _: True, 0.0)),
-        lambda cache: cache.disks.all[0].evictor.drop_unused(time.time(), time.time(), 9),
+        lambda cache: cache.disks.all[0].retention.drop_older(time.time(), time.time(), 9),
     ],
     ids=["forget", "expiry"],
 )

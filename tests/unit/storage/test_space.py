@@ -218,7 +218,9 @@ def test_an_outdated_version_is_evicted_only_if_that_is_needed_and_enough(root, 
 
     with open(path if kept_by == "open" else os.devnull):
         if kept_by in (None, "room"):
-            assert cache.wanted_bytes(new, CHUNK_BYTES) <= cache.attainable_bytes()
+            assert (
+                cache.estimates.wanted_bytes(new, CHUNK_BYTES) <= cache.estimates.attainable_bytes()
+            )
             cache.downloads.begin(new, CHUNK_BYTES)
         else:
             with pytest.raises(NoSpace):

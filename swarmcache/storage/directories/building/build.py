@@ -313,7 +313,7 @@ class Build:
         freed = charges.on_loan(self._old) - charges.on_loan(self._record)
         if freed == NOTHING:
             return False
-        attainable_bytes = self.directory.attainable_bytes(self._record.user.name)
+        attainable_bytes = self.directory.estimates.attainable_bytes(self._record.user.name)
         if self.own_bytes + self.download_bytes > attainable_bytes + freed.size_bytes:
             return False
 
@@ -321,7 +321,7 @@ class Build:
         site_copies = charges.lenders_of(own_id) or {own_id}
         sharers = {*site_copies, *charges.borrowers_of(site_copies)} - {own_id}
         existing = [key for key in sorted(sharers) if self._disk.get(key) is not None]
-        return self.directory.evictor.take_all_or_none(existing, self._record.user.name)
+        return self.directory.remover.take_all_or_none(existing, self._record.user.name)
 
     def start(self) -> None:
         """Give the copy its new record and snapshot, and clear what is in the entries' way.

@@ -234,7 +234,7 @@ def test_a_batch_beyond_a_limit_is_not_stored(root, monkeypatch, limit):
     with closing(Cache.open([root], users=users, **limits)) as cache:
         if limit == "of a job's disk":
             (disk,) = cache.disks.all
-            disk.evictor.hooks.job_start_s = 1.0
+            disk.store.hooks.job_start_s = 1.0
             monkeypatch.setattr(disk.account, "room_bytes", lambda: 33 << 20)
         context = SimpleNamespace(cache=cache, chunk_size_bytes=lambda _: CHUNK_SIZE_MIN_BYTES)
         batches = ReplicaBatches(context, None)

@@ -48,7 +48,7 @@ def evict(cache, tree):
     place = (tree.root, tree.source.selection)
     records = [each.record for each in disk.registry.all()]
     ids = [each.directory_id for each in records if (each.root, each.selection) == place]
-    assert disk.evictor.take_directories_away(ids, math.inf) == ids
+    assert disk.remover.take_directories_away(ids, math.inf) == ids
 
 
 def files_of(count, prefix=""):

@@ -108,13 +108,13 @@ def test_a_job_in_a_selection_of_files_keeps_it(cache, disk):
 
 def test_a_build_hands_its_copy_to_a_hold_before_it_can_be_evicted(cache, disk):
     tree, evicted = Tree("/data", {"file": b"1"}), []
-    evictor = cache.disks.all[0].evictor
+    remover = cache.disks.all[0].remover
     build = tree.begin(cache)
     tree.fill(cache, build)
 
-    build.commit(lambda key: evicted.append(evictor.take_directories_away([key], math.inf)))
+    build.commit(lambda key: evicted.append(remover.take_directories_away([key], math.inf)))
 
     assert evicted == [[]]
     assert cache.trees.renew(DATA)
-    assert evictor.take_directories_away([DATA], math.inf) == [DATA]
+    assert remover.take_directories_away([DATA], math.inf) == [DATA]
     assert not cache.trees.renew(DATA)

@@ -50,7 +50,7 @@ def directory_ids(cache, user, root=b"/d"):
 
 def evict(cache, user, root=b"/d"):
     (disk,) = cache.disks.all
-    return disk.evictor.take_directories_away(directory_ids(cache, user, root), math.inf)
+    return disk.remover.take_directories_away(directory_ids(cache, user, root), math.inf)
 
 
 def test_users_need_no_room_for_what_root_has_and_root_is_charged(open_cache):

@@ -56,7 +56,7 @@ def test_eviction_withdraws_no_file_that_stays_on_another_disk(cache):
     done.set_result(None)
     cache.hooks.notify = lambda version_ids: withdrawn.extend(version_ids) or done
 
-    assert disk.evictor.take_directories_away([cached.record.directory_id], math.inf)
+    assert disk.remover.take_directories_away([cached.record.directory_id], math.inf)
 
     assert elsewhere.exists()
     assert version_of(b"/data/a", FILES["a"]).version_id not in withdrawn

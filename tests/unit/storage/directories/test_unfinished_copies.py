@@ -463,9 +463,9 @@ def test_an_unfinished_copy_expires_by_the_time_at_which_it_ended(open_cache):
     before_s = time.time()
     (path,) = cancelled(cache, "a")
 
-    disk.evictor.drop_unused(before_s, time.time(), 100)
+    disk.retention.drop_older(before_s, time.time(), 100)
     assert os.path.exists(path)
-    disk.evictor.drop_unused(time.time(), time.time(), 100)
+    disk.retention.drop_older(time.time(), time.time(), 100)
     assert not os.path.exists(path)
 
 

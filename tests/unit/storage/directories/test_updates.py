@@ -73,7 +73,7 @@ def test_an_older_snapshot_of_the_parent_does_not_take_a_part_back(open_cache, l
         cache = open_cache()
     elif then == "removal of the part":
         found = cache.trees.lookup(inner.source, ME, (), scanned_after_s=0)
-        cache.disks.all[0].evictor.take_directories_away([found.directory_id], time.time())
+        cache.disks.all[0].remover.take_directories_away([found.directory_id], time.time())
     before = content(copy)
 
     assert not outer.is_hit(cache)
@@ -387,7 +387,7 @@ def test_what_a_job_added_to_a_parent_survives_the_removal_of_a_part(open_cache)
     (copy := part.get(cache)).joinpath("result").write_bytes(b"job")
 
     found = cache.trees.lookup(part.source, ME, (), scanned_after_s=0)
-    assert cache.disks.all[0].evictor.take_directories_away([found.directory_id], time.time())
+    assert cache.disks.all[0].remover.take_directories_away([found.directory_id], time.time())
 
     assert content(copy) == {"f": b"1", "result": b"job"}
 

@@ -23,6 +23,7 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.fs import disk_calls
 from swarmcache.storage import partial_store
 from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.storage.eviction.victims import Search
 from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex
 from swarmcache.storage.index.rows import Trust
 from tests.support.disk_helpers import (
@@ -91,7 +92,7 @@ def test_a_refusal_looks_at_another_jobs_objects_once_and_at_held_ones_never(
             if is_held:
                 cache.store.uses.hold(version.version_id)
         make_old(root, *versions)
-        cache.evictor.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
+        cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
         keepers_of = cache.registry.claims.keepers_of
         monkeypatch.setattr(
             cache.registry.claims,
@@ -127,7 +128,7 @@ def test_at_equal_age_files_that_other_nodes_have_are_evicted_first(
         asked.append(set(version_ids))
         return {versions[0].version_id: 0, versions[2].version_id: 5}
 
-    cache.evictor.hooks.count_elsewhere = ask
+    cache.store.hooks.count_elsewhere = ask
 
     begin(cache)
     assert here(cache, versions) == [True, True, False]
@@ -215,7 +216,7 @@ def test_the_order_is_right_across_pages_of_the_index(
         done.set_result(None)
         return done
 
-    cache.evictor.hooks.notify = tell
+    cache.store.hooks.notify = tell
     with pytest.raises(NoSpace):
         cache.evictor.make_room(row.stored_bytes * count)
     assert told == []
@@ -304,7 +305,7 @@ def test_the_tracker_is_notified_first_and_victims_are_not_served_meanwhile(
         told.set_result(None)
         return told
 
-    cache.evictor.hooks.notify = tell
+    cache.store.hooks.notify = tell
     begin(cache, 2)
 
     assert seen == [(2, [True, True, True], None, None)]
@@ -525,14 +526,14 @@ def test_unrequested_files_together_leave_half_of_a_jobs_disk_free(root, monkeyp
         monkeypatch.setattr(cache.account, "room_bytes", lambda: 100)
         evictor = cache.evictor
         evictor.admit_unrequested(*versions)  # a node's cache has no such limit
-        evictor.hooks.job_start_s = time.time()
+        cache.store.hooks.job_start_s = time.time()
 
         with pytest.raises(NoSpace, match="left to the job"):
             evictor.admit_unrequested(*versions)
         evictor.admit_unrequested(*versions[:5])
 
-        assert set(evictor.hooks.streamed) == {version.version_id for version in versions[:5]}
-        evictor.hooks.is_kept = True  # its own limits leave room to the job
+        assert set(cache.store.hooks.streamed) == {version.version_id for version in versions[:5]}
+        cache.store.hooks.is_kept = True  # its own limits leave room to the job
         evictor.admit_unrequested(*versions)
 
 
@@ -547,6 +548,6 @@ def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch,
     rows, queries = cache.index._rows, []
     monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))
 
-    assert cache.evictor.kept().in_use_bytes == stored_bytes
-    assert cache.evictor.spare_bytes() == 2 * stored_bytes
+    assert Search(cache.registry).kept().in_use_bytes == stored_bytes
+    assert cache.estimates.spare_bytes() == 2 * stored_bytes
     assert len(queries) < 20

@@ -79,7 +79,7 @@ def test_min_age_protects_a_copy_but_no_partial_file(root, is_open):
         publish(cache, copy, data)
         left = leave(cache, 1, is_open=is_open)
         told = []
-        cache.evictor.hooks.on_download_evicted = told.append
+        cache.store.hooks.on_download_evicted = told.append
 
         request(cache, 2)
 
@@ -105,7 +105,7 @@ def test_a_partial_file_expires_after_max_age(root):
     with closing(open_cache(root)) as cache:
         old, recent = leave(cache, 0, age_s=3 * HOUR_S), leave(cache, 1, age_s=HOUR_S)
 
-        cache.evictor.drop_unused(time.time() - 2 * HOUR_S, now_s(), files_max=10)
+        cache.retention.drop_older(time.time() - 2 * HOUR_S, now_s(), files_max=10)
 
         assert not cache.partials.knows(old.version.version_id)
         assert cache.partials.knows(recent.version.version_id)

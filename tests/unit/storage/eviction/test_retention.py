@@ -84,7 +84,7 @@ def test_expired_copies_are_removed_after_the_tracker_is_notified(
         done.set_result(None)
         return done
 
-    cache.evictor.hooks.notify = tell
+    cache.store.hooks.notify = tell
     clocks.go_on(MAX_AGE_S - 60.0)
     clocks.drop_all(cache)
     assert (here(cache, [version]), told) == ([True], [])
@@ -217,11 +217,11 @@ def test_a_clock_that_was_ahead_does_not_block_eviction(
     clocks.wall_s -= 2 * 3600.0
     cache.retention.check_clock(clocks.wall_s + 365 * DAY_S, clocks.up_s)
     cache.index.touch({version.version_id: clocks.wall_s + 365 * DAY_S})
-    assert cache.evictor.spare_bytes() == 0
+    assert cache.estimates.spare_bytes() == 0
 
     cache.retention.check_clock(clocks.wall_s, clocks.up_s)  # NTP has set it, two hours ago
 
-    assert cache.evictor.spare_bytes() > 0
+    assert cache.estimates.spare_bytes() > 0
     cache.close()
 
 
