@@ -155,7 +155,8 @@ def _divide(
 
     divisions, partly_here = {}, set()
     for index, whole in wholes.items():
-        changed, lacking = build.written.changed(index), build.written.lacking(index)
+        lacking = build.written.lacking(index)
+        changed = build.written.lacking(index, or_from_parts=True)
         on_node = local.names_among(whole, lacking)
         divisions[index] = Division.of(whole, changed, lacking, on_node)
         if on_node or len(lacking) < whole.pack_files:

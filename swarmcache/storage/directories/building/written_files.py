@@ -59,21 +59,17 @@ class WrittenFiles:
     _unconfirmed: dict[int, tuple[set[bytes], int]] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def lacking(self, index: int) -> list[Entry]:
-        """The small files of a segment that have to be unpacked."""
-        files = packed_among(self._snapshot.segments[index].entries())
-        unfinished = self._plan.unfinished.get(index)
-        if unfinished is None:
-            return files
-        return [file for file in files if file.name in unfinished.lacking]
+    def lacking(self, index: int, *, or_from_parts: bool = False) -> list[Entry]:
+        """The small files of a segment that have to be unpacked.
 
-    def changed(self, index: int) -> list[Entry]:
-        """The ``lacking`` files, and those that only a list or a subdirectory has supplied."""
+        ``or_from_parts``: also those that only a list or a subdirectory has supplied.
+        """
         files = packed_among(self._snapshot.segments[index].entries())
         unfinished = self._plan.unfinished.get(index)
         if unfinished is None:
             return files
-        return [f for f in files if f.name in unfinished.lacking or f.name in unfinished.from_parts]
+        also = unfinished.from_parts if or_from_parts else ()
+        return [file for file in files if file.name in unfinished.lacking or file.name in also]
 
     def to_write(self, pack: PackAt, files: list[PackedFile]) -> list[PackedFile]:
         """Those files of a pack that are neither kept nor replicas."""
