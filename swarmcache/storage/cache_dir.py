@@ -60,13 +60,13 @@ from swarmcache.storage.eviction.remover import Remover
 from swarmcache.storage.eviction.retention import Retention
 from swarmcache.storage.index.cache_index import CacheIndex
 from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
+from swarmcache.storage.lookups import Lookups
 from swarmcache.storage.migrations.sequence import migrate
 from swarmcache.storage.partial_store import PartialStore
 from swarmcache.storage.replicas.index_rebuild import IndexRebuild
-from swarmcache.storage.replicas.lookups import Lookups
 from swarmcache.storage.replicas.replica_checks import ReplicaChecks
 from swarmcache.storage.replicas.replica_store import Damaged, ReplicaStore
-from swarmcache.storage.replicas.serving import Serving
+from swarmcache.storage.serving import Serving
 from swarmcache.storage.space import Measure, SpaceAccount, SpaceLimits, UserLimits
 from swarmcache.storage.views.store import Views
 

@@ -26,7 +26,7 @@ def cache(tmp_path):
 
 @pytest.fixture
 def copy(cache):
-    return Path(publish(cache.disks.all[0], VERSION, DATA)[ME.uid])
+    return Path(publish(cache, VERSION, DATA)[ME.uid])
 
 
 def overwrite(path, content):
@@ -79,7 +79,7 @@ def test_a_wrong_chunk_is_an_edit_only_in_a_copy_that_the_job_has_touched(cache,
     with cache.store.lock:
         assert cache.store.checked(VERSION.version_id) is None
 
-    with closing(cache.begin(VERSION, CHUNK_BYTES)) as partial:
+    with closing(cache.downloads.begin(VERSION, CHUNK_BYTES)) as partial:
         if is_of_a_job:
             with pytest.raises(EditedByJob):
                 list(partial.recover())
@@ -97,7 +97,7 @@ def test_a_touched_copy_without_a_wrong_chunk_is_no_edit(cache, copy, monkeypatc
     with cache.store.lock:
         assert cache.store.checked(VERSION.version_id) is None
 
-    with closing(cache.begin(VERSION, CHUNK_BYTES)) as partial:
+    with closing(cache.downloads.begin(VERSION, CHUNK_BYTES)) as partial:
         if not is_readable:
             monkeypatch.setattr(partial, "_digest", lambda _: None)
         assert len(list(partial.recover())) == is_readable
