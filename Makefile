@@ -119,7 +119,7 @@ simulate: .venv/.product ## a flash crowd of 1,000 simulated nodes; ARGS="SCENAR
 # Tests start processes as users who cannot write bytecode, and would compile on every start.
 bytecode: .venv/.product
 	@.venv/bin/python -m compileall -q -j0 swarmcache simulations benchmarks testbed tests/support
-	@.venv/bin/python -c 'import swarmcache.peer, swarmcache.net.metrics, uvloop' \
+	@.venv/bin/python -c 'import swarmcache.peer, swarmcache.engine.net.metrics, uvloop' \
 	    && .venv/bin/swarmcache --help >/dev/null
 
 cluster-setup: .venv/.cluster box-packages cluster-programs

@@ -27,8 +27,8 @@ from simulations.progress import progress
 from simulations.scenarios import compare, plots
 from simulations.scenarios.basic import Result
 from simulations.scenarios.catalogue import SCENARIOS
-from swarmcache.base.console import abandon_stdout
-from swarmcache.base.units import format_size, parse_count
+from swarmcache.system.console import abandon_stdout
+from swarmcache.values.units import format_size, parse_count
 
 COMMANDS = {
     "campaign": campaign.main,

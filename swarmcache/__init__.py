@@ -18,16 +18,14 @@ Paths are ``str``, ``bytes`` or ``os.PathLike``. All names are imported on first
 
 from __future__ import annotations
 
-from swarmcache.base.lazy_imports import IMPORTING
+from swarmcache.system.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache import aio
     from swarmcache.api import Client, cp, env, extract, get, get_many, hold, iter_files, locate
-    from swarmcache.client.answers import Answer, Progress
-    from swarmcache.client.cp.run import CopyProgress
-    from swarmcache.client.holds import Hold
-    from swarmcache.client.locate import FileLocations, Replica
+    from swarmcache.engine.client.answers import Answer, Progress
+    from swarmcache.engine.client.holds import Hold
     from swarmcache.errors import (
         CopyFailed,
         DaemonRefused,
@@ -36,6 +34,8 @@ if TYPE_CHECKING:
         SourceUnreadable,
         SwarmcacheError,
     )
+    from swarmcache.locating.client import FileLocations, Replica
+    from swarmcache.writeback.run import CopyProgress
 
 __all__ = [
     "Answer",
@@ -64,10 +64,10 @@ __all__ = [
 
 _MODULES = {
     "api": ("Client", "cp", "env", "extract", "get", "get_many", "hold", "iter_files", "locate"),
-    "client.answers": ("Answer", "Progress"),
-    "client.holds": ("Hold",),
-    "client.locate": ("FileLocations", "Replica"),
-    "client.cp.run": ("CopyProgress",),
+    "engine.client.answers": ("Answer", "Progress"),
+    "engine.client.holds": ("Hold",),
+    "locating.client": ("FileLocations", "Replica"),
+    "writeback.run": ("CopyProgress",),
 }
 
 

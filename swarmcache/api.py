@@ -14,26 +14,26 @@ import atexit
 import os
 from collections.abc import Iterable
 
-from swarmcache.base.lazy_imports import IMPORTING
-from swarmcache.base.open_files import close_before_exit
-from swarmcache.client import branches, lanes  # noqa: F401 (a later import could outlast a timeout)
-from swarmcache.client import daemon_client as client
-from swarmcache.client.answers import Answer, Progress
-from swarmcache.client.calls.names import is_hub_name
-from swarmcache.client.calls.threads import TimedOut, call
-from swarmcache.client.daemon_client import AnyPath
-from swarmcache.client.files.source import HUB_NAME_REFUSED, real_path_of
-from swarmcache.client.holds import Hold
-from swarmcache.client.request import Request, originals
+from swarmcache.engine.client import branches, lanes  # noqa: F401 (a later import could outlast a timeout)
+from swarmcache.engine.client import daemon_client as client
+from swarmcache.engine.client.answers import Answer, Progress
+from swarmcache.engine.client.calls.names import is_hub_name
+from swarmcache.engine.client.calls.threads import TimedOut, call
+from swarmcache.engine.client.daemon_client import AnyPath
+from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, real_path_of
+from swarmcache.engine.client.holds import Hold
+from swarmcache.engine.client.request import Request, originals
 from swarmcache.errors import CopyFailed, NotCached, SourceUnreadable
+from swarmcache.system.lazy_imports import IMPORTING
+from swarmcache.system.open_files import close_before_exit
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from swarmcache.client.cp.copy import CopyProgress
-    from swarmcache.client.locate import FileLocations
-    from swarmcache.client.streaming import FileStream
+    from swarmcache.engine.client.streaming import FileStream
+    from swarmcache.locating.client import FileLocations
+    from swarmcache.writeback.copy import CopyProgress
 
 
 class Client(client.Client):
@@ -60,7 +60,7 @@ class Client(client.Client):
         ``errno``.
         """
         with IMPORTING:
-            from swarmcache.client.cp.copy import copy_files
+            from swarmcache.writeback.copy import copy_files
 
         for name in filter(is_hub_name, map(os.fsencode, (source, destination))):
             raise CopyFailed(f"{os.fsdecode(name)!r}: {HUB_NAME_REFUSED}")
@@ -108,7 +108,7 @@ class Client(client.Client):
             real_path_of(asked)  # revalidates the name
             is_archive = os.path.isfile(asked)
             with IMPORTING:
-                from swarmcache.client.environments.get import get_with_parts
+                from swarmcache.inputs.environments.get import get_with_parts
 
             return get_with_parts(request, max_stale_s, is_archive=is_archive)
 
@@ -134,7 +134,7 @@ class Client(client.Client):
         1 GiB. There is no path to fall back to, so this raises SourceUnreadable, NotCached.
         """
         with IMPORTING:
-            from swarmcache.client.archives.get import get_extracted
+            from swarmcache.inputs.archives.get import get_extracted
 
         request = Request(self.connections, [os.fsencode(path)], timeout_s, on_progress)
         return get_extracted(request, limit_bytes)
@@ -153,7 +153,7 @@ class Client(client.Client):
         ``cache.min_age``, unless another job has used it. ``timeout_s`` applies to each file.
         """
         with IMPORTING:
-            from swarmcache.client.streaming import FileStream
+            from swarmcache.engine.client.streaming import FileStream
 
         return FileStream(self, paths, ahead, timeout_s, strict)
 
@@ -165,7 +165,7 @@ class Client(client.Client):
         ``limit``: the most replicas per file. Raises DaemonUnavailable, DaemonRefused.
         """
         with IMPORTING:
-            from swarmcache.client.locate import locate
+            from swarmcache.locating.client import locate
 
         all_paths = [paths] if isinstance(paths, str | bytes | os.PathLike) else paths
         names = [os.fsencode(path) for path in all_paths]

@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol
 
 from blake3 import blake3
 
-from swarmcache.base.ids import Digest, VersionId
+from swarmcache.values.ids import Digest, VersionId
 
 DIGEST_BYTES = 32
 CHUNK_SIZE_MIN_BYTES = 256 * 1024

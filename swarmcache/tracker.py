@@ -2,12 +2,12 @@
 
 | module | contents |
 | --- | --- |
-| ``core/tracker/`` | the state machine: leases, torrents and the replica index |
-| ``net/tracker_server.py`` | its I/O driver, which a daemon also runs as acting tracker |
-| ``dashboard/`` | the web page at the metrics address |
-| ``storage/lease_journal.py`` | the journal of outstanding leases |
-| ``core/failover.py`` | the election of an acting tracker |
-| ``protocol/control.py`` | the messages |
+| ``engine/logic/tracker/`` | the state machine: leases, torrents and the replica index |
+| ``engine/net/tracker_server.py`` | its I/O driver, which a daemon also runs as acting tracker |
+| ``tools/dashboard/`` | the web page at the metrics address |
+| ``engine/store/lease_journal.py`` | the journal of outstanding leases |
+| ``membership/logic/failover.py`` | the election of an acting tracker |
+| ``engine/wire/control.py`` | the messages |
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from random import Random
 
 from aiohttp import web
 
-from swarmcache.base.clock import now_s
-from swarmcache.config import Config
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, serve
-from swarmcache.net.tracker_server import TrackerServer
-from swarmcache.protocol.auth import Keyring
-from swarmcache.protocol.status import Cluster
-from swarmcache.runtime.lifecycle import (
+from swarmcache.engine.config import Config
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.lifecycle import (
     cluster_keyring,
     notify_ready,
     raise_descriptor_limit,
     reread_on_hangup,
     stop_on_signal,
 )
-from swarmcache.runtime.logs import announce
-from swarmcache.runtime.process_setup import set_up_process
-from swarmcache.runtime.start_up import collect_garbage_rarely
-from swarmcache.storage.lease_journal import LeaseJournal
+from swarmcache.engine.net.link import Link, serve
+from swarmcache.engine.net.tracker_server import TrackerServer
+from swarmcache.engine.store.lease_journal import LeaseJournal
+from swarmcache.engine.wire.auth import Keyring
+from swarmcache.engine.wire.status import Cluster
+from swarmcache.system.clock import now_s
+from swarmcache.system.service.logs import announce
+from swarmcache.system.service.process_setup import set_up_process
+from swarmcache.system.service.start_up import collect_garbage_rarely
 
 log = logging.getLogger(__name__)
 
@@ -106,8 +106,8 @@ async def run_tracker(config: Config) -> None:
             serving_http(tracker.application(), config.tracker_listens, backlog=4096)
         )
         if config.tracker.metrics is not None:
-            from swarmcache.dashboard.server import dashboard_routes
-            from swarmcache.net.metrics import serving_metrics, tracker_metrics
+            from swarmcache.engine.net.metrics import serving_metrics, tracker_metrics
+            from swarmcache.tools.dashboard.server import dashboard_routes
 
             listen, label = config.tracker.metrics, config.cluster.label
             show_paths = config.tracker.show_site_paths

@@ -168,17 +168,17 @@ def _import_everything():
     import uvloop  # noqa: F401
 
     import swarmcache.cli
-    import swarmcache.client.branches
-    import swarmcache.client.bundle_get
-    import swarmcache.client.directories.agent
-    import swarmcache.client.directory_options
-    import swarmcache.client.lanes
-    import swarmcache.commands.doctor.checks
-    import swarmcache.config.running
+    import swarmcache.directories.client.agent
+    import swarmcache.engine.client.branches
+    import swarmcache.engine.client.directory_options
+    import swarmcache.engine.client.lanes
+    import swarmcache.engine.config.running
+    import swarmcache.inputs.bundle_get
     import swarmcache.peer
-    import swarmcache.runtime.logs
+    import swarmcache.system.service.logs
+    import swarmcache.tools.doctor.checks
     import swarmcache.tracker  # noqa: F401
-    from swarmcache.commands import app
+    from swarmcache.engine.commands import app
 
     with contextlib.redirect_stdout(io.StringIO()):
         app.run(["--help"])

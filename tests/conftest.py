@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 from hypothesis import find, settings, strategies
 
-from swarmcache.client.connection import local_socket
-from swarmcache.runtime.file_workers import pool
-from swarmcache.runtime.start_up import lasting_imports
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.directories.workers import pool
+from swarmcache.engine.client.connection import local_socket
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.system.service.start_up import lasting_imports
 from testbed import no_cloud
 from testbed.box import REPOSITORY, missing
 from tests.support.disk_helpers import open_cache
@@ -163,4 +163,4 @@ def user_namespaces():
 @pytest.fixture
 def overlapping(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make ``side_by_side`` start its helpers at once, however fast the disk is."""
-    monkeypatch.setattr("swarmcache.base.side_by_side._Loop.work_until_slow", lambda _: None)
+    monkeypatch.setattr("swarmcache.system.side_by_side._Loop.work_until_slow", lambda _: None)

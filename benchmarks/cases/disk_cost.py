@@ -26,7 +26,7 @@ from pathlib import Path
 from benchmarks.tools.datasets import IMAGE_BYTES, MIB, Dataset
 from benchmarks.tools.local_cluster import LocalCluster, Node, run_timed
 from benchmarks.tools.report import Figure, Options, Spread
-from swarmcache.daemon.pack_memory import RECENT_S
+from swarmcache.directories.daemon.pack_memory import RECENT_S
 from testbed.slow_disk import HARD_DISK, SSD, DiskModel, DiskWork, SlowDisk, slow_disk
 
 TMPFS = Path("/dev/shm")

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from benchmarks.tools.datasets import IMAGE_BYTES, SETTLE_S, Dataset
 from benchmarks.tools.local_cluster import LocalCluster, Node
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
-from swarmcache.daemon.pack_memory import RECENT_S
+from swarmcache.directories.daemon.pack_memory import RECENT_S
 from testbed.slow_disk import HARD_DISK, SlowDisk, slow_disk
 
 TMPFS = Path("/dev/shm")

@@ -15,7 +15,7 @@ from benchmarks.tools.local_cluster import LocalCluster
 from benchmarks.tools.processes import family_cpu_s
 from benchmarks.tools.report import Figure, Options, Spread, in_turns
 from benchmarks.tools.used_memory import leave_memory
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 
 MIB = 1 << 20
 SIZE_MIB = 512

@@ -28,7 +28,7 @@ from benchmarks.tools.one_file import OURS
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
 from benchmarks.tools.rivals import LOCAL, Sbcast
 from benchmarks.tools.used_memory import leave_memory
-from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.engine.wire.layers import LAYER_NAME
 from testbed import slurm
 from testbed.box import Box, wait_until
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.tools.local_cluster import run_job_as
 from benchmarks.tools.report import Figure, Options, Spread
-from swarmcache.core.run.mounts import BUDGET, SHARD_MIN_BYTES
+from swarmcache.run.logic.mounts import BUDGET, SHARD_MIN_BYTES
 from testbed.slow_server import SlowServer
 
 SHARDS, QUICK_SHARDS = 9000, BUDGET + 1

@@ -18,7 +18,7 @@ from unittest.mock import patch
 from benchmarks.tools.datasets import Dataset
 from benchmarks.tools.local_cluster import LocalCluster, Node, run_job_as
 from benchmarks.tools.report import Figure, Options, Spread
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 from testbed.box import wait_until
 from testbed.slow_server import SlowServer
 

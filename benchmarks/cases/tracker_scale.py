@@ -33,18 +33,18 @@ import uvloop
 from benchmarks.tools.bare_link import BareLink
 from benchmarks.tools.local_cluster import clean_environment, console_script
 from benchmarks.tools.report import Figure, Options, Skipped, Spread, table
-from swarmcache.base.ids import VersionId
-from swarmcache.base.units import HostPort
-from swarmcache.core.node.session import (
+from swarmcache.engine.logic.node.session import (
     HEARTBEAT_BUSY_S,
     HEARTBEAT_IDLE_S,
     HEARTBEAT_STALL_FRACTION,
 )
+from swarmcache.engine.net.lifecycle import raise_descriptor_limit
+from swarmcache.engine.net.link import Link, client_session, connect
+from swarmcache.engine.wire import control
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
 from swarmcache.errors import SwarmcacheError
-from swarmcache.net.link import Link, client_session, connect
-from swarmcache.protocol import control
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.runtime.lifecycle import raise_descriptor_limit
+from swarmcache.values.ids import VersionId
+from swarmcache.values.units import HostPort
 
 ANNOUNCE_BATCH = 1000
 DEADLINE_S = 60.0

@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks.tools.local_cluster import LocalCluster
 from benchmarks.tools.processes import children_cpu_s, family_cpu_s
 from benchmarks.tools.report import Figure, Options, Skipped, Spread
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 
 FILES, QUICK_FILES, RUNS = 100_000, BUDGET + 1, 3
 DATA, ENVIRONMENT = "data", "an environment"

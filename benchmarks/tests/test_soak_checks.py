@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.cases.soak import descriptors, memory, users
 from benchmarks.cases.soak.rounds import FAULT, outcome_of_failure
-from swarmcache.runtime.buffers import new_shared_memory
+from swarmcache.system.service.buffers import new_shared_memory
 
 OPENERS = {
     "files": lambda: os.open(__file__, os.O_RDONLY),

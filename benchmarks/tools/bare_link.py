@@ -1,4 +1,4 @@
-"""A node's link to the tracker for load generation: the same frames as ``net/link.py``, written
+"""A node's link to the tracker for load generation: the same frames as ``engine/net/link.py``, written
 straight to the transport.
 
 With the product's link, a simulated node costs as much CPU time as the tracker spends on it. One
@@ -15,10 +15,10 @@ from typing import cast
 
 import msgspec
 
-from swarmcache.base.units import HostPort
+from swarmcache.engine.net.link import HANDSHAKE_S
+from swarmcache.engine.wire.auth import NONCE_BYTES, Initiator, Keyring
 from swarmcache.errors import PeerUnavailable
-from swarmcache.net.link import HANDSHAKE_S
-from swarmcache.protocol.auth import NONCE_BYTES, Initiator, Keyring
+from swarmcache.values.units import HostPort
 
 # The first byte of a final frame (RFC 6455, section 5.2).
 BINARY, PING, PONG = 0x82, 0x89, 0x8A

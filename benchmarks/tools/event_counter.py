@@ -36,7 +36,7 @@ def counts_of(directory: Path, pid: int) -> Counter[str]:
 
 def _main() -> None:
     from swarmcache import cli  # noqa: PLC0415 - that of the installation under test
-    from swarmcache.core.node.state import NodeState  # noqa: PLC0415
+    from swarmcache.engine.logic.node.state import NodeState  # noqa: PLC0415
 
     with Path(sys.argv.pop(1), str(os.getpid())).open("w+b") as file:
         file.truncate(_COUNTS.size)

@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.demo.processes import OWN_COMMAND, Program
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.tools.demo.processes import OWN_COMMAND, Program
 from testbed import no_cloud
 
 REPOSITORY = Path(__file__).resolve().parents[2]

@@ -26,7 +26,7 @@ from simulations.campaign.seed_run import Outcome
 from simulations.campaign.shrink import smallest
 from simulations.model.faults import Fault
 from simulations.options import quantity
-from swarmcache.base.units import parse_count
+from swarmcache.values.units import parse_count
 
 SEEDS_PER_TASK = 8
 

@@ -15,7 +15,7 @@ from simulations.model.cluster import Cluster
 from simulations.model.directories import DirectoryJob
 from simulations.model.faults import Fault, Faults
 from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 
 EVERY = 3  # one seed in so many has this phase
 DURATION_S = 12.0

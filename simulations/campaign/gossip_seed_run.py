@@ -20,9 +20,9 @@ from simulations.gossip.cluster import DATAGRAM_MAX_BYTES, GossipNode, GossipSet
 from simulations.gossip.faults import OF_DAEMONS, OF_NETWORK, GossipFaults, struck
 from simulations.gossip.scenarios import WINDOW_S, Run
 from simulations.model.faults import Fault
-from swarmcache.core.gossip.events import MembersChanged
-from swarmcache.core.gossip.records import MemberState
-from swarmcache.core.gossip.state import BUDGET_BYTES_PER_S
+from swarmcache.membership.logic.gossip.events import MembersChanged
+from swarmcache.membership.logic.gossip.records import MemberState
+from swarmcache.membership.logic.gossip.state import BUDGET_BYTES_PER_S
 
 THEMES = {
     "daemons": [*OF_DAEMONS],

@@ -12,7 +12,7 @@ from random import Random
 
 from simulations.model.faults import EVENTS, FIREWALLS, TRAPS, Fault
 from simulations.model.settings import ClusterSettings
-from swarmcache.core.node.leases import HUNG_S
+from swarmcache.engine.logic.node.leases import HUNG_S
 
 KIB = 1 << 10
 CHUNK_BYTES = 256 * KIB

@@ -34,11 +34,11 @@ from simulations.model.cluster import Cluster
 from simulations.model.faults import Fault, Faults
 from simulations.model.nodes import Node
 from simulations.model.writers import Writer
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.events import AnswerHolders, HoldersWanted
-from swarmcache.core.node.fetching import ABANDON_S
-from swarmcache.core.node.torrenting.partners import LINGER_S
+from swarmcache.engine.logic.node.events import AnswerHolders, HoldersWanted
+from swarmcache.engine.logic.node.fetching import ABANDON_S
+from swarmcache.engine.logic.node.torrenting.partners import LINGER_S
+from swarmcache.values.ids import VersionId
 
 # The time allowed for recovery. The backoffs after a failed dial and after a failed peer are at
 # most 30 s each.

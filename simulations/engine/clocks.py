@@ -1,6 +1,6 @@
 """The clocks of simulated hosts, each with its own offset and drift.
 
-Like ``swarmcache.base.clock``, a clock counts from its host's last boot and never steps.
+Like ``swarmcache.system.clock``, a clock counts from its host's last boot and never steps.
 """
 
 from __future__ import annotations

@@ -19,7 +19,8 @@ from blake3 import blake3
 
 from simulations.engine.clocks import Clock
 from simulations.engine.event_queue import Engine
-from swarmcache.core.gossip.events import (
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip.events import (
     CONNECT_S,
     ConnectOutcome,
     ConnectTried,
@@ -33,7 +34,7 @@ from swarmcache.core.gossip.events import (
     TimePassed,
     TryConnect,
 )
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.records import (
     DIGEST_BYTES,
     NodeProfile,
     NodeStatus,
@@ -44,10 +45,9 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.core.gossip.sender import OVERHEAD_BYTES
-from swarmcache.core.gossip.state import STATUS_BYTES_PER_S, STATUS_COST_BYTES, Gossip
-from swarmcache.core.gossip.view import View
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.membership.logic.gossip.sender import OVERHEAD_BYTES
+from swarmcache.membership.logic.gossip.state import STATUS_BYTES_PER_S, STATUS_COST_BYTES, Gossip
+from swarmcache.membership.logic.gossip.view import View
 
 EVENTS_MAX = 10**10
 CAPACITY_BYTES = 1 << 40

@@ -15,17 +15,12 @@ import time
 from simulations.engine.event_queue import SimulationFailed
 from simulations.gossip import plots as gossip_plots
 from simulations.gossip.cluster import GossipCluster, GossipSettings
-from simulations.gossip.scenarios import (
-    GOSSIP_SCENARIOS,
-    GossipResult,
-    problem_with,
-    run_scenarios,
-)
+from simulations.gossip.scenarios import GOSSIP_SCENARIOS, GossipResult, problem_with, run_scenarios
 from simulations.options import HelpFormatter, add_run_options, quantity
 from simulations.progress import progress
 from simulations.scenarios import plots
-from swarmcache.base.quantities import parse_duration
-from swarmcache.base.units import parse_count
+from swarmcache.values.quantities import parse_duration
+from swarmcache.values.units import parse_count
 
 KEYS = """\
 keys of the output:

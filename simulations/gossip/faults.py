@@ -15,8 +15,8 @@ from dataclasses import replace
 from simulations.gossip.cluster import GossipNode, Wire
 from simulations.gossip.scenarios import Run
 from simulations.model.faults import Fault
-from swarmcache.core.gossip.events import Leaving, StatusMeasured
-from swarmcache.core.gossip.records import DiskHealth
+from swarmcache.membership.logic.gossip.events import Leaving, StatusMeasured
+from swarmcache.membership.logic.gossip.records import DiskHealth
 
 # A single node cannot distinguish the death of all others from its own isolation.
 SURVIVORS_MIN = 2

@@ -13,8 +13,8 @@ from typing import TypeAlias
 
 from simulations.engine.event_queue import SimulationFailed
 from simulations.gossip.cluster import DATAGRAM_MAX_BYTES, GossipCluster, GossipNode, GossipSettings
-from swarmcache.core.gossip.events import Leaving, MembersChanged, StatusMeasured
-from swarmcache.core.gossip.records import DiskHealth, NodeStatus
+from swarmcache.membership.logic.gossip.events import Leaving, MembersChanged, StatusMeasured
+from swarmcache.membership.logic.gossip.records import DiskHealth, NodeStatus
 
 # memberlist's gossip interval, for comparison with results that are given in rounds.
 ROUND_S = 0.2

@@ -18,12 +18,12 @@ from simulations.model.clients import Clients
 from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
-from swarmcache.base.ids import VersionId
-from swarmcache.core.node.torrenting.download import Download
-from swarmcache.core.node.torrenting.endgame import HEDGES_MIN
-from swarmcache.core.node.torrenting.in_flight import PIPELINES_MAX
-from swarmcache.core.node.torrenting.upload_slots import WAITING_MAX
-from swarmcache.protocol.control import SLOW_READ_S
+from swarmcache.engine.logic.node.torrenting.download import Download
+from swarmcache.engine.logic.node.torrenting.endgame import HEDGES_MIN
+from swarmcache.engine.logic.node.torrenting.in_flight import PIPELINES_MAX
+from swarmcache.engine.logic.node.torrenting.upload_slots import WAITING_MAX
+from swarmcache.engine.wire.control import SLOW_READ_S
+from swarmcache.values.ids import VersionId
 
 WATCH_S = 0.5
 CALM_WATCH_S = 5.0

@@ -34,10 +34,8 @@ from simulations.model.source_reads import Readings
 from simulations.model.tracker_host import Host
 from simulations.model.transfers import Transfers
 from simulations.model.writers import Writers
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.core.failover import TrackerReached
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AddReplica,
     AnnounceReplicas,
     AnswerCached,
@@ -77,7 +75,7 @@ from swarmcache.core.node.events import (
     WarnHung,
     WarnUnreachable,
 )
-from swarmcache.core.tracker.events import (
+from swarmcache.engine.logic.tracker.events import (
     CloseSession,
     JournalEnd,
     JournalGrant,
@@ -86,7 +84,9 @@ from swarmcache.core.tracker.events import (
     SendMessage,
     TrackerEffect,
 )
-from swarmcache.protocol.control import Replicas, encode
+from swarmcache.engine.wire.control import Replicas, encode
+from swarmcache.membership.logic.failover import TrackerReached
+from swarmcache.values.ids import VersionId
 
 
 class Cluster(Runtime):

@@ -1,7 +1,7 @@
 """The control plane: connections and messages between simulated daemons and the tracker.
 
-Models ``swarmcache/net/link.py``: a connection carries messages in order, and each side notices its
-end separately. ``wires.py`` models delays and partitions.
+Models ``swarmcache/engine/net/link.py``: a connection carries messages in order, and each side
+notices its end separately. ``wires.py`` models delays and partitions.
 
 Invariant: a message arrives on the connection on which it was sent, or not at all.
 """
@@ -18,8 +18,7 @@ from simulations.model.source_reads import Readings
 from simulations.model.tracker_host import Host
 from simulations.model.transfers import Transfers
 from simulations.model.wires import TRACKER, Partition
-from swarmcache.core.failover import ActingTrackerGone, FailoverEvent, TrackerGone
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     DialPeer,
     NodeEvent,
     PeerConnected,
@@ -29,9 +28,9 @@ from swarmcache.core.node.events import (
     TrackerLost,
     TrackerMessage,
 )
-from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost
-from swarmcache.core.tracker.handover import HANDOVER_S
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected, NodeLost
+from swarmcache.engine.logic.tracker.handover import HANDOVER_S
+from swarmcache.engine.wire.control import (
     MESSAGE_MAX_BYTES,
     BetweenNodes,
     FailoverReport,
@@ -44,9 +43,10 @@ from swarmcache.protocol.control import (
     decode_to_tracker,
     encode,
 )
+from swarmcache.membership.logic.failover import ActingTrackerGone, FailoverEvent, TrackerGone
 
-# As in net/link.py: the timeout of a dial, and that of a silent connection (a ping every 5 s, and
-# half of that for the pong).
+# As in engine/net/link.py: the timeout of a dial, and that of a silent connection (a ping every 5
+# s, and half of that for the pong).
 HANDSHAKE_S = 5.0
 SILENCE_S = 7.5
 SILENCE_APART_S = 2.0

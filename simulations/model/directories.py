@@ -1,6 +1,6 @@
 """Jobs that request one directory. Runs the production ``DirectoryRequest``.
 
-Stands in for ``daemon/directories/driver.py``. A scan takes a fixed time, and its slot is not
+Stands in for ``directories/daemon/driver.py``. A scan takes a fixed time, and its slot is not
 modelled here: it takes one like a writer (``writers.py``). Snapshots reach other nodes at once. A
 job that fails asks again.
 
@@ -24,18 +24,15 @@ from simulations.model.nodes import Node
 from simulations.model.pack_readers import ClientSession, PackRead
 from simulations.model.runtime import Runtime
 from simulations.model.source_directory import SOURCE, SourceDirectory
-from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories import events as ev
-from swarmcache.core.directories.grants import client_left
-from swarmcache.core.directories.pack_budget import PackBudget
-from swarmcache.core.directories.request import (
-    DirectoryRequest,
-    Goal,
-)
-from swarmcache.core.directories.snapshot import Snapshot
-from swarmcache.core.node import events
-from swarmcache.protocol.control import SnapshotId
+from swarmcache.directories.logic import events as ev
+from swarmcache.directories.logic.grants import client_left
+from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.request import DirectoryRequest, Goal
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.wire.control import SnapshotId
+from swarmcache.engine.wire.snapshot import Snapshot
+from swarmcache.values.ids import Digest
 
 RETRY_S = 0.5
 STALL_S = 5.0  # the default of ``get.stall``

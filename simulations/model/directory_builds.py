@@ -1,6 +1,6 @@
 """The downloads that fill the copy of a directory: single packs, groups of packs, large files.
 
-Stands in for ``daemon/directories/filler.py``, and for the client where it requests large files. A
+Stands in for ``directories/daemon/filler.py``, and for the client where it requests large files. A
 pack's replica stands for the pack in memory and in the copy.
 
 Invariant: every ``ReadRange`` ends in exactly one event, unless its daemon has exited.
@@ -21,19 +21,19 @@ from simulations.model.pack_readers import ClientSession
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER
 from simulations.model.source_directory import SOURCE, SourceDirectory
-from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.core.directories import events as ev
-from swarmcache.core.directories.pack_groups import reads_of, segment_of_read
-from swarmcache.core.directories.request import PACK_STALL_FACTOR, pack_error
-from swarmcache.core.directories.snapshot import Entry, Segment, Snapshot
-from swarmcache.core.groups import PackGroup
-from swarmcache.core.node import events
+from swarmcache.directories.logic import events as ev
+from swarmcache.directories.logic.pack_groups import reads_of, segment_of_read
+from swarmcache.directories.logic.request import PACK_STALL_FACTOR, pack_error
+from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.wire.directories import EntryUnreadable
+from swarmcache.engine.wire.snapshot import Entry, Segment, Snapshot
 from swarmcache.errors import SourceChanged
-from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.values.ids import Digest, VersionId
 
 REQUESTS_FROM = 1 << 43  # above the request numbers of readers, writers and offers
-# As in ``client/files/exchanges.py``.
+# As in ``engine/client/files/exchanges.py``.
 BATCH_FILES = 192
 SINGLE_FILES_MAX = 16
 

@@ -1,6 +1,6 @@
 """Disk operations of simulated daemons: reserve, publish, add, drop and verify.
 
-Models ``swarmcache/daemon/transfers/files.py``. Only ``publish_s`` and faults take time. The
+Models ``swarmcache/engine/daemon/transfers/files.py``. Only ``publish_s`` and faults take time. The
 disk's rate is part of ``Node.receive_rate``.
 """
 
@@ -13,10 +13,9 @@ from simulations.model.disks import NoSpace, Replica, content_digest, content_di
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, POLICIES, USER
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion
-from swarmcache.core.eviction import replicas_elsewhere_first
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.eviction import replicas_elsewhere_first
+from swarmcache.engine.logic.node.events import (
     AddReplica,
     AnswerHolders,
     CheckCopy,
@@ -40,7 +39,8 @@ from swarmcache.core.node.events import (
     SpaceReserved,
     WriteFailed,
 )
-from swarmcache.protocol.control import LOCATE_MAX
+from swarmcache.engine.wire.control import LOCATE_MAX
+from swarmcache.values.ids import VersionId
 
 # A replica becomes durable this long after it is published.
 FSYNC_S = 0.3

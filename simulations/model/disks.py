@@ -3,8 +3,8 @@
 Content is symbolic: a chunk is a digest, and ``content_digest`` is the correct one.
 
 Space for a whole file is reserved before its first chunk. The production policy
-(``swarmcache.core.eviction``) chooses victims among replicas that are published, not held, not
-pinned and old enough. Simplifications: only held files count as in use, a disk has one cache
+(``swarmcache.engine.logic.eviction``) chooses victims among replicas that are published, not held,
+not pinned and old enough. Simplifications: only held files count as in use, a disk has one cache
 directory, and the file system has no overhead.
 
 A process crash loses nothing that was written. After a power cut, a replica that was not yet
@@ -21,11 +21,16 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.eviction import Candidate, Policy, choose_victims, replicas_elsewhere_first
-from swarmcache.core.group_layout import GroupLayout
-from swarmcache.core.groups import BaseGroup
+from swarmcache.engine.logic.eviction import (
+    Candidate,
+    Policy,
+    choose_victims,
+    replicas_elsewhere_first,
+)
+from swarmcache.engine.logic.group_layout import GroupLayout
+from swarmcache.engine.logic.groups import BaseGroup
+from swarmcache.values.ids import Digest, VersionId
 
 
 class NoSpace(Exception):

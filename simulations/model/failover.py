@@ -1,4 +1,4 @@
-"""Tracker failover of simulated nodes; models ``swarmcache/daemon/cluster/tracker_session.py``.
+"""Tracker failover of simulated nodes; models ``swarmcache/membership/tracker_session.py``.
 
 Each node's ``Failover`` state machine decides when to retry the tracker, which node to ask, and
 whether to become the acting tracker. Gossip is not simulated: all nodes see the membership as it
@@ -15,7 +15,9 @@ from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from simulations.model.tracker_host import ActingTrackerHost
 from simulations.model.wires import TRACKER
-from swarmcache.core.failover import (
+from swarmcache.engine.logic.node.events import TimePassed, TrackerLost
+from swarmcache.engine.wire.control import StandsIn
+from swarmcache.membership.logic.failover import (
     CONNECT_S,
     ActingTrackerGone,
     AskNode,
@@ -36,13 +38,11 @@ from swarmcache.core.failover import (
     UseActingTracker,
     UseTracker,
 )
-from swarmcache.core.node.events import TimePassed, TrackerLost
-from swarmcache.core.sharing import SharingEvent
-from swarmcache.protocol.control import StandsIn
+from swarmcache.membership.logic.sharing import SharingEvent
 
 # The time until nearly all of 1,000 nodes know of a change.
 GOSSIP_S = 5.0
-# As in net/link.py: the timeout for a server that accepts a connection and stays silent.
+# As in engine/net/link.py: the timeout for a server that accepts a connection and stays silent.
 HANDSHAKE_S = 5.0
 POLL_S = 0.1
 

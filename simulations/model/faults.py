@@ -20,7 +20,7 @@ from simulations.model.nodes import Node, Trap
 from simulations.model.processes import Processes
 from simulations.model.wires import TRACKER, FirewallRule, Partition
 from simulations.model.writers import Writer
-from swarmcache.base.ids import VersionId
+from swarmcache.values.ids import VersionId
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from simulations.engine.network import Link, Network
 from simulations.model.nodes import Node
 from simulations.model.wires import Partition
 from swarmcache.chunks import FileVersion
-from swarmcache.core.tracker.grants import LEASE_MARGIN_S
+from swarmcache.engine.logic.tracker.grants import LEASE_MARGIN_S
 
 
 class Reader(Protocol):

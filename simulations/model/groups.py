@@ -1,6 +1,6 @@
 """Groups on the disks of simulated daemons.
 
-Models ``groups.py`` and ``pack_groups.py`` in ``swarmcache/daemon/transfers``.
+Models ``groups.py`` and ``pack_groups.py`` in ``swarmcache/engine/daemon/transfers``.
 
 Invariant: a file of a group is stored at most once, into the space that was reserved for it.
 """
@@ -14,11 +14,10 @@ from simulations.model.disk_work import DiskWork
 from simulations.model.disks import GroupOnDisk, NoSpace, content_digests
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.group_layout import GroupLayout
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, BaseGroup, Group, PackGroup
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.group_layout import GroupLayout
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, BaseGroup, Group, PackGroup
+from swarmcache.engine.logic.node.events import (
     CheckCopy,
     ChunksRecovered,
     DropPartial,
@@ -34,6 +33,7 @@ from swarmcache.core.node.events import (
     SpaceRefused,
     SpaceReserved,
 )
+from swarmcache.values.ids import VersionId
 
 
 class GroupWork:

@@ -1,4 +1,4 @@
-"""Runs a state machine that lives inside a daemon beside ``NodeState``, like ``runtime/driver.py``.
+"""Runs a state machine that lives inside a daemon beside ``NodeState``, like ``system/service/driver.py``.
 
 It stops with its daemon, and ends with it.
 """

@@ -20,12 +20,12 @@ from simulations.model.cpus import receive_rate_max
 from simulations.model.disks import Disk
 from simulations.model.racks import Rack
 from simulations.model.settings import POLICIES, ClusterSettings
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.core.failover import Election
-from swarmcache.core.node.state import NodeState
-from swarmcache.core.node.torrenting.upload_slots import UploadSlots
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.logic.node.torrenting.upload_slots import UploadSlots
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.failover import Election
+from swarmcache.values.ids import VersionId
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """A client that reads packs, and the daemon's end of its session.
 
-The daemon's end runs the production ``Grants``, like ``daemon/directories/channel.py``. The client
-follows ``client/directories/agent.py``: it checks its deadline before every file, on a clock of its
+The daemon's end runs the production ``Grants``, like ``directories/daemon/channel.py``. The client
+follows ``directories/client/agent.py``: it checks its deadline before every file, on a clock of its
 own, and answers ticks. It can be suspended, also in the middle of a pack.
 
 Invariant: every read ends exactly once, unless its daemon has exited.
@@ -20,8 +20,8 @@ from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
 from simulations.model.source_directory import SourceDirectory
-from swarmcache.core.directories import grants
-from swarmcache.core.directories.snapshot import Entry, Segment
+from swarmcache.directories.logic import grants
+from swarmcache.engine.wire.snapshot import Entry, Segment
 from swarmcache.errors import LeaseExpired
 
 CLIENT_CLOCK_AHEAD_S = 1000.0  # as in a time namespace

@@ -20,18 +20,12 @@ from simulations.model.settings import FILE_SERVER, ClusterSettings
 from simulations.model.trace import Trace
 from simulations.model.tracker_host import Host, TrackerHost
 from simulations.model.wires import Wires
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.events import (
-    NodeEffect,
-    NodeEvent,
-)
-from swarmcache.core.node.events import TimePassed as NodeTimePassed
-from swarmcache.core.tracker.events import TimePassed as TrackerTimePassed
-from swarmcache.core.tracker.events import (
-    TrackerEffect,
-    TrackerEvent,
-)
+from swarmcache.engine.logic.node.events import NodeEffect, NodeEvent
+from swarmcache.engine.logic.node.events import TimePassed as NodeTimePassed
+from swarmcache.engine.logic.tracker.events import TimePassed as TrackerTimePassed
+from swarmcache.engine.logic.tracker.events import TrackerEffect, TrackerEvent
+from swarmcache.values.ids import VersionId
 
 EVENTS_MAX = 100_000_000
 # A state machine that is woken this often at one instant is in a busy loop.

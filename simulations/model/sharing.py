@@ -1,4 +1,4 @@
-"""Jobs that share a swarm; models ``swarmcache/daemon/cluster/sharing.py`` and its meeting place.
+"""Jobs that share a swarm; models ``swarmcache/membership/sharing.py`` and its meeting place.
 
 Each operation on the place takes ``OPERATION_S``, and those of different nodes interleave. A
 listing may be stale, unless the node has just changed the directory. The place can fail or hang.
@@ -15,8 +15,8 @@ from simulations.model.control_plane import ControlPlane
 from simulations.model.failover import FailoverDriver
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
-from swarmcache.core.failover import NodeUnreachable
-from swarmcache.core.sharing import (
+from swarmcache.membership.logic.failover import NodeUnreachable
+from swarmcache.membership.logic.sharing import (
     ASK_S,
     VACANT,
     BidForTerm,

@@ -1,6 +1,6 @@
 """Daemons whose site list has the simulated directory. Runs the production ``SiteKeeper``.
 
-Stands in for ``daemon/site_list/driver.py``. A ``Get`` is a job of ``directories.py``. Pins and
+Stands in for ``site_list/driver.py``. A ``Get`` is a job of ``directories.py``. Pins and
 surveys take no time, and a daemon must not end.
 """
 
@@ -11,10 +11,10 @@ from simulations.model.directories import DirectoryJob
 from simulations.model.machine_runner import MachineRunner
 from simulations.model.nodes import Node
 from simulations.model.source_directory import SOURCE
-from swarmcache.core.node.events import SiteReported
-from swarmcache.core.site_list import events as ev
-from swarmcache.core.site_list.keeper import SILENT_S, SiteKeeper
-from swarmcache.core.site_list.owners import owner_of
+from swarmcache.engine.logic.node.events import SiteReported
+from swarmcache.engine.logic.pin_owners import owner_of
+from swarmcache.site_list.logic import events as ev
+from swarmcache.site_list.logic.keeper import SILENT_S, SiteKeeper
 
 OWNER = owner_of(SOURCE.root)
 

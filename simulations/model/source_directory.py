@@ -5,11 +5,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from swarmcache.base.ids import Digest
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.pack_groups import pack_group
-from swarmcache.core.directories.revision import Revised, Revision
-from swarmcache.core.directories.snapshot import (
+from swarmcache.directories.logic.pack_groups import pack_group
+from swarmcache.directories.logic.revision import Revised, Revision
+from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.wire.directories import EntryUnreadable
+from swarmcache.engine.wire.snapshot import (
     MAGIC,
     DirectorySource,
     Entry,
@@ -19,9 +20,8 @@ from swarmcache.core.directories.snapshot import (
     encode_segment,
     encode_snapshot,
 )
-from swarmcache.core.groups import PackGroup
 from swarmcache.errors import SourceChanged
-from swarmcache.protocol.directories import EntryUnreadable
+from swarmcache.values.ids import Digest
 
 FILES_PER_PACK = 4
 SOURCE = DirectorySource(b"/export/directory", 1000)

@@ -1,7 +1,8 @@
 """Reads of leased ranges from the file server.
 
-Models ``swarmcache/daemon/sources/range_reader.py``: the lease is checked before every piece, each
-piece is progress, and a chunk counts only if the source is unchanged after its last piece.
+Models ``swarmcache/engine/daemon/sources/range_reader.py``: the lease is checked before every
+piece, each piece is progress, and a chunk counts only if the source is unchanged after its last
+piece.
 
 Invariant: every read ends in exactly one event, unless its daemon has exited.
 """
@@ -19,9 +20,8 @@ from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     ChunksRead,
     RangeReadDone,
     RangeReadFailed,
@@ -29,6 +29,7 @@ from swarmcache.core.node.events import (
     ReadRange,
     WriteFailed,
 )
+from swarmcache.values.ids import VersionId
 
 
 class RangeReading:

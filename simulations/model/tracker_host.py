@@ -1,7 +1,7 @@
 """The hosts of tracker state machines: the head node, and a daemon that acts as tracker.
 
-Models ``swarmcache/tracker.py`` and ``swarmcache/storage/lease_journal.py``. The journal survives a
-process crash. One from before a reboot means that unknown leases may be outstanding.
+Models ``swarmcache/tracker.py`` and ``swarmcache/engine/store/lease_journal.py``. The journal
+survives a process crash. One from before a reboot means that unknown leases may be outstanding.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from simulations.engine.clocks import Clock
 from simulations.model.nodes import Node
 from simulations.model.settings import ClusterSettings
 from simulations.model.wires import TRACKER
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.storage.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.store.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE
 
 
 class TrackerHost:

@@ -1,6 +1,6 @@
 """The data plane: transfers of chunks and batches of small files between nodes.
 
-Models ``swarmcache/net/chunk_server.py`` and ``chunk_client.py``. Simplification: data for a
+Models ``swarmcache/engine/net/chunk_server.py`` and ``chunk_client.py``. Simplification: data for a
 stopped receiver still arrives (its kernel buffers it), whereas a stopped source sends nothing.
 The chunks of one pipeline are sent one after the other, and are hashed and written as they arrive.
 
@@ -21,9 +21,8 @@ from simulations.model.groups import GroupWork
 from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
-from swarmcache.base.ids import Digest, VersionId
 from swarmcache.chunks import DIGEST_BYTES
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     ChunkAbsent,
     ChunkArrived,
     ChunkCorrupt,
@@ -45,8 +44,9 @@ from swarmcache.core.node.events import (
     UploadSlotFree,
     WriteFailed,
 )
-from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
-from swarmcache.core.node.torrenting.upload_slots import Upload, idle_after_s
+from swarmcache.engine.logic.node.torrenting.spans import LONG_SPAN_PLANNED_S
+from swarmcache.engine.logic.node.torrenting.upload_slots import Upload, idle_after_s
+from swarmcache.values.ids import Digest, VersionId
 
 # Shorter transfers report no progress, which saves an event for each.
 REPORTED_MIN_BYTES = 4 << 20

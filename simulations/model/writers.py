@@ -1,8 +1,8 @@
 """Clients that copy files to the file server (``swarmcache cp``), a piece at a time.
 
-Models ``swarmcache/client/connection/slot.py``. The client requests a slot from its daemon, writes
-until the deadline of the last *promise* on its own clock, and acknowledges every message. If the
-daemon is gone it retries for a while, then writes without a slot, as it does without a tracker.
+Models ``swarmcache/engine/client/connection/slot.py``. The client requests a slot from its daemon,
+writes until the deadline of the last *promise* on its own clock, and acknowledges every message. If
+the daemon is gone it retries for a while, then writes without a slot, as it does without a tracker.
 
 Invariants: a client has at most ``UNANSWERED_MAX`` unacknowledged messages; a promise is never
 shortened; a client with a slot counts against the slot limit while one of its pieces is in flight.
@@ -21,15 +21,15 @@ from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER
-from swarmcache.client.connection.slot import RESTART_WAIT_S, RETRY_S
-from swarmcache.core.node.events import (
+from swarmcache.engine.client.connection.slot import RESTART_WAIT_S, RETRY_S
+from swarmcache.engine.logic.node.events import (
     AnswerNoSlot,
     AnswerSlot,
     RequestGone,
     WriterAnswered,
     WriteWanted,
 )
-from swarmcache.core.node.writes import WRITE_OVERRUN_S
+from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
 
 PIECE_BYTES = 128 << 10
 # The latency between a client and its daemon.

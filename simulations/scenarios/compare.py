@@ -13,7 +13,7 @@ from simulations.model.settings import ClusterSettings
 from simulations.options import add_cluster_options, cluster_settings, quantity
 from simulations.scenarios.baselines import METHODS, Comparison, run_method
 from simulations.scenarios.basic import bound_s, flash_crowd
-from swarmcache.base.units import format_size, parse_count
+from swarmcache.values.units import format_size, parse_count
 
 SWARMCACHE = "swarmcache"
 

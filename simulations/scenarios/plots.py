@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from simulations.scenarios.basic import Result
-from swarmcache.base.units import format_size
+from swarmcache.values.units import format_size
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -23,7 +23,7 @@ from simulations.model.processes import Processes
 from simulations.model.settings import ClusterSettings
 from simulations.model.sharing import SharingDriver
 from simulations.scenarios.basic import CROWD_AT_S, KILLED, Crowd, Result, Watch
-from swarmcache.core.sharing import STALL_S, Term
+from swarmcache.membership.logic.sharing import STALL_S, Term
 
 # This fraction of the jobs starts within one second. Each of the others starts when one has ended.
 AT_ONCE = 0.5

@@ -6,11 +6,11 @@ import glob
 import os
 from dataclasses import dataclass
 
-from swarmcache.base.globs import Globs, has_wildcard, literal_start
-from swarmcache.base.paths import with_ancestors
-from swarmcache.client.calls.names import SELECTION_ADVICE
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.protocol.run import Options
+from swarmcache.engine.client.calls.names import SELECTION_ADVICE
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.run.logic.protocol import Options
+from swarmcache.values.globs import Globs, has_wildcard, literal_start
+from swarmcache.values.paths import with_ancestors
 
 
 @dataclass

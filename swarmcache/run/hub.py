@@ -11,13 +11,13 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from swarmcache.base.console import report
-from swarmcache.client.hub.jobs import Pinned, job_variables, make_hub_cache, pin
-from swarmcache.client.hub.variables import OFFLINE_VARIABLES, Variables
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.engine.terminal.meter import Meter
+from swarmcache.engine.terminal.tally import Figures
+from swarmcache.inputs.hub.jobs import Pinned, job_variables, make_hub_cache, pin
+from swarmcache.inputs.hub.variables import OFFLINE_VARIABLES, Variables
 from swarmcache.run.inputs import HUB_CACHE, placeholders
-from swarmcache.terminal.meter import Meter
-from swarmcache.terminal.tally import Figures
+from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.system.console import report
 
 _OFFLINE = (
     "set HF_HUB_OFFLINE=1, so that hf:// inputs load by name: other repositories are not updated,"

@@ -9,10 +9,10 @@ import os
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from swarmcache.base.console import BadOption
-from swarmcache.base.linux import PATH_MAX
-from swarmcache.client.calls.names import has_bucket_scheme, is_hub_name, is_too_long
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name, is_too_long
+from swarmcache.run.logic.protocol import Input, Kind
+from swarmcache.system.console import BadOption
+from swarmcache.system.linux import PATH_MAX
 
 # The name of the input of --env. No variable can have it.
 ENVIRONMENT = "python-env"

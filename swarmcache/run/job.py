@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from typing import NamedTuple
 
-from swarmcache.base.console import EXIT_NOT_FOUND
-from swarmcache.core.run.programs import shell_candidates
-from swarmcache.core.run.signals import Forwarding
+from swarmcache.run.logic.programs import shell_candidates
+from swarmcache.run.logic.signals import Forwarding
 from swarmcache.run.processes import JOB_SIGNALS, die_with
 from swarmcache.run.task.program import explain_missing_command, report_failure, start_first
 from swarmcache.run.witnesses import Witnesses, placement_of
+from swarmcache.system.console import EXIT_NOT_FOUND
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
 _POLL_S = 0.02  # while a signal is undecided

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.base.locations import NO_JOB, SANDBOX_VARIABLE, jobs_of
-from swarmcache.base.procfs import Process, processes_of, read_process
 from swarmcache.run.processes import HELPER_VARIABLE
+from swarmcache.system.procfs import Process, processes_of, read_process
+from swarmcache.values.locations import NO_JOB, SANDBOX_VARIABLE, jobs_of
 
 # In the environment of the job's command: the name of its swarm.
 SWARM_VARIABLE = "_SWARMCACHE_SWARM"

@@ -16,12 +16,12 @@ from contextlib import suppress
 
 import msgspec
 
-from swarmcache.base.fs_encoding import fsdecoded, fsencoded
 from swarmcache.errors import LocalError
 from swarmcache.run.activation import activated
 from swarmcache.run.job import Context
 from swarmcache.run.processes import die_with
 from swarmcache.run.reports import send_reply
+from swarmcache.values.fs_encoding import fsdecoded, fsencoded
 
 _OUTPUT_MAX_BYTES = 1 << 16
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice
 
-from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.engine.client.calls.names import may_be_bundle
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.run.logic.protocol import Input, Kind
 
 _CHECKED_AT_ONCE = 256  # after which the first writable entry ends the search
 _LOOKED_AT_MAX = 64  # by each job, so it must stay cheap for the file server

@@ -10,11 +10,11 @@ import signal
 import sys
 from typing import NoReturn
 
-from swarmcache.base import code_archive
-from swarmcache.base.libc import libc
-from swarmcache.base.protocol_numbers import describe_release
-from swarmcache.protocol.run import PROTOCOL, Exited, OtherVersion, encode
-from swarmcache.runtime.interpreter import python_command
+from swarmcache.run import code_archive
+from swarmcache.run.logic.protocol import PROTOCOL, Exited, OtherVersion, encode
+from swarmcache.system.libc import libc
+from swarmcache.system.service.interpreter import python_command
+from swarmcache.values.protocol_numbers import describe_release
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
 # with any number. The swarm ignores them.
@@ -107,12 +107,12 @@ def agent_command() -> list[str]:
     )
     # The coordinator's code compares the numbers, so that the node may have any release.
     refuse = (
-        "import json; from swarmcache.base.version import software_version;"
+        "import json; from swarmcache.system.version import software_version;"
         " print(json.dumps(dict(swarmcache='OtherVersion', version=software_version(),"
         " protocol=agent.PROTOCOL)), flush=True)"
     )
     start = (
-        "import gc, os; gc.disable(); import swarmcache.commands.run.agent as agent;"
+        "import gc, os; gc.disable(); import swarmcache.run.agent.main as agent;"
         " gc.freeze(); gc.enable();"  # as in ``lasting_imports``; forks then share these pages
         f" agent.main() if agent.PROTOCOL == {PROTOCOL} else exec({refuse!r});"
         " os._exit(0)"  # the job waits, and nothing is buffered
@@ -124,7 +124,7 @@ def agent_command() -> list[str]:
 
 def refusal_of(node: OtherVersion) -> str:
     """Why a node with another protocol number takes no part, and the remedy."""
-    from swarmcache.base.version import software_version  # it is slow to import
+    from swarmcache.system.version import software_version  # it is slow to import
 
     theirs = describe_release(node.version, node.protocol)
     ours = describe_release(software_version(), PROTOCOL)

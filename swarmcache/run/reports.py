@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from swarmcache.core.run.lifetime import ALIVE_S
-from swarmcache.protocol.run import (
+from swarmcache.run.logic.lifetime import ALIVE_S
+from swarmcache.run.logic.protocol import (
     Alive,
     Leaving,
     Problem,

@@ -6,10 +6,10 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from swarmcache.base.locations import find_config_file
-from swarmcache.client.connection.local_socket import Connection, connect, standing_sockets
+from swarmcache.engine.client.connection.local_socket import Connection, connect, standing_sockets
+from swarmcache.engine.wire.status import Encryption
 from swarmcache.errors import ConfigError, DaemonUnavailable, LocalProtocolMismatch, SwarmcacheError
-from swarmcache.protocol.status import Encryption
+from swarmcache.values.locations import find_config_file
 
 UNCOVERED = (
     "--encrypt does not cover the permanent daemon there, which commands use unless they have the"
@@ -58,7 +58,7 @@ def configured_encryption() -> Encryption | None:
     has_file = find_config_file(os.environ, os.geteuid(), os.path.exists) is not None
     if not (has_file or any("ENCRYPTION" in name.upper() for name in os.environ)):
         return None
-    from swarmcache.config.loading import load_setting
+    from swarmcache.engine.config.loading import load_setting
 
     try:
         mode: Encryption | None = load_setting(("cluster", "encryption"), os.environ)
@@ -70,7 +70,7 @@ def configured_encryption() -> Encryption | None:
 def inability_to_encrypt() -> str:
     """Why the daemons of this installation could not encrypt; empty if they can."""
     try:
-        from swarmcache.protocol.noise import check_library
+        from swarmcache.engine.wire.noise import check_library
 
         check_library()
     except ImportError as error:
@@ -80,7 +80,7 @@ def inability_to_encrypt() -> str:
 
 def refusal_to_encrypt() -> str:
     """Why a job that requires encryption must not use this node's daemon; empty if it may."""
-    from swarmcache.client.daemon_client import Client
+    from swarmcache.engine.client.daemon_client import Client
 
     try:
         with Client() as client:

@@ -9,7 +9,7 @@ import ctypes
 import errno
 import os
 
-from swarmcache.base.libc import last_error, libc
+from swarmcache.system.libc import last_error, libc
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _MS_RDONLY, _MS_REMOUNT, _MS_BIND, _MS_REC = 1, 32, 4096, 16384

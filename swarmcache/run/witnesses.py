@@ -1,4 +1,4 @@
-"""The witnesses of ``core/run/signals.py``: processes that die of each signal, and are replaced."""
+"""The witnesses of ``logic/signals.py``: processes that die of each signal, and are replaced."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 
-from swarmcache.core.run.signals import Placement
+from swarmcache.run.logic.signals import Placement
 from swarmcache.run.processes import HELPER_VARIABLE, JOB_SIGNALS
 
 

@@ -12,11 +12,11 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from swarmcache.base.paths import with_ancestors
-from swarmcache.base.procfs import descriptors_of, is_open_for_writing, processes_of
-from swarmcache.client.calls.threads import side_by_side
+from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.run import system_calls
 from swarmcache.run.inotify_events import events_in, name_in, watch_of
+from swarmcache.system.procfs import descriptors_of, is_open_for_writing, processes_of
+from swarmcache.values.paths import with_ancestors
 
 FILE_CLOCK_LAG_S = 0.01  # the clock of file times lags by up to this much
 

@@ -9,11 +9,7 @@ from pathlib import Path
 
 from testbed.box.hosts import Host
 from testbed.box.private_mounts import REPOSITORY
-from testbed.box.processes import (
-    Argument,
-    Gate,
-    Process,
-)
+from testbed.box.processes import Argument, Gate, Process
 from testbed.box.topology import Box
 from testbed.box.waiting import START_TIMEOUT_S
 

@@ -9,10 +9,7 @@ from pathlib import Path
 from testbed.box.bursts import Access, group_bursts, hosts_peak, keys_peak
 from testbed.box.hosts import Host
 from testbed.box.private_mounts import REPOSITORY
-from testbed.box.processes import (
-    Argument,
-    Process,
-)
+from testbed.box.processes import Argument, Process
 from testbed.box.waiting import START_TIMEOUT_S
 
 SFTP_PORT = 7022

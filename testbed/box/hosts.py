@@ -11,12 +11,7 @@ from pathlib import Path
 
 from testbed.box.keeper import Keeper
 from testbed.box.links import NETWORK, LinkEnd
-from testbed.box.processes import (
-    Argument,
-    Gate,
-    Process,
-    process_state,
-)
+from testbed.box.processes import Argument, Gate, Process, process_state
 from testbed.box.waiting import START_TIMEOUT_S, wait_until
 from testbed.dilation import REAL_TIME, Dilation
 from testbed.dilation.tcp import tcp_script

@@ -14,9 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from testbed.box.availability import OWN, BoxUnavailable
-from testbed.box.processes import (
-    libc,
-)
+from testbed.box.processes import libc
 from testbed.box.waiting import START_TIMEOUT_S
 
 CLONE_NEWPID = 0x20000000  # linux/sched.h

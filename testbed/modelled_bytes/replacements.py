@@ -54,10 +54,10 @@ def install(node_directory: Path) -> None:
     os.supports_dir_fd.add(os.unlink)  # ``shutil.rmtree`` looks for it there
     replace("os", "sched_getaffinity", lambda _real, _pid: set(range(CORES)))
 
-    replace("swarmcache.net.chunk_server", "send_range", calls.send_range)
-    replace("swarmcache.net.chunk_connections:Connection", "_fill_paced", calls.fill_paced)
-    replace("swarmcache.fs.read_ahead", "is_in_memory", calls.is_in_memory)
-    replace("swarmcache.daemon.sources.reader:SourceReader", "is_remote", calls.is_remote)
+    replace("swarmcache.engine.net.chunk_server", "send_range", calls.send_range)
+    replace("swarmcache.engine.net.chunk_connections:Connection", "_fill_paced", calls.fill_paced)
+    replace("swarmcache.system.files.read_ahead", "is_in_memory", calls.is_in_memory)
+    replace("swarmcache.engine.daemon.sources.reader:SourceReader", "is_remote", calls.is_remote)
 
 
 def replace(owner_name: str, name: str, replacement: Real) -> None:

@@ -17,15 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from testbed.box import (
-    Box,
-    Gate,
-    Host,
-    Process,
-    require,
-    setting_variables,
-    wait_until,
-)
+from testbed.box import Box, Gate, Host, Process, require, setting_variables, wait_until
 from testbed.box.bursts import Access, Burst, group_bursts, hosts_peak
 from testbed.box.processes import process_state
 

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from swarmcache.base.locations import COPY_PREFIX
+from swarmcache.values.locations import COPY_PREFIX
 from testbed.box import REPOSITORY, Box, Cluster, Host, Process
 from tests.support.copy_clients import IN_MIDDLE, IN_QUEUE, Ended, Plan
 from tests.support.swarm_helpers import Swarm, digest_of
@@ -137,7 +137,7 @@ def test_a_storm_of_copies_and_gets_keeps_the_slot_limit_and_loses_nothing(
 
 def test_doctor_cleans_a_directory_that_one_descriptor_lists_only_once(tmp_path: Path) -> None:
     """sshfs does not rewind a directory: a second listing is empty."""
-    abandon = "import os, sys, swarmcache.client.cp.temp_files as files\n"
+    abandon = "import os, sys, swarmcache.writeback.temp_files as files\n"
     abandon += "files.make_beside(os.open(sys.argv[1], os.O_RDONLY))"
     with Box(hosts=1, directory=tmp_path) as box:
         (node,) = box.nodes

@@ -10,10 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarmcache.base.clock import now_s
-from swarmcache.base.version import software_version
-from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost, TimePassed
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker.events import (
+    MessageReceived,
+    NodeConnected,
+    NodeLost,
+    TimePassed,
+)
+from swarmcache.engine.wire.control import (
     Evictions,
     Heartbeat,
     Join,
@@ -22,6 +25,8 @@ from swarmcache.protocol.control import (
     Register,
     SiteCopy,
 )
+from swarmcache.system.clock import now_s
+from swarmcache.system.version import software_version
 from testbed.box import wait_until
 from tests.support.browser import Browser
 from tests.support.dashboard import busy_tracker, serving

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from swarmcache.base.version import software_version
+from swarmcache.system.version import software_version
 from testbed.box import Box
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from swarmcache.core.failover import order_of
-from swarmcache.core.gossip.datagram_auth import KEY_TAG_BYTES
-from swarmcache.protocol.auth import ClusterKey
+from swarmcache.engine.wire.auth import ClusterKey
+from swarmcache.membership.logic.failover import order_of
+from swarmcache.membership.logic.gossip.datagram_auth import KEY_TAG_BYTES
 from testbed.box import Box, Cluster, Host, Process, wait_until
 from tests.support.swarm_helpers import MIB, PATIENCE_S, TRANSFER_S, Swarm
 

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.connection.local_socket import (
+from swarmcache.engine.client.connection.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
     parse_answer,
     path_of,
 )
-from swarmcache.client.files.messages import get_line
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.layout.user_tree import User, acl_for
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
-from swarmcache.fs.attributes import ACL_NAME
-from swarmcache.fs.user_tree import User, acl_for
+from swarmcache.system.files.attributes import ACL_NAME
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.support.disk_helpers import ME, a_file, needs_root, open_cache, publish, run_as
@@ -58,8 +58,8 @@ IN_A_CONTAINER = f"""
 import ctypes, json, os, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache import Client
-from swarmcache.base import socket_owners
-import swarmcache.client.files.siblings  # now, since the user may be unable to read this Python
+from swarmcache.system import socket_owners
+import swarmcache.engine.client.files.siblings  # now, since the user may be unable to read this Python
 socket_owners.SYSTEM_SOCKET, socket, file = sys.argv[1:]
 os.setgroups([])
 assert ctypes.CDLL(None).unshare(0x10000000) == 0  # CLONE_NEWUSER
@@ -343,7 +343,7 @@ def ask(node: LocalNode, uid: int, file: Path, flags: int = 0) -> Connection:
 FAILING_DIRECT_READS = """
 import errno, fcntl, os, sys
 from swarmcache.cli import main
-from swarmcache.daemon.sources import reader as source_reader
+from swarmcache.engine.daemon.sources import reader as source_reader
 
 def pread(fd, *arguments, real=source_reader._pread):
     if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DIRECT:
@@ -567,9 +567,9 @@ MOUNTS = """
 import ctypes, os, signal, sys
 from pathlib import Path
 import pytest
-from swarmcache.storage.cache_listing import Removal
+from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.fs.user_tree import User
+from swarmcache.engine.layout.user_tree import User
 from tests.support.disk_helpers import ME, a_file, object_of, open_cache, publish
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -645,9 +645,9 @@ assert os.listdir(elsewhere) == ["kept"], "that was not the daemon's"
 """
 
 MOUNTED_WHERE_ROOT_LOOKS = """
-from swarmcache.commands.doctor import clean as left_over
-from swarmcache.commands.doctor.checks import examine
-from swarmcache.client.cp.temp_files import new_name
+from swarmcache.tools.doctor import clean as left_over
+from swarmcache.tools.doctor.checks import examine
+from swarmcache.writeback.temp_files import new_name
 
 cache = open_cache(root)
 copy = Path(publish(cache, *a_file(1000, b"/nfs/theirs/file"))[ME.uid])

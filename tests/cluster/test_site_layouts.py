@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.locations import job_of
-from swarmcache.core.run.networks import Interface, ranked
-from swarmcache.protocol.run import Input, Kind, Options, Plan
+from swarmcache.engine.logic.networks import Interface, ranked
+from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
 from swarmcache.run.workspace.directories import cache_bases
+from swarmcache.values.locations import job_of
 from testbed.box import require
 
 # The child is forked, although other tests may have left threads.

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.context import THREADS_PER_OWNER
+from swarmcache.engine.daemon.context import THREADS_PER_OWNER
 from testbed.box import Box, wait_until
 from tests.support.scripted_daemon import HELLO
 from tests.support.swarm_helpers import (

@@ -15,7 +15,7 @@ STOP_PHASES = 4  # SIGTERM and SIGKILL, before and after ExecStopPost
 # guest's processor to start, and a busy host may give the guest a tenth of one.
 PATIENT = f"""
 from swarmcache.cli import run
-from swarmcache.client.files import messages
+from swarmcache.engine.client.files import messages
 assert messages.SILENCE_MAX_S < {TIMEOUT_S / 2}
 messages.SILENCE_MAX_S = {TIMEOUT_S / 2}
 run()

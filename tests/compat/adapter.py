@@ -9,25 +9,31 @@ from unittest import mock
 
 import msgspec
 
-from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL
 from swarmcache.chunks import chunk_digests
-from swarmcache.client.archives.names import extraction_name
-from swarmcache.client.buckets import objects, urls
-from swarmcache.client.files.source import open_source
-from swarmcache.client.hub import jobs as hub_jobs
-from swarmcache.client.hub.repository import File, Repository
-from swarmcache.commands.app import build_app
-from swarmcache.core.directories.pack_groups import pack_group
-from swarmcache.core.directories.site import encode_permit, permit_key
-from swarmcache.core.directories.snapshot import (
-    DirectorySource,
-    Entry,
-    Kind,
-    Snapshot,
-    encode_snapshot,
-)
-from swarmcache.core.gossip.datagram_auth import DatagramAuth
-from swarmcache.core.gossip.payloads import (
+from swarmcache.directories.logic.pack_groups import pack_group
+from swarmcache.directories.logic.site import encode_permit, permit_key
+from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.commands.app import build_app
+from swarmcache.engine.daemon.sources import claims
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
+from swarmcache.engine.net.chunk_connections import Connection
+from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest, FilesRequest
+from swarmcache.engine.net.encrypted_data import send_encrypted
+from swarmcache.engine.store.lease_journal import LeaseJournal
+from swarmcache.engine.wire import control, local, noise, relay, status
+from swarmcache.engine.wire import directories as trees
+from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.engine.wire.path_digests import path_digest
+from swarmcache.engine.wire.release import Release
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.inputs.archives.names import extraction_name
+from swarmcache.inputs.buckets import objects, urls
+from swarmcache.inputs.hub import jobs as hub_jobs
+from swarmcache.inputs.hub.repository import File, Repository
+from swarmcache.membership.logic.gossip.datagram_auth import DatagramAuth
+from swarmcache.membership.logic.gossip.payloads import (
     decode_payload,
     encode_ack,
     encode_digests,
@@ -44,7 +50,7 @@ from swarmcache.core.gossip.payloads import (
     encode_statuses,
     encode_statuses_wanted,
 )
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.records import (
     DiskHealth,
     NodeProfile,
     NodeStatus,
@@ -58,30 +64,11 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
-from swarmcache.core.sharing import VACANT, Term
-from swarmcache.daemon.cluster.rejection_file import RejectionFile
-from swarmcache.daemon.sources import claims
-from swarmcache.fs.user_tree import User
-from swarmcache.net.chunk_connections import Connection
-from swarmcache.net.encrypted_data import send_encrypted
-from swarmcache.protocol import control, local, noise, relay, run, status
-from swarmcache.protocol import directories as trees
-from swarmcache.protocol.auth import Acceptor, ClusterKey, Initiator, Keyring
-from swarmcache.protocol.control import NodeAddress
-from swarmcache.protocol.data import (
-    ABSENT,
-    BUSY,
-    ERROR,
-    OK,
-    RESPONSE,
-    ChunkRequest,
-    FilesRequest,
-)
-from swarmcache.protocol.path_digests import path_digest
-from swarmcache.protocol.release import Release
-from swarmcache.storage.lease_journal import LeaseJournal
-from swarmcache.storage.meeting_place import MeetingPlace
+from swarmcache.membership.logic.sharing import VACANT, Term
+from swarmcache.membership.meeting_place import MeetingPlace
+from swarmcache.membership.rejection_file import RejectionFile
+from swarmcache.run.logic import protocol as run
+from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL
 
 
 def _encode_frame(message):

@@ -15,7 +15,7 @@ import typer.main
 
 import simulations
 import swarmcache
-from swarmcache import config
+from swarmcache.engine import config
 from tests.compat import adapter, processes
 
 SPECIAL_METHODS = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__fspath__", "__call__"}

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from swarmcache import config
 from swarmcache.chunks import FileVersion, SmallFile
 from swarmcache.disk import Cache
+from swarmcache.engine import config
 from tests.compat import adapter, processes
 from tests.compat.frozen import listing
 

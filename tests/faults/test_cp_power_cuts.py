@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from tests.support.crash_states import Disk, Mark, Recorder, loose
 from tests.support.watched_disk import watched
 

@@ -14,12 +14,12 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.directories.store import trash
+from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import LocalError
-from swarmcache.fs import disk_calls
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.directories.lifetime import trash
+from swarmcache.system.files import disk_calls
 from tests.support.crash_states import Disk, Recorder, in_order
 from tests.support.descriptors import open_descriptors
 from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content
@@ -147,7 +147,7 @@ def failure_of(action, root):
 def _no_processes_are_examined(monkeypatch):
     """The calls on /proc differ from run to run, and are not those of a disk."""
     monkeypatch.setattr(
-        "swarmcache.storage.directories.lifetime.protection.Protection.in_use",
+        "swarmcache.directories.store.protection.Protection.in_use",
         lambda *_, **__: set(),
     )
 

@@ -17,7 +17,7 @@ from random import Random
 import pytest
 
 from swarmcache import Client
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, _segments
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, _segments
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 from tests.support.users import OWN_NAME
 
@@ -46,7 +46,7 @@ import os, sys
 parent, socket, tree, point = sys.argv[1:]
 sys.path.insert(0, parent)
 import swarmcache
-from swarmcache.client.directories import agent, trees
+from swarmcache.directories.client import agent, trees
 
 def stop_at(*points):
     if point in points:

@@ -15,11 +15,11 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import LocalError
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import (

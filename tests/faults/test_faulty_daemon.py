@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.daemon.context import THREADS_PER_PLACE
+from swarmcache.engine.daemon.context import THREADS_PER_PLACE
 from testbed.box import wait_until
 from tests.support.descriptors import has_open
 from tests.support.faulty_disk import Fault
@@ -58,7 +58,7 @@ OUT_OF_MEMORY = [
     f"""
 import errno, mmap, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-import swarmcache.runtime.buffers  # which derives a class from mmap
+import swarmcache.system.service.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 def refuse(*args, _mmap=mmap.mmap, **options):
@@ -76,7 +76,7 @@ OUT_OF_BUFFERS = [
     f"""
 import errno, mmap, os, sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-import swarmcache.runtime.buffers  # which derives a class from mmap
+import swarmcache.system.service.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 scarce = sys.argv.pop(1)
@@ -97,7 +97,7 @@ UNLISTED = [
     f"""
 import sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.storage.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.cli import main
 from swarmcache.errors import DiskFailed
 
@@ -147,7 +147,7 @@ OUT_OF_THREADS = [
     f"""
 import os, sys, threading
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-import swarmcache.runtime.buffers  # which derives a class from mmap
+import swarmcache.system.service.buffers  # which derives a class from mmap
 from swarmcache.cli import main
 
 scarce = sys.argv.pop(1)

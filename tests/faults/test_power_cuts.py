@@ -16,10 +16,10 @@ from random import Random
 import pytest
 
 from swarmcache.chunks import FileVersion
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.crash_states import Disk, Mark, Record, Recorder, State, in_order, loose
 from tests.support.disk_helpers import (

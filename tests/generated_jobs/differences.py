@@ -8,13 +8,7 @@ from dataclasses import dataclass
 
 from tests.generated_jobs import ways
 from tests.generated_jobs.interpreter import rights
-from tests.generated_jobs.jobs import (
-    PERMANENT_DAEMONS,
-    SERVER,
-    UNPACKED,
-    is_within,
-    parent_of,
-)
+from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, is_within, parent_of
 from tests.generated_jobs.worlds import Place
 
 MIB = 1 << 20

@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from swarmcache.core.node.fetching import DISK_TIMEOUT_FACTOR
+from swarmcache.engine.logic.node.fetching import DISK_TIMEOUT_FACTOR
 from testbed.box import wait_until
 from testbed.modelled_bytes.cluster import make_file, make_shards
 from testbed.modelled_bytes.hardware import GB, Hardware

@@ -76,10 +76,10 @@ def test_short_hashes_share_a_sleep(cluster):
 @pytest.mark.parametrize(
     ("owner", "name", "problem"),
     [
-        ("swarmcache.net.no_module", "send_range", "is gone"),
-        ("swarmcache.net.chunk_server:NoClass", "send_range", "is gone"),
-        ("swarmcache.net.chunk_server", "no_function", "is gone"),
-        ("swarmcache.net.chunk_server", "send_range", "has other parameters"),
+        ("swarmcache.engine.net.no_module", "send_range", "is gone"),
+        ("swarmcache.engine.net.chunk_server:NoClass", "send_range", "is gone"),
+        ("swarmcache.engine.net.chunk_server", "no_function", "is gone"),
+        ("swarmcache.engine.net.chunk_server", "send_range", "has other parameters"),
     ],
 )
 def test_a_replacement_that_does_not_fit_is_refused(owner, name, problem):

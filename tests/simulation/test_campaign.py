@@ -36,8 +36,8 @@ from simulations.model.settings import ClusterSettings
 from simulations.model.writers import Writer
 from simulations.scenarios import disturbed
 from simulations.scenarios.workloads import copy_storm
-from swarmcache.core.node.events import AnswerSlot
-from swarmcache.core.node.torrenting.download import Download
+from swarmcache.engine.logic.node.events import AnswerSlot
+from swarmcache.engine.logic.node.torrenting.download import Download
 from tests.support.found_plans import FOUND
 
 REPOSITORY = Path(__file__).parents[2]
@@ -52,7 +52,9 @@ def with_other_choices(seed: int, machines_seed: int) -> Plan:
 @pytest.fixture
 def oldest_ticket_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Grant slots in order of arrival, for a seed that reaches its race between nodes only so."""
-    monkeypatch.setattr("swarmcache.core.tracker.user_queue.UserQueue.served", lambda *_: None)
+    monkeypatch.setattr(
+        "swarmcache.engine.logic.tracker.user_queue.UserQueue.served", lambda *_: None
+    )
 
 
 @pytest.mark.slow
@@ -66,7 +68,7 @@ def test_a_regression_plan_passes(what: str) -> None:
 def test_an_announcement_from_before_both_downloads_restarted_is_ignored() -> None:
     """Identified by its seed, because it needs 64 faults."""
     bug = PlantedBug(
-        "it counts", "core.node.torrents:Torrents.receive_have", "message.first", "False"
+        "it counts", "engine.logic.node.torrents:Torrents.receive_have", "message.first", "False"
     )
 
     plan = draw(9327)
@@ -94,7 +96,10 @@ def test_a_resumed_node_does_not_take_the_end_of_its_old_session_for_that_of_the
 def test_a_node_that_retries_a_lost_peer_gets_the_chunk_from_another() -> None:
     """Identified by its seed, because it depends on the timing of many jobs."""
     bug = PlantedBug(
-        "it waits", "core.node.torrenting.window:Window.begin", "if peer.error:", "if False:"
+        "it waits",
+        "engine.logic.node.torrenting.window:Window.begin",
+        "if peer.error:",
+        "if False:",
     )
 
     assert run_seed(700333).failure is None
@@ -110,7 +115,7 @@ def test_a_restarted_tracker_waits_for_a_lease_that_an_acting_tracker_did_not_ad
     """Identified by its seed, which also draws the requests for a directory."""
     bug = PlantedBug(
         "it is not reported",
-        "core.node.session:Session._failover_report",
+        "engine.logic.node.session:Session._failover_report",
         "self._given_up_until_s",
         "0.0",
     )

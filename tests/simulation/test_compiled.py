@@ -21,23 +21,23 @@ from simulations.scenarios.catalogue import SCENARIOS
 
 # The most important state machines; compiling all modules takes a minute.
 SOME_MODULES = (
-    "swarmcache/core/node/torrenting/chunk_picker.py",
+    "swarmcache/engine/logic/node/torrenting/chunk_picker.py",
     "swarmcache/chunks.py",
-    "swarmcache/core/group_layout.py",  # these two have subclasses of its classes
-    "swarmcache/core/groups.py",
-    "swarmcache/core/node/torrenting/download.py",
-    "swarmcache/core/node/torrenting/announcements.py",
-    "swarmcache/core/node/torrenting/availability.py",
-    "swarmcache/core/node/torrenting/backoffs.py",
-    "swarmcache/core/node/torrenting/chunk_states.py",
-    "swarmcache/core/node/torrenting/endgame.py",
-    "swarmcache/core/node/torrenting/pace.py",
-    "swarmcache/core/node/torrenting/peer_picker.py",
-    "swarmcache/core/node/torrenting/span_picker.py",
-    "swarmcache/core/node/torrenting/window.py",
-    "swarmcache/core/timers.py",
-    "swarmcache/core/node/torrenting/upload_slots.py",
-    "swarmcache/core/node/torrenting/rack_view.py",
+    "swarmcache/engine/logic/group_layout.py",  # these two have subclasses of its classes
+    "swarmcache/engine/logic/groups.py",
+    "swarmcache/engine/logic/node/torrenting/download.py",
+    "swarmcache/engine/logic/node/torrenting/announcements.py",
+    "swarmcache/engine/logic/node/torrenting/availability.py",
+    "swarmcache/engine/logic/node/torrenting/backoffs.py",
+    "swarmcache/engine/logic/node/torrenting/chunk_states.py",
+    "swarmcache/engine/logic/node/torrenting/endgame.py",
+    "swarmcache/engine/logic/node/torrenting/pace.py",
+    "swarmcache/engine/logic/node/torrenting/peer_picker.py",
+    "swarmcache/engine/logic/node/torrenting/span_picker.py",
+    "swarmcache/engine/logic/node/torrenting/window.py",
+    "swarmcache/engine/logic/timers.py",
+    "swarmcache/engine/logic/node/torrenting/upload_slots.py",
+    "swarmcache/engine/logic/node/torrenting/rack_view.py",
 )
 
 

@@ -7,8 +7,18 @@ from simulations.campaign.planted_bugs import PlantedBug, planted
 from simulations.campaign.seed_run import run_seed
 
 BUGS = [
-    ("core.tracker.scans:TrackerScans._answer", "began_s < request.oldest_s", "False", "outdated"),
-    ("core.node.scans:Scans.on_answer", "sent_s - message.age_s", "now_s", "newer than it is"),
+    (
+        "engine.logic.tracker.scans:TrackerScans._answer",
+        "began_s < request.oldest_s",
+        "False",
+        "outdated",
+    ),
+    (
+        "engine.logic.node.scans:Scans.on_answer",
+        "sent_s - message.age_s",
+        "now_s",
+        "newer than it is",
+    ),
 ]
 
 

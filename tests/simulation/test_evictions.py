@@ -13,7 +13,7 @@ from simulations.model.processes import Processes
 from simulations.model.settings import ClusterSettings
 from simulations.scenarios.workloads import working_set
 from swarmcache.chunks import FileVersion
-from swarmcache.daemon.upkeep import replicas_elsewhere
+from swarmcache.engine.daemon.upkeep import replicas_elsewhere
 
 MIB = 1 << 20
 

@@ -112,7 +112,7 @@ def test_a_node_that_cannot_read_the_source_names_the_unreachable_peer():
 
 @pytest.mark.slow
 def test_the_campaign_notices_a_tracker_that_ignores_unreachable_peers():
-    function = "core.tracker.torrents:TrackerTorrents._strand"
+    function = "engine.logic.tracker.torrents:TrackerTorrents._strand"
     bug = PlantedBug("no lease", function, "wanted & guarded and member.can_read", "False")
 
     found = find(bug, range(19, 20))

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from simulations.gossip.cluster import GossipCluster, GossipNode, GossipSettings
-from swarmcache.core.gossip.events import Leaving, MembersChanged, StatusMeasured
-from swarmcache.core.gossip.records import DiskHealth, MemberState, NodeStatus
+from swarmcache.membership.logic.gossip.events import Leaving, MembersChanged, StatusMeasured
+from swarmcache.membership.logic.gossip.records import DiskHealth, MemberState, NodeStatus
 
 
 class Story:

@@ -37,10 +37,13 @@ def test_a_seed_that_has_found_a_bug_fails_with_it_and_only_with_it(
 
 def test_a_refutation_loop_needs_both_safeguards_removed() -> None:
     refutes = PlantedBug(
-        "any record", "core.gossip.suspicion:Claims.receive", "view.seq(index)", "1 << 24"
+        "any record",
+        "membership.logic.gossip.suspicion:Claims.receive",
+        "view.seq(index)",
+        "1 << 24",
     )
     spends = PlantedBug(
-        "no budget", "core.gossip.state:Gossip._send_refutation", "-CLAIMS_DEBT", "-1e9"
+        "no budget", "membership.logic.gossip.state:Gossip._send_refutation", "-CLAIMS_DEBT", "-1e9"
     )
 
     assert run_seed(199).failure is None
@@ -50,7 +53,10 @@ def test_a_refutation_loop_needs_both_safeguards_removed() -> None:
 
 def test_a_member_whose_address_is_lost_is_dropped() -> None:
     bug = PlantedBug(
-        "kept", "core.gossip.state:Gossip._on_timer", "self._forget_unreachable(now_s)", ""
+        "kept",
+        "membership.logic.gossip.state:Gossip._on_timer",
+        "self._forget_unreachable(now_s)",
+        "",
     )
 
     assert run_seed(5388).failure is None

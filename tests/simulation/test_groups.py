@@ -7,9 +7,9 @@ import pytest
 from simulations.model.clients import Client
 from simulations.model.nodes import Trap
 from swarmcache.chunks import FileVersion
-from swarmcache.core.groups import CLAIM_WAIT_S
-from swarmcache.core.node.groups import SERVED_S
-from swarmcache.core.node.leases import HUNG_S
+from swarmcache.engine.logic.groups import CLAIM_WAIT_S
+from swarmcache.engine.logic.node.groups import SERVED_S
+from swarmcache.engine.logic.node.leases import HUNG_S
 from tests.support.engine.daemon.simulated_site import MIB, Site
 
 COUNT, FILE_BYTES = 24, 3 * MIB // 2

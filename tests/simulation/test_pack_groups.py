@@ -6,11 +6,11 @@ from simulations.model.settings import ClusterSettings
 from simulations.model.source_directory import SourceDirectory
 from simulations.scenarios.workloads import mixed_directory
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
-from swarmcache.core.directories import pack_queue
-from swarmcache.core.node import downloads
-from swarmcache.core.node.torrenting import open_members
-from swarmcache.core.tracker.grants import PACK_LEASES_PER_NODE_MAX
-from swarmcache.core.tracker.replicas import TrackerReplicas
+from swarmcache.directories.logic import pack_queue
+from swarmcache.engine.logic.node import downloads
+from swarmcache.engine.logic.node.torrenting import open_members
+from swarmcache.engine.logic.tracker.grants import PACK_LEASES_PER_NODE_MAX
+from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
 from tests.support.directories.simulated_packs import PACK_BYTES, PACKS, Directory
 from tests.support.engine.daemon.simulated_site import MIB
 

@@ -10,8 +10,8 @@ from simulations.formula import wait_with_swarmcache_s, wait_without_cache_s
 from simulations.model import cpus
 from simulations.model.settings import ClusterSettings
 from simulations.scenarios.basic import flash_crowd, gray_nodes
-from swarmcache.base.quantities import parse_size
-from swarmcache.base.units import parse_rate
+from swarmcache.values.quantities import parse_size
+from swarmcache.values.units import parse_rate
 from tests.support.reference import DOCS
 
 MIB = 1 << 20

@@ -7,7 +7,7 @@ import pytest
 from simulations.model.settings import ClusterSettings
 from simulations.scenarios.basic import slow_down_some
 from simulations.scenarios.workloads import SHARDS, crowd_for_shards, shards
-from swarmcache.core.tracker import grants
+from swarmcache.engine.logic.tracker import grants
 
 SIZE_BYTES = SHARDS * 100 << 20
 SETTINGS = ClusterSettings(8, 1, 1.25e9, 1.25e9, chunk_size_bytes=4 << 20)

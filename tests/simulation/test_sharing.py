@@ -13,8 +13,9 @@ from simulations.model.sharing import OPERATION_S, SharingDriver
 from simulations.model.wires import Partition
 from simulations.scenarios.shared_array import shared_array
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.events import WarnUnreachable
-from swarmcache.core.sharing import (
+from swarmcache.engine.logic.node.events import WarnUnreachable
+from swarmcache.engine.logic.tracker.handover import LEASE_S
+from swarmcache.membership.logic.sharing import (
     ALONE_RETRY_MAX_S,
     STALL_S,
     VISIT_MAX_S,
@@ -23,7 +24,6 @@ from swarmcache.core.sharing import (
     WarnAlone,
     WarnReplaced,
 )
-from swarmcache.core.tracker.handover import LEASE_S
 
 MIB = 1 << 20
 SEEDS = range(int(os.environ.get("SHARING_SEEDS", "8")))

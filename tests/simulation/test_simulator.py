@@ -26,8 +26,8 @@ from simulations.scenarios.basic import bound_s, flash_crowd
 from simulations.scenarios.disturbed import tracker_lost
 from simulations.scenarios.workloads import racks
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.core.node.events import ReadRange
-from swarmcache.core.tracker.handover import ACTING_GRANTS_S
+from swarmcache.engine.logic.node.events import ReadRange
+from swarmcache.engine.logic.tracker.handover import ACTING_GRANTS_S
 
 MiB = 1 << 20
 REPOSITORY = Path(__file__).parents[2]

@@ -7,7 +7,7 @@ from simulations.engine.event_queue import SimulationFailed
 from simulations.model.faults import Fault, Faults
 from simulations.model.writers import PIECE_BYTES
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.node.events import DialPeer, PublishFile
+from swarmcache.engine.logic.node.events import DialPeer, PublishFile
 from tests.support.engine.daemon.simulated_site import MIB, PATH, Site
 
 
@@ -112,7 +112,7 @@ def test_a_torrent_whose_last_range_is_adopted_does_not_wait_for_a_slot():
         return site
 
     assert run().read_bytes == MIB
-    function = "core.tracker.grants:Grants._adopt_range"
+    function = "engine.logic.tracker.grants:Grants._adopt_range"
     bug = PlantedBug(
         "the slot request stays", function, "self._torrents.update_ticket(torrent)", "pass"
     )

@@ -46,7 +46,7 @@ def test_a_crowd_loses_about_the_downtime(is_directory):
 
 UNREPORTED_LEASES = PlantedBug(
     "an acting tracker reports no leases",
-    "core.failover:Failover._end",
+    "membership.logic.failover:Failover._end",
     "now_s + LEASE_S",
     "now_s",
 )

@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.core.directories.snapshot import decode_segment
-from swarmcache.records.manifest_files import is_pack
-from swarmcache.records.record_files import DIRECTORY, read_records
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.directories.records.record_files import DIRECTORY, read_records
+from swarmcache.engine.layout.manifest_files import is_pack
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.wire.snapshot import decode_segment
 
 _JOURNAL, _MANIFEST = ".chunks", ".manifest"
 

@@ -42,10 +42,10 @@ from random import Random
 from typing import IO, Any
 
 import swarmcache
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.app import build_app, run
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.commands.app import build_app, run
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import SwarmcacheError
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import libc, open_pidfd
 from testbed.fork_server import Forked
 from tests.support.cache_checks import missing, strays

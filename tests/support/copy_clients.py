@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from swarmcache.client.cp.copy import CopyProgress, copy_files
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.app import run
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.commands.app import run
+from swarmcache.writeback.copy import CopyProgress, copy_files
 
 IN_QUEUE, IN_MIDDLE = "in the queue", "in the middle"
 

@@ -4,11 +4,11 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
-from swarmcache.config import load
-from swarmcache.daemon.context import Context, Threads
-from swarmcache.daemon.pending import PendingRequests
-from swarmcache.net.rpc import Rpc
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.context import Context, Threads
+from swarmcache.engine.daemon.pending import PendingRequests
+from swarmcache.engine.net.rpc import Rpc
+from swarmcache.engine.wire.control import NodeAddress
 
 
 def a_context(submit=None, *, spawn=asyncio.create_task, session=None, **parts) -> Context:

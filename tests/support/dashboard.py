@@ -8,14 +8,14 @@ from random import Random
 
 from aiohttp import web
 
-from swarmcache.base.clock import now_s
-from swarmcache.base.ids import VersionId
-from swarmcache.base.units import HostPort
-from swarmcache.core.tracker.events import MessageReceived, NodeConnected, TimePassed
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.dashboard.server import dashboard_routes
-from swarmcache.net.http import serving_http
-from swarmcache.protocol import control
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected, TimePassed
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.wire import control
+from swarmcache.system.clock import now_s
+from swarmcache.tools.dashboard.server import dashboard_routes
+from swarmcache.values.ids import VersionId
+from swarmcache.values.units import HostPort
 
 
 def busy_tracker(node_count: int, file_count: int) -> TrackerState:

@@ -18,11 +18,11 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.errors import CacheDirUnusable, NoSpace
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.index.cache_index import CacheIndex
 from testbed import fork_server
 
 # The scripts import everything from here.

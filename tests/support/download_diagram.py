@@ -2,7 +2,7 @@
 
 from itertools import pairwise
 
-from swarmcache.core.node.fetching_parts.phases import AT_ANY_TIME, TRANSITIONS
+from swarmcache.engine.logic.node.phases import AT_ANY_TIME, TRANSITIONS
 
 LABEL_COLUMNS = 46
 

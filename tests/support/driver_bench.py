@@ -6,18 +6,18 @@ from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
 
-from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node import events
-from swarmcache.core.node.leases import Leases
-from swarmcache.daemon.credentials import ClientFile, Credentials
-from swarmcache.daemon.sources.reader import SourceReader
-from swarmcache.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.disk import Cache
+from swarmcache.engine.daemon.credentials import ClientFile, Credentials
+from swarmcache.engine.daemon.sources.reader import SourceReader
+from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.logic.node.leases import Leases
+from swarmcache.engine.net.chunk_client import Timing
+from swarmcache.engine.wire.control import Lease, NodeAddress
 from swarmcache.errors import ChunkCorrupt, SwarmcacheError
-from swarmcache.net.chunk_client import Timing
-from swarmcache.protocol.control import Lease, NodeAddress
-from swarmcache.runtime.background import BackgroundTasks
+from swarmcache.system.clock import now_s
+from swarmcache.system.service.background import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
 

@@ -19,13 +19,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmcache.core.node import downloads, events
-from swarmcache.core.node.state import NodeState
-from swarmcache.core.node.torrenting.in_flight import FetchEnded
-from swarmcache.core.node.torrenting.spans import SPAN_MAX_BYTES, PeerRates, RateMeter
-from swarmcache.daemon.transfers import chunk_io
-from swarmcache.net import chunk_client, chunk_server
-from swarmcache.storage.downloads.partial import Partial
+from swarmcache.engine.daemon.transfers import chunk_io
+from swarmcache.engine.logic.node import downloads, events
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.logic.node.torrenting.in_flight import FetchEnded
+from swarmcache.engine.logic.node.torrenting.spans import SPAN_MAX_BYTES, PeerRates, RateMeter
+from swarmcache.engine.net import chunk_client, chunk_server
+from swarmcache.engine.store.downloads.partial import Partial
 from tests.support.local_daemons import NO_SWARMS, PACKAGE_PARENT
 
 FAST_BYTES_PER_S = 10e9

@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.runtime import worker_count
-from swarmcache.runtime.file_workers import pool, worker
+from swarmcache.directories.workers import pool, worker
+from swarmcache.system.service import worker_count
 
 
 def workers_of(pid):

@@ -17,7 +17,7 @@ import signal
 import traceback
 import warnings
 
-import swarmcache.client
+import swarmcache.engine.client
 from swarmcache.api import Client
 from swarmcache.errors import SwarmcacheError
 from tests.support.edited_tree import look, look_below
@@ -69,7 +69,7 @@ class Job:
 @functools.cache
 def _import_client():
     """Another user may be unable to read this checkout or this Python."""
-    modules = pkgutil.walk_packages(swarmcache.client.__path__, "swarmcache.client.")
+    modules = pkgutil.walk_packages(swarmcache.engine.client.__path__, "swarmcache.engine.client.")
     for name in (*(module.name for module in modules), "bz2", "gzip", "lzma", "encodings.idna"):
         importlib.import_module(name)
 

@@ -14,7 +14,7 @@ from typing import (
     is_typeddict,
 )
 
-from swarmcache.protocol import json_output, status
+from swarmcache.engine.wire import json_output, status
 
 OUTPUTS = {
     "ls": list[json_output.CachedFile],
@@ -32,7 +32,7 @@ OUTPUTS = {
 }
 HEAD = """# JSON output
 
-<!-- Generated from swarmcache/protocol/json_output.py and status.py:
+<!-- Generated from swarmcache/engine/wire/json_output.py and status.py:
 python -m tests.support.reference -->
 
 With `--json`, a command prints one object, or one array with an element per line:

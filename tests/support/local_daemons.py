@@ -20,14 +20,16 @@ from pathlib import Path
 from typing import Any
 
 import swarmcache
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 from testbed import fork_server
 from testbed.box import wait_until
 from testbed.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
 # For a child process, what the fixture ``_no_swarms_of_others`` does for a test's own.
-NO_SWARMS = "from swarmcache.client.connection import local_socket; local_socket.SWARMS_DIRS = ()\n"
+NO_SWARMS = (
+    "from swarmcache.engine.client.connection import local_socket; local_socket.SWARMS_DIRS = ()\n"
+)
 COMMAND = [
     sys.executable,
     "-c",
@@ -41,9 +43,9 @@ COMMAND_AS = [
     "-c",
     f"import contextlib, io, os, sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main\n"
-    "from swarmcache.commands.app import run\n"
-    "from swarmcache.client import branches, bundle_get, directory_options, lanes\n"
-    "from swarmcache.commands.doctor import checks\n"
+    "from swarmcache.engine.commands.app import run\n"
+    "from swarmcache.engine.client import branches, bundle_get, directory_options, lanes\n"
+    "from swarmcache.tools.doctor import checks\n"
     "import encodings.idna\n"
     "with contextlib.redirect_stdout(io.StringIO()): run(['--help']); run(['ls', '--help'])\n"
     "uid = int(sys.argv.pop(1))\n"

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.fs.disk_calls import sync_file_system
+from swarmcache.system.files.disk_calls import sync_file_system
 from testbed.box import wait_until
 
 # mkfs refuses to make an XFS smaller than 300 MiB since xfsprogs 5.19.

@@ -7,15 +7,15 @@ from typing import Any, Literal, get_args, get_origin, is_typeddict
 
 from prometheus_client.core import Metric
 
+from swarmcache.engine.net.metrics import daemon_metrics, tracker_metrics
+from swarmcache.engine.wire.status import Cluster, Histogram, Node
 from swarmcache.errors import REASON_CODES
-from swarmcache.net.metrics import daemon_metrics, tracker_metrics
-from swarmcache.protocol.status import Cluster, Histogram, Node
 from tests.support.json_reference import keys_of
 
-MONITORING = files("swarmcache.commands.monitoring")
+MONITORING = files("swarmcache.tools.monitoring")
 HEAD = """# Metrics
 
-<!-- Generated from swarmcache/net/metrics.py and swarmcache/commands/monitoring/:
+<!-- Generated from swarmcache/engine/net/metrics.py and swarmcache/tools/monitoring/:
 python -m tests.support.reference -->
 
 ```toml

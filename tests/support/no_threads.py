@@ -14,4 +14,4 @@ def refuse_call_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(_thread, "start_new_thread", refuse)
-    monkeypatch.setattr("swarmcache.base.side_by_side.SHORTAGE_S", 0.0)  # spares later tests
+    monkeypatch.setattr("swarmcache.system.side_by_side.SHORTAGE_S", 0.0)  # spares later tests

@@ -20,8 +20,8 @@ _IN_AGENT = (
 
 def main():
     from swarmcache.cli import run
-    from swarmcache.core.run import observers
     from swarmcache.run import processes
+    from swarmcache.run.logic import observers
 
     *wrapper, code = processes.agent_command()
     processes.agent_command = lambda: [*wrapper, _IN_AGENT + code]

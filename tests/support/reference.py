@@ -5,7 +5,7 @@ from pathlib import Path
 
 import typer
 
-from swarmcache.commands.app import build_app
+from swarmcache.engine.commands.app import build_app
 from tests.support.json_reference import json_page
 from tests.support.metrics_reference import metrics_page
 from tests.support.settings_reference import settings_page

@@ -16,10 +16,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp import copy, source_changes
-from swarmcache.client.cp.run import Run
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback import copy, source_changes
+from swarmcache.writeback.run import Run
 
 DATA = bytes(source_changes.MARKER_MAX_BYTES + 1)
 STEP_S = 0.25
@@ -195,7 +195,7 @@ class Sync:
         clock = SimpleNamespace(time=lambda: job.now_s, sleep=lambda _: job.advance(4))
         sources, target = [bytes(self._source) + b"/."], bytes(self._target)
         with (
-            patch("swarmcache.base.side_by_side.CALLS_MAX", 1),
+            patch("swarmcache.system.side_by_side.CALLS_MAX", 1),
             patch.object(source_changes, "time", clock),
             patch.object(copy, "Run", lambda *_, **__: self._run),
             patch.multiple(os, fsync=int, fdatasync=int, rename=self._rename),

@@ -14,9 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL
-from swarmcache.protocol.directories import HEADER, Fallback, Message, Open, encode_frame
-from swarmcache.protocol.local import (
+from swarmcache.engine.wire.directories import HEADER, Fallback, Message, Open, encode_frame
+from swarmcache.engine.wire.local import (
     LOOK_UP_MAX,
     Answer,
     AnyRequest,
@@ -35,6 +34,7 @@ from swarmcache.protocol.local import (
     decode_request,
     encode_answer,
 )
+from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL
 
 HELLO = b'{"op":"hello","protocol":%d}\n' % LOCAL_PROTOCOL  # for tests that use a plain socket
 HANG_UP = b""  # as a reply: close the connection

@@ -7,14 +7,14 @@ from itertools import pairwise
 
 import msgspec
 
-from swarmcache.config.keys import SETTINGS
-from swarmcache.config.listing import spelling
-from swarmcache.config.origins import from_defaults
-from swarmcache.config.schema import SECTIONS, Settings
+from swarmcache.engine.config.keys import SETTINGS
+from swarmcache.engine.config.listing import spelling
+from swarmcache.engine.config.origins import from_defaults
+from swarmcache.engine.config.schema import SECTIONS, Settings
 
 HEAD = """# Settings
 
-<!-- Generated from swarmcache/config/schema.py: python -m tests.support.reference -->
+<!-- Generated from swarmcache/engine/config/schema.py: python -m tests.support.reference -->
 
 Options override environment variables, which override the settings file. You can name the file with
 `--config`, or else with `$SWARMCACHE_CONFIG`. Without either, swarmcache reads

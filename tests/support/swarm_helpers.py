@@ -19,7 +19,7 @@ from typing import Any
 
 from blake3 import blake3
 
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 from swarmcache.errors import DaemonUnavailable
 from testbed.box import Box, Cluster, Host, Process, wait_until
 
@@ -36,7 +36,7 @@ FLIPPING_DAEMON = (
     "-c",
     """
 import sys
-from swarmcache.net.source_bytes import SpanSource
+from swarmcache.engine.net.source_bytes import SpanSource
 
 def read_flipped(span, sent_bytes, into, read=SpanSource.read):
     data = bytearray(read(span, sent_bytes, into))

@@ -18,11 +18,11 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.base import procfs
-from swarmcache.core.node import cancellations
-from swarmcache.daemon.transfers import files
-from swarmcache.daemon.upkeep import maintenance
-from swarmcache.storage.layout.cache_root import INDEX_NAME
+from swarmcache.engine.daemon.transfers import files
+from swarmcache.engine.daemon.upkeep import maintenance
+from swarmcache.engine.logic.node import cancellations
+from swarmcache.engine.store.cache_root import INDEX_NAME
+from swarmcache.system import procfs
 
 BLOCK_BYTES = 4096
 CAPACITY_BYTES = 100 << 20

@@ -4,8 +4,8 @@ from contextlib import closing
 from pathlib import Path
 
 from swarmcache.chunks import FileVersion
-from swarmcache.config import load
-from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer
 
 
 def shared_version(path: Path, file_server: str) -> FileVersion:

@@ -23,8 +23,8 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, Protocol
 
-from swarmcache.base import confined
-from swarmcache.fs import disk_calls
+from swarmcache.system import confined
+from swarmcache.system.files import disk_calls
 
 # The functions of ``os`` that make system calls. ``close`` is omitted because it cannot fail on the
 # local file systems that hold a cache.

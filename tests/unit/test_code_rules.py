@@ -11,37 +11,37 @@ from testbed.box import REPOSITORY
 FUNCTION_LINES_MAX = 70
 LINE_COLUMNS_MAX = 100
 
-STATE_MACHINES = ("core", "protocol.auth", "storage.index.steady_clock")
+STATE_MACHINES = ("core", "engine.wire.auth", "engine.store.index.steady_clock")
 IMPURE_BUILTINS = {"__import__", "eval", "exec", "input", "open", "print"}
 # Conda builds its Python for glibc 2.17, which has none of these. RHEL 8 lacks some.
 NOT_PORTABLE = {"copy_file_range", "memfd_create", "pidfd_open", "pidfd_send_signal", "P_PIDFD"}
 # The path of a cache hit. At module level these import only each other and the standard library.
 HIT_MODULES = {
     "cf",
-    "commands.cf",
-    "commands.cf.arguments",
-    "commands.cf.config",
-    "commands.cf.main",
-    "commands.cf.output",
+    "tools.cf",
+    "tools.cf.arguments",
+    "tools.cf.config",
+    "tools.cf.main",
+    "tools.cf.output",
     "cli",
     "client",
-    "client.daemon_client",
-    "client.files.exchanges",
-    "client.connection.local_socket",
-    "client.answers",
-    "client.files.messages",
-    "client.request",
-    "client.route",
+    "engine.client.daemon_client",
+    "engine.client.files.exchanges",
+    "engine.client.connection.local_socket",
+    "engine.client.answers",
+    "engine.client.files.messages",
+    "engine.client.request",
+    "engine.client.route",
     "commands",
-    "commands.get.main",
-    "commands.fast_parser",
+    "engine.commands.get.main",
+    "engine.commands.fast_parser",
     "errors",
-    "base.console",
-    "base.lazy_imports",
-    "base.locations",
-    "base.protocol_numbers",
-    "base.socket_owners",
-    "base.text_files",
+    "system.console",
+    "system.lazy_imports",
+    "values.locations",
+    "values.protocol_numbers",
+    "system.socket_owners",
+    "values.text_files",
 }
 HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
 # Folders of tests with helper modules of their own, and the folders that may import those.
@@ -137,19 +137,27 @@ def test_functions_and_lines_are_short():
 @pytest.mark.parametrize(
     ("module", "source", "names"),
     [
-        ("core.node.download", "import random", {"random"}),
-        ("core.node.download", "from random import Random, choice", {"random.choice"}),
-        ("core.node.download", "print(open('file'))", {"print", "open"}),
+        ("engine.logic.node.download", "import random", {"random"}),
+        ("engine.logic.node.download", "from random import Random, choice", {"random.choice"}),
+        ("engine.logic.node.download", "print(open('file'))", {"print", "open"}),
         ("peer", "print(os.memfd_create('name'))", {"memfd_create"}),
-        ("client.files.exchanges", "import socket\nfrom swarmcache.errors import NotCached", set()),
-        ("client.files.exchanges", "import msgspec", {"msgspec"}),
         (
-            "client.files.exchanges",
-            "from swarmcache.config import load",
-            {"swarmcache.config.load"},
+            "engine.client.files.exchanges",
+            "import socket\nfrom swarmcache.errors import NotCached",
+            set(),
         ),
-        ("client.files.exchanges", "def f():\n    from swarmcache.config import load", set()),
-        ("commands.get.main", "if TYPE_CHECKING:\n    import msgspec", set()),
+        ("engine.client.files.exchanges", "import msgspec", {"msgspec"}),
+        (
+            "engine.client.files.exchanges",
+            "from swarmcache.engine.config import load",
+            {"swarmcache.engine.config.load"},
+        ),
+        (
+            "engine.client.files.exchanges",
+            "def f():\n    from swarmcache.engine.config import load",
+            set(),
+        ),
+        ("engine.commands.get.main", "if TYPE_CHECKING:\n    import msgspec", set()),
     ],
 )
 def test_a_forbidden_name_is_found(module, source, names):

@@ -8,10 +8,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from swarmcache.base.units import HostPort
-from swarmcache.dashboard import server
-from swarmcache.dashboard.server import SharedDocument
-from swarmcache.net.metrics import serving_metrics
+from swarmcache.engine.net.metrics import serving_metrics
+from swarmcache.tools.dashboard import server
+from swarmcache.tools.dashboard.server import SharedDocument
+from swarmcache.values.units import HostPort
 
 
 @pytest.fixture

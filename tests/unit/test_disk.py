@@ -16,9 +16,14 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.ids import VersionId
 from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.engine.store.cache_root import CacheRoot
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import (
     CacheDirUnusable,
     DirectoryUnusable,
@@ -27,16 +32,11 @@ from swarmcache.errors import (
     LocalError,
     NoSpace,
 )
-from swarmcache.fs import in_use
-from swarmcache.fs.disk_calls import reserve
-from swarmcache.fs.process_scan import Scan
-from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_listing import Removal
-from swarmcache.storage.downloads.partial import Partial
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.layout.cache_root import CacheRoot
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.system.files import in_use
+from swarmcache.system.files.disk_calls import reserve
+from swarmcache.system.files.process_scan import Scan
+from swarmcache.system.service.executor import ThreadPool
+from swarmcache.values.ids import VersionId
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -360,7 +360,7 @@ def test_an_error_on_one_file_does_not_lose_the_disk(
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         return reserve(fd, size_bytes, **more)
 
-    monkeypatch.setattr("swarmcache.storage.partial_store.reserve", bad_sector)
+    monkeypatch.setattr("swarmcache.engine.store.partial_store.reserve", bad_sector)
     with pytest.raises(DiskFailed):
         two.begin(a_file(9000)[0], CHUNK_BYTES)
     assert bad == []

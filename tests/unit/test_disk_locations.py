@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from swarmcache.disk import Cache
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.control import ReplicaPlace
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.protocol.control import ReplicaPlace
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

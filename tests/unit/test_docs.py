@@ -7,7 +7,7 @@ import pytest
 import typer
 
 import swarmcache
-from swarmcache.commands.app import build_app
+from swarmcache.engine.commands.app import build_app
 from tests.support.download_diagram import diagram
 from tests.support.json_reference import OUTPUTS, undescribed
 from tests.support.reference import DOCS, PAGES

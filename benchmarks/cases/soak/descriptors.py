@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.cases.soak.site import NODES
 from benchmarks.tools.report import Figure, Spread
-from swarmcache.net.chunk_connections import IDLE_PER_PEER_MAX
+from swarmcache.engine.net.chunk_connections import IDLE_PER_PEER_MAX
 
 FILES = "files"
 DATA_CONNECTIONS = "data connections"

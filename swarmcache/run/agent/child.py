@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from swarmcache.protocol.run import Report, decode_report
+from swarmcache.run.logic.protocol import Report, decode_report
 from swarmcache.run.processes import die_with
 from swarmcache.run.reports import send_problem
 

@@ -16,16 +16,16 @@ from contextlib import suppress
 from functools import partial
 from typing import BinaryIO
 
-from swarmcache.base.bucket_settings import bucket_variables
-from swarmcache.core.run.lifetime import HEARTBEAT_S
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Fetch, Input, Ready
+from swarmcache.inputs.buckets.bucket_settings import bucket_variables
 from swarmcache.run.agent.child import fork_apart
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.lifetime import HEARTBEAT_S
+from swarmcache.run.logic.protocol import Fetch, Input, Ready
 from swarmcache.run.processes import DETACH_SIGNAL
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.workspace.added_files import Copy
 from swarmcache.run.workspace.view_locks import HeldViews
-from swarmcache.runtime.start_up import lasting_imports
+from swarmcache.system.service.start_up import lasting_imports
 
 DETACH_MAX_S = 2.0  # it takes milliseconds, unless a mount hangs
 

@@ -6,7 +6,7 @@ import os
 
 import msgspec
 
-from swarmcache.protocol.run import Order, Plan, PlanKey, SealedPlan
+from swarmcache.run.logic.protocol import Order, Plan, PlanKey, SealedPlan
 from swarmcache.run.reports import send
 
 
@@ -19,7 +19,7 @@ def receive_plan() -> tuple[Plan, bytes] | None:
     if isinstance(first, Plan):
         return first, stdin.unread
 
-    from swarmcache.protocol.plan_sealing import PlanOpener  # a job on one node does without it
+    from swarmcache.run.plan_sealing import PlanOpener  # a job on one node does without it
 
     opener, earlier = PlanOpener(first), b""
     send(opener.request)

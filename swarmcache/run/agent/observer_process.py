@@ -8,9 +8,9 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Cached, Fetch, Observe
 from swarmcache.run.agent.child import Child
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.protocol import Cached, Fetch, Observe
 from swarmcache.run.observer.main import Assignment, Observer
 from swarmcache.run.reports import send
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from swarmcache.protocol.run import Input
+from swarmcache.run.logic.protocol import Input
 from swarmcache.run.mounts import namespace, read_only
 from swarmcache.run.workspace import links
 

@@ -24,23 +24,21 @@ import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 
-import swarmcache.base.locks  # the client imports these three only when it needs them
-import swarmcache.base.path_expansion
-import swarmcache.config.loading  # noqa: F401
+import swarmcache.engine.config.loading  # noqa: F401
 from swarmcache.api import Client
-from swarmcache.base.copies import is_alike
-from swarmcache.base.locations import SWARMS_DIRS, home_dir, swarm_prefix
-from swarmcache.client.cp.copy import CopyProgress, copy_pairs
-from swarmcache.client.cp.pipeline import OrderedWrites, Position, for_each
-from swarmcache.core.run.lifetime import ALIVE_S
-from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.engine.logic.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Plan
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.lifetime import ALIVE_S
+from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.processes import die_with
 from swarmcache.run.reports import Pulse, send, send_problem
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.added_files import AddedFile
+from swarmcache.system.copies import is_alike
+from swarmcache.values.locations import SWARMS_DIRS, home_dir, swarm_prefix
+from swarmcache.writeback.copy import CopyProgress, copy_pairs
+from swarmcache.writeback.pipeline import OrderedWrites, Position, for_each
 
 _PROGRESS = struct.Struct("QQ")  # the bytes that are saved, and their total
 _TEMPORARY = "in a temporary directory, which the job's wrapper may remove"

@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import NoReturn
 
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Plan
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.processes import die_with
 from swarmcache.run.reports import send_problem
 from swarmcache.run.workspace.directories import Directories
-from swarmcache.runtime.start_up import lasting_imports
+from swarmcache.system.service.start_up import lasting_imports
 
 
 class ServerProcess:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from swarmcache.base.views import behind_view
 from swarmcache.run.reports import send_problem
 from swarmcache.run.workspace.added_files import AddedFile, Zone, is_same_file
+from swarmcache.values.views import behind_view
 
 
 def report_shared_changes(added: Sequence[AddedFile]) -> None:

@@ -15,11 +15,11 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-from swarmcache.base.copies import user_directory_of
-from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.run.agent.saving import report_unsaved
 from swarmcache.run.workspace.added_files import AddedFile
 from swarmcache.run.workspace.leftovers import remove_files
+from swarmcache.system.copies import user_directory_of
+from swarmcache.values.paths import is_within, with_ancestors
 
 
 class Unsaved:

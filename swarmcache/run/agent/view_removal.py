@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from swarmcache.api import Client
-from swarmcache.client.views import reset_view
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol.run import Leaving
 from swarmcache.run.agent.child import Child
+from swarmcache.run.logic.protocol import Leaving
 from swarmcache.run.reports import clean_up_pulse, send
+from swarmcache.run.view_requests import reset_view
 
 _POLL_S = 0.25
 _SILENCE_MAX_S = 20.0  # the daemon then removes the views by itself, later

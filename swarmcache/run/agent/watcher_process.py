@@ -11,15 +11,15 @@ import socket
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from swarmcache.base.job_mounts import CALLS_SOCKET
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Fetch, Problem, Report
 from swarmcache.run.agent.child import Child
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.protocol import Fetch, Problem, Report
 from swarmcache.run.mounts import namespace
 from swarmcache.run.reports import send
 from swarmcache.run.watch.originals import report_changes
 from swarmcache.run.watch.removals import HeldCaches
 from swarmcache.run.watch.undelivered import Save
+from swarmcache.system.job_mounts import CALLS_SOCKET
 
 _COMPARISON_MAX_S = 10.0  # by which the end of a job may be delayed
 _COMPANIONS_MAX_S = 60.0  # likewise. One may have to restore the groups of 20,000 files

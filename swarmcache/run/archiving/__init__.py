@@ -1,4 +1,4 @@
-"""Builds the code archive, which ``base/code_archive.py`` reads.
+"""Builds the code archive, which ``code_archive.py`` reads.
 
     building.py         in the coordinator: has one job of a crowd build it
     directory.py        the changes in the user's directory of archives

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from swarmcache.base import code_archive
+from swarmcache.run import code_archive
 from swarmcache.run.archiving import directory
 
 _CONTENTS_PROGRAM = "swarmcache.run.archiving.contents"

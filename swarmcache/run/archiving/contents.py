@@ -16,7 +16,7 @@ from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, SourceFileLoader
 
-from swarmcache.base import code_archive
+from swarmcache.run import code_archive
 
 TYPE_CHECKING = False  # typing would become part of what each task reads
 if TYPE_CHECKING:
@@ -27,29 +27,29 @@ if TYPE_CHECKING:
 # modules directly in a package. A module that is missing here is imported from the installation.
 _PARTS = {
     code_archive.TASK: (
-        "swarmcache.commands.fast_parser",
-        "swarmcache.commands.signals",
+        "swarmcache.engine.commands.fast_parser",
+        "swarmcache.engine.commands.signals",
         "swarmcache.run.task.*",
     ),
     code_archive.CLIENT: (
         "encodings.idna",
-        "swarmcache.client.bundles",
-        "swarmcache.client.directories.*",
-        "swarmcache.client.environments.*",
-        "swarmcache.commands.run.arguments",
-        "swarmcache.commands.run.main",
-        "swarmcache.records.reader",
+        "swarmcache.engine.client.bundles",
+        "swarmcache.directories.client.*",
+        "swarmcache.inputs.environments.*",
+        "swarmcache.run.commands.arguments",
+        "swarmcache.run.commands.main",
+        "swarmcache.directories.records.reader",
         "swarmcache.run.*",
         "swarmcache.run.coordinator.*",
         "swarmcache.run.copying.*",
         "swarmcache.run.fetcher.*",
         "swarmcache.run.mounts.*",
-        "swarmcache.runtime.start_up",
+        "swarmcache.system.service.start_up",
     ),
     code_archive.DAEMON: (
-        "swarmcache.commands.run.agent",
-        "swarmcache.protocol.noise",
-        "swarmcache.protocol.plan_sealing",
+        "swarmcache.run.agent.main",
+        "swarmcache.engine.wire.noise",
+        "swarmcache.run.plan_sealing",
         "swarmcache.run.agent.*",
         "swarmcache.run.server.*",
         "swarmcache.run.watch.*",

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from swarmcache.base.code_archive import BLOCK_BYTES, FILE_NAME, directory_path, open_private
+from swarmcache.run.code_archive import BLOCK_BYTES, FILE_NAME, directory_path, open_private
 
 # The answers of ``create_draft``.
 CREATED, BEING_BUILT, GIVEN_UP = b"created", b"being built", b"given up"

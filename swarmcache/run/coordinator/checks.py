@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from swarmcache.base.console import report
-from swarmcache.core.run import handover
-from swarmcache.protocol.run import Input, Kind, Options, Plan
 from swarmcache.run.inputs import bypassed
+from swarmcache.run.logic import handover
+from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
 from swarmcache.run.running_daemon import (
     configured_encryption,
     inability_to_encrypt,
     refusal_to_encrypt,
 )
+from swarmcache.system.console import report
 
 
 def warn_of_options(command: list[str], options: Options, plan: Plan) -> None:

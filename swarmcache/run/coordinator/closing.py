@@ -1,4 +1,4 @@
-"""The coordinator's part in the closing report; ``core/run/closing_report.py`` words it.
+"""The coordinator's part in the closing report; ``logic/closing_report.py`` words it.
 
 That report says what the job has opened, from the results of an observer on each node.
 """
@@ -9,11 +9,11 @@ import os
 import time
 from collections.abc import Mapping, Sequence
 
-from swarmcache.core.run import handover
-from swarmcache.core.run.closing_report import closing_report
-from swarmcache.protocol.run import Plan
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.job import Ending
+from swarmcache.run.logic import handover
+from swarmcache.run.logic.closing_report import closing_report
+from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.workspace.settings import is_turned_on
 
 

@@ -12,9 +12,9 @@ import socket
 import subprocess
 from collections.abc import Mapping
 
-from swarmcache.base.locations import job_of, swarm_prefix
-from swarmcache.base.queries import output_of
 from swarmcache.errors import LocalError
+from swarmcache.system.queries import output_of
+from swarmcache.values.locations import job_of, swarm_prefix
 
 QRSH = ("qrsh", "-inherit")
 _VERSION_WITH_SPARE_TASK = "SGE 8.1."

@@ -8,16 +8,16 @@ import socket
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from swarmcache.base.console import report
 from swarmcache.errors import ConfigError
-from swarmcache.protocol.run import NCCL_VARIABLE
 from swarmcache.run.coordinator.flux import flux_launchers
 from swarmcache.run.coordinator.grid_engine import QRSH, NoSpareTask, reserve_spare_tasks
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.slurm import slurm_launchers
 from swarmcache.run.coordinator.tasks import SRUN, task_of
+from swarmcache.run.logic.protocol import NCCL_VARIABLE
 from swarmcache.run.processes import HELPER_VARIABLE, agent_command
 from swarmcache.run.workspace.places import SCRATCH_VARIABLES
+from swarmcache.system.console import report
 
 _SSH_OPTIONS = ("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=60")
 # What a Python from an environment module needs to start. ssh passes no variables on.

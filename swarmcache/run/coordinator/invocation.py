@@ -9,18 +9,18 @@ import sysconfig
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from swarmcache.base.console import report
-from swarmcache.base.locations import DATA_VARIABLE, MOUNTS_VARIABLE
-from swarmcache.client.hub.variables import RUN_VARIABLE
-from swarmcache.core.run.changed_variables import names_in_record, record_of
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.inputs.hub.variables import RUN_VARIABLE
 from swarmcache.run.coordinator.exports import with_exports
 from swarmcache.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.run.job import Context
+from swarmcache.run.logic.changed_variables import names_in_record, record_of
+from swarmcache.run.logic.protocol import Input, Kind
 from swarmcache.run.task import srun
 from swarmcache.run.task.interpreter import main_command
 from swarmcache.run.task.wrappers import BINDS_VARIABLE, copy_tool_variables, wrapper_variables
 from swarmcache.run.workspace import links
+from swarmcache.system.console import report
+from swarmcache.values.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 
 _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 

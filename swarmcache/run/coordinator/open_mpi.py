@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.core.run.changed_variables import callers_variables
+from swarmcache.run.logic.changed_variables import callers_variables
 from swarmcache.run.task.wrappers import hook_command
 
 # The variables of versions 5 and 4, and the part that all names of their parameter have.

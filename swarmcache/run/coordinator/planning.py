@@ -8,28 +8,23 @@ from contextlib import suppress
 
 import msgspec
 
-from swarmcache.base.bucket_settings import bucket_variables, with_absolute_paths
-from swarmcache.base.console import report
-from swarmcache.base.locations import (
-    job_of,
-    sockets_meant_by,
-    swarm_owner,
-    swarm_prefix,
-)
-from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.core.run.phases import PhaseTimes
-from swarmcache.protocol.run import Options, Plan
-from swarmcache.protocol.status import Encryption
+from swarmcache.engine.wire.status import Encryption
+from swarmcache.inputs.buckets.bucket_settings import bucket_variables, with_absolute_paths
 from swarmcache.run.coordinator import background, slurm
 from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.coordinator.resolving import recent_work, resolved
 from swarmcache.run.coordinator.share import advice_to_array, shared
+from swarmcache.run.logic.coordinator import Coordinator
+from swarmcache.run.logic.phases import PhaseTimes
+from swarmcache.run.logic.protocol import Options, Plan
 from swarmcache.run.running_daemon import (
     configured_encryption,
     has_permanent_daemon,
     protocol_mismatch,
 )
+from swarmcache.system.console import report
+from swarmcache.values.locations import job_of, sockets_meant_by, swarm_owner, swarm_prefix
 
 
 def prepare(hosts: str | None, options: Options) -> tuple[Plan, list[Launcher]]:

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 from itertools import compress
 
-from swarmcache.client.calls.names import may_be_bundle
-from swarmcache.core.run import protection
-from swarmcache.protocol.run import Input, Options
+from swarmcache.engine.client.calls.names import may_be_bundle
 from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.logic import protection
+from swarmcache.run.logic.protocol import Input, Options
 from swarmcache.run.originals import can_write, members_of
 
 

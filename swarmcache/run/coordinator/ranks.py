@@ -16,13 +16,13 @@ import socket
 import sys
 from collections.abc import Mapping, Sequence
 
-from swarmcache.base.job_mounts import LINKS_SUFFIX, RECORD
-from swarmcache.base.locations import SWARMS_DIRS
 from swarmcache.run.coordinator import flux, open_mpi
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.task.interpreter import STARTER, main_command
 from swarmcache.run.task.wrappers import ENTER_VARIABLE, hook_command
 from swarmcache.run.workspace.settings import is_turned_on
+from swarmcache.system.job_mounts import LINKS_SUFFIX, RECORD
+from swarmcache.values.locations import SWARMS_DIRS
 
 
 def rank_variables(

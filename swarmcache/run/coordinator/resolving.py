@@ -8,9 +8,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmcache.base.console import report
-from swarmcache.client.calls.names import SELECTION_ADVICE, has_bucket_scheme, is_hub_name
-from swarmcache.client.files.source import (
+from swarmcache.engine.client.calls.names import SELECTION_ADVICE, has_bucket_scheme, is_hub_name
+from swarmcache.engine.client.files.source import (
     LOCAL_PATH_WINS,
     LOST_SLASH,
     URL_REFUSED,
@@ -19,8 +18,9 @@ from swarmcache.client.files.source import (
     is_unsupported_url,
 )
 from swarmcache.errors import SourceUnreadable
-from swarmcache.protocol.run import Input, Kind, Options
 from swarmcache.run.coordinator.invocation import variables_with_originals
+from swarmcache.run.logic.protocol import Input, Kind, Options
+from swarmcache.system.console import report
 
 _SEARCH_MAX_S = 20.0
 
@@ -98,7 +98,7 @@ def recent_work(options: Options) -> list[bytes]:
     if not mounts:
         return []
 
-    from swarmcache.client.calls.threads import TimedOut, call, side_by_side
+    from swarmcache.engine.client.calls.threads import TimedOut, call, side_by_side
     from swarmcache.run.mounts.recent_work import RecentWork
 
     found: list[bytes] = []

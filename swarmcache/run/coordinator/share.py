@@ -1,6 +1,6 @@
 """The coordinator's part of ``--share``: the meeting place's path and secret, and advice to arrays.
 
-The daemons do the rest (``daemon/cluster/sharing.py``).
+The daemons do the rest (``membership/sharing.py``).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.base.console import BadOption, report
-from swarmcache.base.locations import NO_JOB, SHARE_NAME_PATTERN
 from swarmcache.errors import SwarmcacheError
-from swarmcache.fs.mount_table import MountTable, find_mount
-from swarmcache.protocol.run import ALONE, Plan
+from swarmcache.run.logic.protocol import ALONE, Plan
 from swarmcache.run.processes import die_with
+from swarmcache.system.console import BadOption, report
+from swarmcache.system.files.mount_table import MountTable, find_mount
+from swarmcache.values.locations import NO_JOB, SHARE_NAME_PATTERN
 
 _ELSEWHERE = "set XDG_STATE_HOME to a directory of yours that all nodes can write"
 _WAIT_MAX_S = 24 * 3600.0  # ``select`` rejects an infinite timeout
@@ -115,7 +115,7 @@ def _read(root: str, name: str) -> _Found:
     """Derive the secret of the swarm ``name`` from the user's secret in ``root``."""
     import hmac  # only the child pays for these modules
 
-    from swarmcache.base.private_secret import read_secret
+    from swarmcache.system.private_secret import read_secret
 
     try:
         secret = hmac.new(read_secret(root), name.encode(), "sha256").hexdigest().encode()

@@ -14,11 +14,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from swarmcache.base.console import report
-from swarmcache.base.locations import slurm_components
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.tasks import is_task_of_srun, number_in
 from swarmcache.run.processes import agent_command
+from swarmcache.system.console import report
+from swarmcache.values.locations import slurm_components
 
 # Other variables describe the job's own tasks (--gpus-per-task, --mem-per-cpu, --output ...), and
 # srun would apply them to the agents.

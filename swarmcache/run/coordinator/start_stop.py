@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.console import EXIT_FAILED, report
-from swarmcache.protocol.run import Options
 from swarmcache.run.coordinator import background
 from swarmcache.run.coordinator.checks import encrypts_if_asked, may_start
 from swarmcache.run.coordinator.planning import coordinator_for, prepare
 from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.processes import allow_descriptors
 from swarmcache.run.running_daemon import protocol_mismatch
+from swarmcache.system.console import EXIT_FAILED, report
 
 
 def start_swarm(hosts: str | None, options: Options, start_timeout_s: float) -> int:

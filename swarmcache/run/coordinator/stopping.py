@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.console import report
-from swarmcache.base.locations import (
-    SANDBOX_VARIABLE,
-)
-from swarmcache.protocol.run import Plan
 from swarmcache.run import job
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.job_processes import processes_of_command, users_of_swarm
+from swarmcache.run.logic.protocol import Plan
+from swarmcache.system.console import report
+from swarmcache.values.locations import SANDBOX_VARIABLE
 
 _CONDOR_GRACE_S = 10.0  # without ``run``, these processes would get no time at all
 

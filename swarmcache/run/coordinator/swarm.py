@@ -1,4 +1,4 @@
-"""The driver of ``core/run/coordinator.py``: the launchers' pipes and the display.
+"""The driver of ``logic/coordinator.py``: the launchers' pipes and the display.
 
 A launcher is a process that starts agents, such as srun or ssh. The agents' orders go to its stdin,
 and their reports come from its stdout.
@@ -22,18 +22,18 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from swarmcache.base import code_archive
-from swarmcache.base.console import report
-from swarmcache.core.run import events
-from swarmcache.core.run.coordinator import Coordinator, Phase
-from swarmcache.protocol import run as messages
+from swarmcache.engine.terminal.meter import Meter
+from swarmcache.engine.terminal.tally import Figures
+from swarmcache.run import code_archive
 from swarmcache.run.coordinator.launcher import Launcher
+from swarmcache.run.logic import events
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.coordinator import Coordinator, Phase
 from swarmcache.run.processes import ignore_job_signals, refusal_of
-from swarmcache.terminal.meter import Meter
-from swarmcache.terminal.tally import Figures
+from swarmcache.system.console import report
 
 if TYPE_CHECKING:
-    from swarmcache.protocol.plan_sealing import PlanSealer
+    from swarmcache.run.plan_sealing import PlanSealer
 
 # ``srun --label`` and ``flux exec --label-io`` begin each line with the number of its task.
 _LABEL = re.compile(rb" *(\d+): (.*)")
@@ -215,7 +215,7 @@ class Swarm:
         Heartbeats do not pile up.
         """
         if isinstance(message, messages.Plan) and not channel.launcher.is_local:
-            from swarmcache.protocol.plan_sealing import PlanSealer
+            from swarmcache.run.plan_sealing import PlanSealer
 
             channel.sealer = PlanSealer(message)
             message = channel.sealer.sealed

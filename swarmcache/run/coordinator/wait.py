@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import time
 
-from swarmcache.base import clock, code_archive
-from swarmcache.base.console import report
-from swarmcache.core.run.phases import phase_line
+from swarmcache.run import code_archive
+from swarmcache.run.logic.phases import phase_line
+from swarmcache.system import clock
+from swarmcache.system.console import report
 
 
 class Wait:

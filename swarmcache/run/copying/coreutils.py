@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from swarmcache.base.job_mounts import has_mounts_below
-from swarmcache.client.cp.writes import Rules, Skips, Writes, real_name
-from swarmcache.protocol.deliveries import Manner
+from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying.arguments import Arguments, BadArguments, Syntax, parse
+from swarmcache.system.job_mounts import has_mounts_below
+from swarmcache.writeback.writes import Rules, Skips, Writes, real_name
 
 _WITH_VALUE = ["-t", "-S", "--target-directory", "--suffix"]
 _FLAGS = (

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.client.cp.releases import announce
-from swarmcache.client.cp.writes import Writes
 from swarmcache.run.copying import coreutils, rsync
 from swarmcache.run.copying.arguments import BadArguments
+from swarmcache.writeback.releases import announce
+from swarmcache.writeback.writes import Writes
 
 
 def prepare(tool: str, real: str, arguments: list[str], environ: dict[str, str]) -> list[str]:

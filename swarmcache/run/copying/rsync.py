@@ -14,14 +14,14 @@ from functools import cache
 from pathlib import Path
 from typing import IO
 
-from swarmcache.base.job_mounts import own_directory
-from swarmcache.base.locations import DATA_VARIABLE
-from swarmcache.client.cp.modes import Modes
-from swarmcache.client.cp.writes import Writes, real_name
-from swarmcache.protocol.deliveries import Manner
+from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying import stand_ins
 from swarmcache.run.copying.arguments import Arguments, Syntax, parse
 from swarmcache.run.copying.stand_ins import Change
+from swarmcache.system.job_mounts import own_directory
+from swarmcache.values.locations import DATA_VARIABLE
+from swarmcache.writeback.modes import Modes
+from swarmcache.writeback.writes import Writes, real_name
 
 _WITH_VALUE = (
     *("-B", "-e", "-f", "-M", "-T", "-@", "--info", "--debug", "--stderr", "--backup-dir"),

@@ -18,11 +18,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from swarmcache.base.copies import is_alike
-from swarmcache.base.views import view_of
-from swarmcache.client.cp.modes import Modes
-from swarmcache.client.cp.writes import real_name
-from swarmcache.core.copy_modes import modes_of_copies
+from swarmcache.system.copies import is_alike
+from swarmcache.system.logic.copy_modes import modes_of_copies
+from swarmcache.values.views import view_of
+from swarmcache.writeback.modes import Modes
+from swarmcache.writeback.writes import real_name
 
 _WRITE_BY_ANY = 0o222
 _EXTENSION = re.compile(rb"\.\w+\Z")

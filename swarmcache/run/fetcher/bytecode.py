@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 
-from swarmcache.core.directories.layout import is_among_packages
-from swarmcache.protocol.layers import LAYER_NAME
+from swarmcache.directories.logic.layout import is_among_packages
+from swarmcache.engine.wire.layers import LAYER_NAME
 
 # Installers also leave a few modules that do not compile, such as templates and test data.
 _UNCOMPILED_SHARE_MAX = 0.1

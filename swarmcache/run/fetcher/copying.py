@@ -1,4 +1,4 @@
-"""Requests the copies for ``--mount`` side by side, as far as they fit (``core/run/room.py``).
+"""Requests the copies for ``--mount`` side by side, as far as they fit (``logic/room.py``).
 
 An input is *bulky* if it exceeds an equal share of the free space. The others are requested at
 once. Bulky inputs follow one by one, smallest first, and may be cached only in part.
@@ -17,18 +17,18 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from swarmcache.base.paths import is_below, is_within
-from swarmcache.client.answers import Answer
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.directories.get import DirectoryAnswer
-from swarmcache.client.route import DIRECTORIES_IN_FLIGHT
-from swarmcache.core.run import retries, room
-from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.directories.client.get import DirectoryAnswer
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.route import DIRECTORIES_IN_FLIGHT
+from swarmcache.engine.wire.directories import Quota
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.directories import Quota
-from swarmcache.protocol.run import Kind
 from swarmcache.run.fetcher.requests import Query, Requests
+from swarmcache.run.logic import retries, room
+from swarmcache.run.logic.mounts import MOUNTS_MAX
+from swarmcache.run.logic.protocol import Kind
 from swarmcache.run.mounts.sources import Sources, outermost
+from swarmcache.values.paths import is_below, is_within
 
 _NO_ROOM = (ReasonCode.NO_SPACE, ReasonCode.USER_LIMIT)
 

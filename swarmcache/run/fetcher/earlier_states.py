@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property
 
-from swarmcache.base.paths import overlap
-from swarmcache.client.calls.threads import side_by_side
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.directories import Done
 from swarmcache.errors import SourceUnreadable
-from swarmcache.protocol.directories import Done
-from swarmcache.protocol.run import Input
+from swarmcache.run.logic.protocol import Input
 from swarmcache.run.reports import listed, send_problem
+from swarmcache.values.paths import overlap
 
 
 class EarlierStates:
@@ -70,7 +70,7 @@ class EarlierStates:
 
 def _described(states: Sequence[Done]) -> str:
     """A phrase for a message, with the age of the oldest of these states."""
-    from swarmcache.terminal.output import duration_text
+    from swarmcache.engine.terminal.output import duration_text
 
     ages_s = [state.state_age_s for state in states if state.state_age_s is not None]
     return f"its state of {duration_text(max(ages_s))} ago" if ages_s else "an earlier state"

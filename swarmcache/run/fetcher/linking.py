@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 
 from swarmcache.errors import NotCached
-from swarmcache.protocol.run import Fetch, Kind, Placed
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.placing import Placing
 from swarmcache.run.fetcher.reporter import Reporter
+from swarmcache.run.logic.protocol import Fetch, Kind, Placed
 from swarmcache.run.reports import send
 from swarmcache.run.workspace import links
 

@@ -1,7 +1,7 @@
 """The process that brings a job's inputs to one node; ``agent/fetcher_process.py`` forks it.
 
 It reads ``Fetch`` from stdin and writes reports to stdout. A further line on stdin says that the
-job has started without this node. ``core/run/rounds.py`` decides what is fetched when.
+job has started without this node. ``logic/rounds.py`` decides what is fetched when.
 """
 
 from __future__ import annotations
@@ -16,11 +16,8 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.connection.local_socket import Connection
-from swarmcache.core.run import rounds
-from swarmcache.core.run.lifetime import HEARTBEAT_S
-from swarmcache.protocol.run import CacheUsers, Fetch, Ready
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.job_input import JobInput
@@ -30,6 +27,9 @@ from swarmcache.run.fetcher.reporter import Reporter
 from swarmcache.run.fetcher.requests import Requests
 from swarmcache.run.fetcher.round import Context, Round
 from swarmcache.run.fetcher.trees import Trees
+from swarmcache.run.logic import rounds
+from swarmcache.run.logic.lifetime import HEARTBEAT_S
+from swarmcache.run.logic.protocol import CacheUsers, Fetch, Ready
 from swarmcache.run.mounts import namespace
 from swarmcache.run.processes import DETACH_SIGNAL, become_idle
 from swarmcache.run.reports import send, send_problem

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.client.calls.threads import side_by_side
+from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.run.mounts.sources import Examined, examine, matches_of
 from swarmcache.run.originals import members_of
 

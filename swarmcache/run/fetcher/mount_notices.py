@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from functools import partial
 from itertools import compress
 
-from swarmcache.client.calls.threads import side_by_side
+from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.run.reports import listed, send_problem
 
 NAMED_MAX = 12  # paths in a message, if the user may want to act on each

@@ -16,22 +16,11 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from swarmcache.base.globs import Globs, literal_start
-from swarmcache.base.job_mounts import add_points, read_points
-from swarmcache.base.linux import O_PATH
-from swarmcache.base.paths import is_below, is_within, overlap
-from swarmcache.base.procfs import read_mountinfo
-from swarmcache.base.quantities import rounded_size
-from swarmcache.client.answers import Answer, MountedAnswer
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.directories.get import DirectoryAnswer
-from swarmcache.core.directories.snapshot import Snapshot
-from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
-from swarmcache.core.run.mounts import BUDGET, MOUNTS_MAX, choose
-from swarmcache.core.run.stopwatch import Phase
+from swarmcache.directories.client.get import DirectoryAnswer
+from swarmcache.engine.client.answers import Answer, MountedAnswer
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.snapshot import Snapshot
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
-from swarmcache.fs.mount_table import MountTable, find_mount
-from swarmcache.protocol.run import CacheUsers, Fetch, Kind, Mount, Mounted
 from swarmcache.run.fetcher import mount_notices, neighbours
 from swarmcache.run.fetcher.bytecode import lack_of_bytecode
 from swarmcache.run.fetcher.copied_directories import CopiedDirectories
@@ -39,6 +28,10 @@ from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
 from swarmcache.run.fetcher.mount_arguments import meant_by
 from swarmcache.run.fetcher.own_trees import OwnTrees
 from swarmcache.run.fetcher.requests import Query
+from swarmcache.run.logic.mount_policy import GIT, RECENT_DAYS
+from swarmcache.run.logic.mounts import BUDGET, MOUNTS_MAX, choose
+from swarmcache.run.logic.protocol import CacheUsers, Fetch, Kind, Mount, Mounted
+from swarmcache.run.logic.stopwatch import Phase
 from swarmcache.run.mounts.base_python import left_out_of
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
@@ -50,6 +43,13 @@ from swarmcache.run.mounts.sources import Sources, opened_by, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
+from swarmcache.system.files.mount_table import MountTable, find_mount
+from swarmcache.system.job_mounts import add_points, read_points
+from swarmcache.system.linux import O_PATH
+from swarmcache.system.procfs import read_mountinfo
+from swarmcache.values.globs import Globs, literal_start
+from swarmcache.values.paths import is_below, is_within, overlap
+from swarmcache.values.quantities import rounded_size
 
 _LINK_ATTEMPTS_MAX = 3
 

@@ -1,8 +1,8 @@
 """Gives a job its own trees for the directories that it mounts whole from a shared cache.
 
 Other jobs of the user can remove and update the entries of a shared copy, and a whole mount would
-show that. So it comes from a tree of hard links in a view (``base/views.py``). Each round has views
-of its own for them, to which the job gets no path, so nothing changes a tree that is mounted.
+show that. So it comes from a tree of hard links in a view (``values/views.py``). Each round has
+views of its own for them, to which the job gets no path, so nothing changes a tree that is mounted.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from swarmcache.base.paths import is_below
-from swarmcache.base.views import behind_view
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.client.views import OnProgress
+from swarmcache.engine.client.files.link_names import replace_link
 from swarmcache.run.fetcher.view import View, disk_of
+from swarmcache.run.view_requests import OnProgress
+from swarmcache.values.paths import is_below
+from swarmcache.values.views import behind_view
 
 
 class OwnTrees:

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 
-from swarmcache.client.answers import Progress
-from swarmcache.protocol.run import Fetching
-from swarmcache.terminal.tally import Figures, GetTally
+from swarmcache.engine.client.answers import Progress
+from swarmcache.engine.terminal.tally import Figures, GetTally
+from swarmcache.run.logic.protocol import Fetching
 
 _WAIT_COLUMNS_MAX = 100
 

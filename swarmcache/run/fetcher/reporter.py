@@ -8,11 +8,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from swarmcache.api import Client
-from swarmcache.client.answers import Answer
-from swarmcache.client.bucket_mount_check import BucketMountCheck
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.bucket_mount_check import BucketMountCheck
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol import run as messages
 from swarmcache.run.fetcher.job_input import JobInput
+from swarmcache.run.logic import protocol as messages
 from swarmcache.run.reports import send, send_problem
 
 _WARNINGS_MAX = 5

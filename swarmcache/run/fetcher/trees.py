@@ -16,20 +16,20 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator
 
-from swarmcache.base.globs import Globs
-from swarmcache.base.surroundings import INPUT, VIEW, Surroundings
-from swarmcache.base.views import view_of
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.client.views import OnProgress
-from swarmcache.core.provenance import has_mtime
-from swarmcache.core.run.private_copies import fits_private_copy, smallest_that_fit
+from swarmcache.directories.logic.provenance import has_mtime
+from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.wire.local import ViewNews
 from swarmcache.errors import DaemonRefused
-from swarmcache.protocol.local import ViewNews
-from swarmcache.protocol.run import Cached, CacheUsers, Fetch, Kind
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.view import View, disk_of
+from swarmcache.run.logic.private_copies import fits_private_copy, smallest_that_fit
+from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, Kind
 from swarmcache.run.reports import send, send_problem
+from swarmcache.run.surroundings import INPUT, VIEW, Surroundings
+from swarmcache.run.view_requests import OnProgress
+from swarmcache.values.globs import Globs
+from swarmcache.values.views import view_of
 
 Patterns = tuple[bytes, ...]
 _ALL: Patterns = (b"*",)

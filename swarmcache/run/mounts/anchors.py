@@ -14,9 +14,9 @@ import re
 from collections.abc import Collection
 from contextlib import suppress
 
-from swarmcache.core.directories.layout import is_among_packages
-from swarmcache.core.directories.snapshot import Kind
-from swarmcache.protocol.run import Mount
+from swarmcache.directories.logic.layout import is_among_packages
+from swarmcache.engine.wire.snapshot import Kind
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.mounts.tree import Tree
 
 _MOVED_BEFORE_PACKAGES = (b"/etc/", b"/include/")  # pip proceeds in alphabetical order

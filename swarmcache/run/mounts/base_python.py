@@ -5,10 +5,10 @@ from __future__ import annotations
 import glob
 import os
 
-from swarmcache.client.directories.root import FileSystemTypes
-from swarmcache.client.environments.venvs import base_python
-from swarmcache.fs.mount_table import LOCAL_FILE_SYSTEMS
-from swarmcache.protocol.directories import UNNEEDED_MAX
+from swarmcache.directories.client.root import FileSystemTypes
+from swarmcache.engine.wire.directories import UNNEEDED_MAX
+from swarmcache.inputs.environments.venvs import base_python
+from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS
 
 # The large directories of a standard library that few jobs read, largest first.
 _RARELY_READ = (b"test", b"config-*", b"idlelib")

@@ -12,7 +12,7 @@ from collections.abc import Container
 
 from msgspec import Struct, field
 
-from swarmcache.base.copies import user_directory_of
+from swarmcache.system.copies import user_directory_of
 
 _SHARED_LIBRARY = re.compile(rb"\.so(\.\d+)*$")
 

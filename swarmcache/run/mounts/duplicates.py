@@ -1,4 +1,4 @@
-"""Makes the duplicates that are mounted in place of shared copies (``core/run/mount_modes.py``).
+"""Makes the duplicates that are mounted in place of shared copies (``logic/mount_modes.py``).
 
 A *duplicate* is one job's own copy of a small file, with the original's mode. A permanent daemon's
 copies are read-only, and ``cp`` would pass that mode on.
@@ -14,11 +14,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmcache.core.copy_modes import CopyModes, Rights
-from swarmcache.core.run.mount_modes import duplicable
-from swarmcache.fs.attributes import own_account, set_attributes
-from swarmcache.protocol.run import Mount
+from swarmcache.run.logic.mount_modes import duplicable
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
+from swarmcache.system.files.attributes import own_account, set_attributes
+from swarmcache.system.logic.copy_modes import CopyModes, Rights
 
 _DIRECTORY = b".swarmcache-duplicates"
 _READ_BY_ALL = 0o444

@@ -10,14 +10,14 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from swarmcache.base.copies import is_alike
-from swarmcache.base.globs import Globs
-from swarmcache.base.paths import parent_of
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.files.transient import is_transient
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.run.mounts.tree import Tree
-from swarmcache.runtime.server_stat import refresh_attributes
+from swarmcache.system.copies import is_alike
+from swarmcache.system.files.server_stat import refresh_attributes
+from swarmcache.values.globs import Globs
+from swarmcache.values.paths import parent_of
 
 _AT_FDCWD = -100
 

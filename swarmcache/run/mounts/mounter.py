@@ -19,19 +19,19 @@ from itertools import count, groupby
 import msgspec
 from msgspec.structs import replace
 
-from swarmcache.base.copies import is_alike
-from swarmcache.base.linux import O_PATH
-from swarmcache.base.paths import with_ancestors
-from swarmcache.base.procfs import read_mountinfo, unescaped
-from swarmcache.base.side_by_side import parallel_map
-from swarmcache.core.directories.layout import is_in_any
-from swarmcache.core.run.mount_modes import lacks_write
-from swarmcache.fs.attributes import rights_of
-from swarmcache.protocol.run import Mount, Serving
+from swarmcache.directories.logic.layout import is_in_any
+from swarmcache.run.logic.mount_modes import lacks_write
+from swarmcache.run.logic.protocol import Mount, Serving
 from swarmcache.run.mounts.duplicates import Duplicates, give_groups
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
+from swarmcache.system.copies import is_alike
+from swarmcache.system.files.attributes import rights_of
+from swarmcache.system.linux import O_PATH
+from swarmcache.system.procfs import read_mountinfo, unescaped
+from swarmcache.system.side_by_side import parallel_map
+from swarmcache.values.paths import with_ancestors
 
 _MOUNTS_PER_REPORT = 256
 _SECRET_MAX_BYTES = 16 << 10

@@ -20,14 +20,14 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from swarmcache.base.job_mounts import RECORD, namespace_of, read_points
-from swarmcache.base.procfs import MountInfo, process_ids, read_mountinfo, unescaped
-from swarmcache.core.run.name_watch import Cover
-from swarmcache.fs.stale_names import STALE_NAME_TYPES
 from swarmcache.run import system_calls
+from swarmcache.run.logic.name_watch import Cover
 from swarmcache.run.mounts import nvidia, ssh
 from swarmcache.run.processes import become_idle, die_with
 from swarmcache.run.task.full_paths import wrapped_paths
+from swarmcache.system.files.stale_names import STALE_NAME_TYPES
+from swarmcache.system.job_mounts import RECORD, namespace_of, read_points
+from swarmcache.system.procfs import MountInfo, process_ids, read_mountinfo, unescaped
 
 _HIDDEN = b".swarmcache-hidden"
 _UNMOUNT_MAX_S = 10.0

@@ -20,15 +20,15 @@ import tempfile
 from collections.abc import Sequence
 from itertools import count
 
-from swarmcache.base.procfs import memory_limit_bytes
-from swarmcache.core.directories.orders import OrderedDirectory
-from swarmcache.core.run.name_memory import fit_in_memory
+from swarmcache.directories.logic.orders import OrderedDirectory
 from swarmcache.errors import LocalError
-from swarmcache.protocol.run import Mount, Serving
 from swarmcache.run import system_calls
+from swarmcache.run.logic.name_memory import fit_in_memory
+from swarmcache.run.logic.protocol import Mount, Serving
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.tree import Tree
 from swarmcache.run.reports import send
+from swarmcache.system.procfs import memory_limit_bytes
 
 _NAMES_PER_REPORT = 50_000
 # Without xino, files are on another device than their directory, and ``du -x`` skips them.

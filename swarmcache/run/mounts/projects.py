@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property
 
-from swarmcache.base.globs import Globs
-from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.core.directories.snapshot import Kind
-from swarmcache.core.run.mount_policy import Project
-from swarmcache.protocol.run import Options
+from swarmcache.engine.wire.snapshot import Kind
+from swarmcache.run.logic.mount_policy import Project
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts.recent_work import RecentWork, directories_first
 from swarmcache.run.mounts.sources import Sources
 from swarmcache.run.mounts.tree import Tree
+from swarmcache.values.globs import Globs
+from swarmcache.values.paths import is_within, with_ancestors
 
 
 class Projects:

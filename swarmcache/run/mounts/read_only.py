@@ -20,9 +20,9 @@ import errno
 import os
 from collections.abc import Collection
 
-from swarmcache.base.paths import is_below, is_within, with_ancestors
-from swarmcache.base.procfs import read_mountinfo, unescaped
 from swarmcache.run import system_calls
+from swarmcache.system.procfs import read_mountinfo, unescaped
+from swarmcache.values.paths import is_below, is_within, with_ancestors
 
 # A mount that is hidden by another, or closed to the user. The job cannot reach it either.
 _UNREACHABLE = (errno.EACCES, errno.ENOENT, errno.EINVAL)

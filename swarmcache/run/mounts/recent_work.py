@@ -17,8 +17,8 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 
-from swarmcache.core.directories.layout import Layout, is_environment
-from swarmcache.core.run.mount_policy import GIT, RECENT_DAYS
+from swarmcache.directories.logic.layout import Layout, is_environment
+from swarmcache.run.logic.mount_policy import GIT, RECENT_DAYS
 
 # These bound the operations at the file server, which are made without a slot.
 _LISTED_MAX = 20_000

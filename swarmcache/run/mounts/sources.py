@@ -11,9 +11,9 @@ from contextlib import suppress
 from msgspec import Struct
 
 from swarmcache.chunks import sparse_data_bytes
-from swarmcache.client.bundles import read_if_bundle
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.client.environments.venvs import is_environment
+from swarmcache.engine.client.bundles import read_if_bundle
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.inputs.environments.venvs import is_environment
 from swarmcache.run.mounts.base_python import parts_to_copy
 
 

@@ -13,12 +13,11 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from functools import partial
 
-from swarmcache.base.paths import with_ancestors
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.directories.layout import Layout, is_in_any
-from swarmcache.core.run.hub_records import closed_among, is_store, repository_of
-from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
-from swarmcache.core.run.mounts import (
+from swarmcache.directories.logic.layout import Layout, is_in_any
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.run.logic.hub_records import closed_among, is_store, repository_of
+from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.run.logic.mounts import (
     BUDGET,
     MOUNTS_MAX,
     MOUNTS_WITH_SHARDS_MAX,
@@ -27,11 +26,12 @@ from swarmcache.core.run.mounts import (
     open_all,
     open_one,
 )
-from swarmcache.protocol.run import Mount
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.mounts.anchors import anchors_in
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 from swarmcache.run.mounts.findings import Findings
 from swarmcache.run.mounts.tree import Tree, file_mount
+from swarmcache.values.paths import with_ancestors
 
 
 class Table:

@@ -18,18 +18,18 @@ from itertools import compress, groupby
 
 from msgspec import Struct
 
-from swarmcache.base.copies import user_directory_of
-from swarmcache.base.paths import is_within, with_ancestors
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.directories.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
-from swarmcache.core.directories.orders import OrderedDirectory, Orders
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot
-from swarmcache.core.run.hub_records import is_store, repository_of
-from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
-from swarmcache.core.run.mounts import SHARD_MIN_BYTES, Directory
-from swarmcache.protocol.run import Mount
+from swarmcache.directories.logic.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
+from swarmcache.directories.logic.orders import OrderedDirectory, Orders
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.logic.hub_records import is_store, repository_of
+from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide, exceptional_among
+from swarmcache.run.logic.mounts import SHARD_MIN_BYTES, Directory
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.mounts.copy_check import Listing, is_noexec, list_copy, needs_exec
+from swarmcache.system.copies import user_directory_of
+from swarmcache.values.paths import is_within, with_ancestors
 
 # uv installs a project again if the ctime of one of these has changed.
 _PROJECT_FILES = (b"pyproject.toml", b"setup.py", b"setup.cfg")

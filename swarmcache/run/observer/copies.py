@@ -14,17 +14,17 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import chain
 
-from swarmcache.base.copies import user_directory_of
-from swarmcache.base.paths import with_ancestors
-from swarmcache.base.views import behind_view
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run.observations import InputUse
+from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.errors import SwarmcacheError
-from swarmcache.protocol.run import Cached, Fetch, Kind, Mount
 from swarmcache.run.inotify_events import HEAD, IN_OPEN, OVERFLOW, heads_of, watch_of
+from swarmcache.run.logic.observations import InputUse
+from swarmcache.run.logic.protocol import Cached, Fetch, Kind, Mount
 from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.inventory import Inventory
 from swarmcache.run.watch.journal import Journal
+from swarmcache.system.copies import user_directory_of
+from swarmcache.values.paths import with_ancestors
+from swarmcache.values.views import behind_view
 
 # Of all inputs together. A listed file takes about 150 bytes, and a bit in the node's result.
 LISTED_MAX = 100_000
@@ -189,7 +189,7 @@ def _resolve(order: Fetch, paths: set[bytes]) -> tuple[dict[bytes, bytes], set[b
 def _members_of(path: bytes) -> list[bytes]:
     """The paths that a bundle lists, or else the path itself."""
     if path.endswith(b".bundle"):
-        from swarmcache.client.bundles import read_if_bundle
+        from swarmcache.engine.client.bundles import read_if_bundle
 
         with suppress(SwarmcacheError):
             return read_if_bundle(path, None) or [path]

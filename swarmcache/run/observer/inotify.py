@@ -8,10 +8,10 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.base.procfs import inotify_watch_counts
-from swarmcache.core.run.observer_limits import watch_allowance
 from swarmcache.run import system_calls
 from swarmcache.run.inotify_events import events_in
+from swarmcache.run.logic.observer_limits import watch_allowance
+from swarmcache.system.procfs import inotify_watch_counts
 
 _IN_ONLYDIR, _IN_DONT_FOLLOW = 0x1000000, 0x2000000
 _READ_BYTES = 1 << 20  # about a full queue

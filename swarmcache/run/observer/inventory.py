@@ -10,12 +10,12 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import compress
 
-from swarmcache.base.locations import EXTRACTIONS_ROOT
-from swarmcache.base.paths import is_within
-from swarmcache.base.views import behind_view
-from swarmcache.core.run.observations import InputUse, bitmap_of
 from swarmcache.run.inotify_events import IN_OPEN, open_event
+from swarmcache.run.logic.observations import InputUse, bitmap_of
 from swarmcache.run.observer.inotify import Inotify
+from swarmcache.values.locations import EXTRACTIONS_ROOT
+from swarmcache.values.paths import is_within
+from swarmcache.values.views import behind_view
 
 _OWN_PREFIX = b".swarmcache-"
 

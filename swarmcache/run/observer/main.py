@@ -17,9 +17,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from swarmcache.core.run import observations
-from swarmcache.core.run.observer_limits import Pace
-from swarmcache.protocol.run import (
+from swarmcache.run.inotify_events import heads_of
+from swarmcache.run.logic import observations
+from swarmcache.run.logic.observer_limits import Pace
+from swarmcache.run.logic.protocol import (
     Cached,
     Fetch,
     Observe,
@@ -29,7 +30,6 @@ from swarmcache.protocol.run import (
     decode_report,
     encode,
 )
-from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.mounts import namespace
 from swarmcache.run.observer.bypass import Bypass
 from swarmcache.run.observer.copies import Copies
@@ -40,7 +40,7 @@ from swarmcache.run.observer.sampling import Program, Sampler
 from swarmcache.run.observer.scout import Scout
 from swarmcache.run.observer.surveyor import Surveyor
 from swarmcache.run.reports import parts_of, send
-from swarmcache.runtime.heap import trim_heap
+from swarmcache.system.service.heap import trim_heap
 
 # How long the command waits for the scout's first guesses, and the result for the last tasks.
 _GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.5

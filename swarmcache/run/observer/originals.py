@@ -11,19 +11,19 @@ from collections.abc import Container
 from collections.abc import Set as AbstractSet
 from itertools import filterfalse
 
-from swarmcache.base.paths import parent_of, with_ancestors
-from swarmcache.core.run.advice import FINDINGS_MAX
-from swarmcache.core.run.observations import (
+from swarmcache.run.inotify_events import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
+from swarmcache.run.logic.advice import FINDINGS_MAX
+from swarmcache.run.logic.observations import (
     ENTRIES_MIN,
     WEIGHT_MIN_BYTES,
     DirectoryReads,
     ServerReads,
 )
-from swarmcache.run.inotify_events import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
 from swarmcache.run.observer.own_reads import is_own
 from swarmcache.run.observer.sampling import OpenFile
 from swarmcache.run.observer.scout import Scout
 from swarmcache.run.observer.surveyor import Surveyor
+from swarmcache.values.paths import parent_of, with_ancestors
 
 _DIRECTORIES_MAX, _FILES_MAX, _WRITTEN_MAX = 1024, 20_000, 1024
 _FOLLOWED_PER_DIRECTORY = 16

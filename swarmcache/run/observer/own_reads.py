@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 
-from swarmcache.base import code_archive
-from swarmcache.base.copies import is_user_directory
+from swarmcache.run import code_archive
+from swarmcache.system.copies import is_user_directory
 
 _OWN_PROGRAMS = (b"swarmcache", b"swarmcache-main", b"cf")
 # In the path of a task's starter, and in the script of the installed ``cf``.

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from swarmcache.base import procfs
-from swarmcache.base.job_mounts import namespace_of
 from swarmcache.run.job_processes import names_swarm
 from swarmcache.run.observer.own_reads import is_swarmcache
 from swarmcache.run.processes import HELPER_VARIABLE
+from swarmcache.system import procfs
+from swarmcache.system.job_mounts import namespace_of
 
 # A new process may get the job's variables only when it executes its program.
 _UNDECIDED_S = 2.0

@@ -21,13 +21,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from swarmcache.base.paths import is_within, with_ancestors
 from swarmcache.errors import SourceUnreadable
-from swarmcache.fs.mount_table import MountTable, find_mount
 from swarmcache.run.inotify_events import IN_CLOSE_WRITE, IN_CREATE, IN_MOVED_TO, IN_OPEN
 from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.own_reads import is_own, is_swarmcache, own_places
 from swarmcache.run.observer.sampling import Program
+from swarmcache.system.files.mount_table import MountTable, find_mount
+from swarmcache.values.paths import is_within, with_ancestors
 
 # What one node may ask of the file servers in a whole job.
 _BUDGETS = {

@@ -15,11 +15,11 @@ from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
 
-from swarmcache.base.paths import parent_of, with_ancestors
-from swarmcache.core.directories.layout import is_environment
-from swarmcache.core.run.observations import BLOCK_BYTES, ENTRIES_MIN, Extent
+from swarmcache.directories.logic.layout import is_environment
+from swarmcache.run.logic.observations import BLOCK_BYTES, ENTRIES_MIN, Extent
 from swarmcache.run.mounts.recent_work import RecentWork
 from swarmcache.run.observer.scout import Scout
+from swarmcache.values.paths import parent_of, with_ancestors
 
 # What one node may ask of the file servers in a whole job. Only explorers list directories.
 _STATS_MAX, _EXPLORERS_STATS_MAX, _LISTED_MAX = 256, 20_000, 100_000

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from swarmcache.core.sharing import STALL_S
+from swarmcache.membership.logic.sharing import STALL_S
 
 # A tmpfs counts against the job's memory, and the job needs the rest.
 MEMORY_SHARE = 0.5

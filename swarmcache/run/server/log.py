@@ -8,13 +8,13 @@ import sys
 import traceback
 from pathlib import Path
 
-from swarmcache.daemon.cluster import tracker_session
-from swarmcache.daemon.sources import identity
-from swarmcache.daemon.upkeep import shortages
+from swarmcache.engine.daemon.sources import identity
+from swarmcache.engine.daemon.upkeep import shortages
+from swarmcache.engine.net import link
 from swarmcache.errors import PeerUnavailable
-from swarmcache.net import link
+from swarmcache.membership import tracker_session
 from swarmcache.run.reports import send_problem
-from swarmcache.runtime.logs import ServerLog, formatter_for, one_line
+from swarmcache.system.service.logs import ServerLog, formatter_for, one_line
 
 
 def start_logging(file: Path, *, alone: bool) -> FirstAttempts:

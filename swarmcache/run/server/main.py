@@ -14,19 +14,18 @@ from typing import NoReturn, TypeVar
 
 import uvloop
 
-from swarmcache.base.locations import SWARM_SOCKET_NAME
-from swarmcache.base.procfs import memory_limit_bytes
-from swarmcache.base.units import HostPort, rounded_size
-from swarmcache.config import Config, load
-from swarmcache.config.loading import load_with_origins
-from swarmcache.core import sharing
-from swarmcache.core.run.networks import Interface
-from swarmcache.daemon.job_options import JobOptions
+from swarmcache.engine.config import Config, load
+from swarmcache.engine.config.loading import load_with_origins
+from swarmcache.engine.daemon.job_options import JobOptions
+from swarmcache.engine.logic.networks import Interface
+from swarmcache.engine.net import lifecycle
+from swarmcache.engine.net.http import serving_on
 from swarmcache.errors import LocalError
-from swarmcache.net.http import serving_on
+from swarmcache.membership.logic import sharing
+from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.peer import Daemon
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import Plan
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.server.limits import space_settings, stall_setting
 from swarmcache.run.server.log import FirstAttempts, start_logging
@@ -34,10 +33,11 @@ from swarmcache.run.server.members import follow_members
 from swarmcache.run.server.memory import free_memory_when_due
 from swarmcache.run.server.network import Networks, find_tracker, next_join
 from swarmcache.run.workspace.directories import Directories
-from swarmcache.runtime import lifecycle
-from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.meeting_place import MeetingPlace
+from swarmcache.system.procfs import memory_limit_bytes
+from swarmcache.system.service.executor import ThreadPool
 from swarmcache.tracker import Tracker
+from swarmcache.values.locations import SWARM_SOCKET_NAME
+from swarmcache.values.units import HostPort, rounded_size
 
 _TRACKER_WAIT_MAX_S = 15.0
 # What a job spends at its end on the old copies of a kept cache. The next job does the rest.

@@ -1,4 +1,4 @@
-"""A server's part in the choice of the swarm's network; see ``core/run/networks.py``.
+"""A server's part in the choice of the swarm's network; see ``engine/logic/networks.py``.
 
 Each server *offers* to run the tracker, at one address per interface. In the *trial*, the other
 nodes connect to all addresses of the chosen server, and the coordinator picks the best that all
@@ -18,13 +18,13 @@ from contextlib import ExitStack, suppress
 import msgspec
 from msgspec import Struct
 
-from swarmcache.base.units import HostPort
-from swarmcache.config.loading import load_setting
-from swarmcache.core.run.networks import Interface, ranked
-from swarmcache.net import interfaces
-from swarmcache.protocol.run import NCCL_VARIABLE, Hello, Join, Probed
+from swarmcache.engine.config.loading import load_setting
+from swarmcache.engine.logic.networks import Interface, ranked
+from swarmcache.engine.net import interfaces
+from swarmcache.engine.net.lifecycle import bind
+from swarmcache.run.logic.protocol import NCCL_VARIABLE, Hello, Join, Probed
 from swarmcache.run.reports import send
-from swarmcache.runtime.lifecycle import bind
+from swarmcache.values.units import HostPort
 
 _CONNECT_MAX_S = 1.5  # TCP repeats a lost SYN after one second
 

@@ -6,7 +6,7 @@ set +o posix +eux
 [[ ${LC_ALL+set} ]] || LC_ALL=C
 swarmcache_tool=${0##*/} swarmcache_name=$0
 
-# The job's directory of links, where base/job_mounts.py has its records.
+# The job's directory of links, where system/job_mounts.py has its records.
 swarmcache_records=
 for swarmcache_each in {/var/tmp,/tmp,/dev/shm}/"${_SWARMCACHE_MOUNTS-}".paths; do
     [[ -O $swarmcache_each && -L $swarmcache_each/.swarmcache-namespace ]] &&

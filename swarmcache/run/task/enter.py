@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.console import EXIT_NOT_FOUND, report
-from swarmcache.base.job_mounts import find_record, namespace_of
-from swarmcache.base.linux import O_PATH
-from swarmcache.base.locations import MOUNTS_VARIABLE, is_of_another_job
-from swarmcache.core.run.programs import shell_candidates, task_candidates
 from swarmcache.run import system_calls
+from swarmcache.run.logic.programs import shell_candidates, task_candidates
 from swarmcache.run.task.full_paths import wrap_those_named
 from swarmcache.run.task.given import take_given
 from swarmcache.run.task.program import become, explain_missing_command
 from swarmcache.run.task.swarms import only_swarm_on_node, swarm_named_in
+from swarmcache.system.console import EXIT_NOT_FOUND, report
+from swarmcache.system.job_mounts import find_record, namespace_of
+from swarmcache.system.linux import O_PATH
+from swarmcache.values.locations import MOUNTS_VARIABLE, is_of_another_job
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

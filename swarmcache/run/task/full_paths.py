@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 from swarmcache.run import system_calls
 from swarmcache.run.task.interpreter import interpreter_variables
+from swarmcache.values.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

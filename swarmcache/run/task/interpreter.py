@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from swarmcache.base.library_path import VARIABLE, own_path
+from swarmcache.system.library_path import VARIABLE, own_path
 
 STARTER = os.path.join(os.path.dirname(__file__), "swarmcache-task")
 

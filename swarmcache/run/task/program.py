@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 import os
 
-from swarmcache.base.console import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
 from swarmcache.run import system_calls
 from swarmcache.run.task.given import IGNORED_BY_PYTHON, Given
+from swarmcache.system.console import EXIT_CANNOT_EXECUTE, EXIT_NOT_FOUND, report
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

@@ -6,13 +6,13 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 
-from swarmcache.base.console import report
-from swarmcache.core.run.srun import Component, UnknownOption, parse, unparse
+from swarmcache.run.logic.srun import Component, UnknownOption, parse, unparse
 from swarmcache.run.task.given import take_given
 from swarmcache.run.task.interpreter import STARTER, main_command
 from swarmcache.run.task.program import become
 from swarmcache.run.task.swarms import swarm_named_in
 from swarmcache.run.task.wrappers import BINDS_VARIABLE
+from swarmcache.system.console import report
 
 
 def run_srun(real_srun: str, arguments: Sequence[str]) -> int:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.base.console import report
-from swarmcache.base.job_mounts import LINKS_SUFFIX, find_record, namespace_of
-from swarmcache.base.locations import (
+from swarmcache.system.console import report
+from swarmcache.system.job_mounts import LINKS_SUFFIX, find_record, namespace_of
+from swarmcache.values.locations import (
     MOUNTS_VARIABLE,
     SWARMS_DIRS,
     is_of_another_job,

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.fs.attributes import ACL_NAME, read_acl
-from swarmcache.protocol.deliveries import Call
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.deliveries import Call
+from swarmcache.system.files.attributes import ACL_NAME, read_acl
 
 _ACL_NAMES = (ACL_NAME, "system.posix_acl_default")
 

@@ -1,7 +1,7 @@
-"""Serves the copy tools of a node (``protocol/deliveries.py``), and the releases of other nodes.
+"""Serves the copy tools of a node (``engine/wire/deliveries.py``), and the releases of other nodes.
 
 It runs in the watcher, which is outside the job's namespace and so sees the originals.
-``core/run/deliveries.py`` decides, and ``undelivered.py`` and ``attributes.py`` do what takes long.
+``logic/deliveries.py`` decides, and ``undelivered.py`` and ``attributes.py`` do what takes long.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from swarmcache.base.job_mounts import add_released
-from swarmcache.base.paths import with_ancestors
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run import watch
-from swarmcache.core.run.deliveries import Original, Refusal, Verdict, judge
-from swarmcache.core.run.release_rounds import ROUND_MAX_S
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.deliveries import Call, Write
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.deliveries import Call, Write
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic import watch
+from swarmcache.run.logic.deliveries import Original, Refusal, Verdict, judge
+from swarmcache.run.logic.release_rounds import ROUND_MAX_S
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import parts_of, send, send_problem
 from swarmcache.run.watch.attributes import HiddenAttributes
 from swarmcache.run.watch.originals import current_status
 from swarmcache.run.watch.undelivered import Refused, Save, SavedNames, save_results
+from swarmcache.system.job_mounts import add_released
+from swarmcache.values.paths import with_ancestors
 
 # A wish may wait for one round to end, and then for its own.
 _GRANT_MAX_S = 2 * ROUND_MAX_S + 5.0

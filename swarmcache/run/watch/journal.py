@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
-from swarmcache.protocol.run import Link, Mount
+from swarmcache.run.logic.protocol import Link, Mount
 
 _NAME = b".swarmcache-switches"
 

@@ -1,13 +1,13 @@
-"""The file server calls of ``core/run/name_watch.py``. Use them outside the job's namespace."""
+"""The file server calls of ``logic/name_watch.py``. Use them outside the job's namespace."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping
 
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run.name_watch import Compared, Cover, Examined, Stamp
-from swarmcache.fs.stale_names import listed_inodes
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.run.logic.name_watch import Compared, Cover, Examined, Stamp
+from swarmcache.system.files.stale_names import listed_inodes
 
 _GONE = (FileNotFoundError, NotADirectoryError)
 _NO_INODE = -1

@@ -9,13 +9,13 @@ import os
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from swarmcache.base.copies import has_mtime_of
-from swarmcache.base.job_mounts import read_released
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.protocol.run import Fetch, Mount
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.run.logic.protocol import Fetch, Mount
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal
-from swarmcache.runtime.server_stat import refresh_attributes
+from swarmcache.system.copies import has_mtime_of
+from swarmcache.system.files.server_stat import refresh_attributes
+from swarmcache.system.job_mounts import read_released
 
 _AT_FDCWD = -100
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from swarmcache.base.copies import user_directory_of
-from swarmcache.base.linux import O_PATH
-from swarmcache.base.locations import LOCK_FILE, OWN_DIRECTORY
-from swarmcache.base.paths import is_within
+from swarmcache.system.copies import user_directory_of
+from swarmcache.system.linux import O_PATH
+from swarmcache.values.locations import LOCK_FILE, OWN_DIRECTORY
+from swarmcache.values.paths import is_within
 
 
 class HeldCaches:

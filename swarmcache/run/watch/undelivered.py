@@ -9,10 +9,10 @@ from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
-from swarmcache.client.calls.threads import side_by_side
-from swarmcache.core.run.deliveries import Refusal
-from swarmcache.protocol.deliveries import Write
-from swarmcache.protocol.run import Undelivered
+from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.deliveries import Write
+from swarmcache.run.logic.deliveries import Refusal
+from swarmcache.run.logic.protocol import Undelivered
 from swarmcache.run.reports import send
 from swarmcache.run.workspace.added_files import BY_PATH, AddedFile
 

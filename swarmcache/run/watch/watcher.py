@@ -1,4 +1,4 @@
-"""The driver of ``core/run/watch.py`` and ``name_watch.py``: repairs mounts and links.
+"""The driver of ``logic/watch.py`` and ``name_watch.py``: repairs mounts and links.
 
 Mounts can vanish in an outage of the file server, and are then made again. If a cache disk fails
 or a cache is removed, the job gets the originals back. So it does where a mount keeps a stale name
@@ -21,11 +21,8 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.base.linux import O_TMPFILE
-from swarmcache.base.paths import with_ancestors
-from swarmcache.base.procfs import unescaped
-from swarmcache.core.run import name_watch, watch
-from swarmcache.protocol.run import CacheRemoved, Fetch, Link, Mount, WatcherOrder
+from swarmcache.run.logic import name_watch, watch
+from swarmcache.run.logic.protocol import CacheRemoved, Fetch, Link, Mount, WatcherOrder
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
 from swarmcache.run.originals import can_write
@@ -37,6 +34,9 @@ from swarmcache.run.watch.originals import State, compare
 from swarmcache.run.watch.undelivered import Save
 from swarmcache.run.workspace import links
 from swarmcache.run.writes import paths_open_for_writing
+from swarmcache.system.linux import O_TMPFILE
+from swarmcache.system.procfs import unescaped
+from swarmcache.values.paths import with_ancestors
 
 # The kernel announces changes to the mount table, but not a mount point that has lost its name.
 _LISTING_PERIOD_S = 60.0

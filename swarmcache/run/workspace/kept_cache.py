@@ -13,14 +13,14 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from swarmcache.base.locations import job_of, swarm_prefix
-from swarmcache.base.locks import is_locked
 from swarmcache.errors import LocalError
-from swarmcache.fs.disk_calls import disk_errors
-from swarmcache.fs.own_directory import open_own_directory
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.owners import is_reserved, needed_by_jobs
 from swarmcache.run.workspace.settings import cache_base_setting
+from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.system.files.own_directory import open_own_directory
+from swarmcache.system.locks import is_locked
+from swarmcache.values.locations import job_of, swarm_prefix
 
 FILES_NAME = "files"  # the daemon's cache directory, in that of a job's cache
 _INSPECTION_LOCK = ".inspection"

@@ -14,12 +14,12 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.base.locations import swarm_prefix
-from swarmcache.fs.disk_calls import OPEN_DIRECTORY
 from swarmcache.run.processes import die_with
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace.owners import IsNeeded, is_reserved
 from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.values.locations import swarm_prefix
 
 # In the directory of a swarm's socket: a symbolic link to the directory that has its cache, which
 # each job can choose.

@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.base.job_mounts import LINKS_SUFFIX
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.protocol.run import Plan
+from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.workspace import links
 from swarmcache.run.workspace.directories import stable_directory, temporary_directory
 from swarmcache.run.workspace.places import Place, socket_places
+from swarmcache.system.job_mounts import LINKS_SUFFIX
 
 
 def make_links(plan: Plan, parents: Sequence[Place], stack: ExitStack) -> list[bytes]:

@@ -25,11 +25,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.base.locations import SWARM_SOCKET_NAME
-from swarmcache.fs.own_directory import open_own_directory
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace import leftovers, owners
 from swarmcache.run.workspace.removal import remove_tree
+from swarmcache.system.files.own_directory import open_own_directory
+from swarmcache.values.locations import SWARM_SOCKET_NAME
 
 # A job that looks for leftovers has the directory's lock for a moment.
 _JOIN_ATTEMPTS, _JOIN_PAUSE_S = 20, 0.05

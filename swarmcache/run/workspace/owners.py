@@ -12,11 +12,11 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from swarmcache.base.locations import job_of_swarm, jobs_of
-from swarmcache.base.locks import is_locked
-from swarmcache.base.procfs import Process
-from swarmcache.base.slurm_queries import has_state
 from swarmcache.run.job_processes import JobProcesses, names_swarm
+from swarmcache.system.locks import is_locked
+from swarmcache.system.procfs import Process
+from swarmcache.system.slurm_queries import has_state
+from swarmcache.values.locations import job_of_swarm, jobs_of
 
 # A symbolic link, because that is created in one step, and on most full disks too.
 _OWNER_LINK = ".owner"

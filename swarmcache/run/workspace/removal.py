@@ -16,8 +16,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.client.calls.workers import Workers
-from swarmcache.fs.disk_calls import OPEN_DIRECTORY
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.
 _DEPTH_MAX = 32

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from swarmcache.base.locations import find_config_file
-from swarmcache.base.path_expansion import expand_path
 from swarmcache.errors import ConfigError
+from swarmcache.values.locations import find_config_file
+from swarmcache.values.path_expansion import expand_path
 
 
 def run_setting(name: str, environ: Mapping[str, str]) -> Any:
@@ -18,7 +18,7 @@ def run_setting(name: str, environ: Mapping[str, str]) -> Any:
     if not (has_variable or find_config_file(environ, os.geteuid(), os.path.exists)):
         return None
 
-    from swarmcache.config.loading import load_setting  # it costs each task memory
+    from swarmcache.engine.config.loading import load_setting  # it costs each task memory
 
     return load_setting(("run", name), environ)
 

@@ -15,10 +15,10 @@ import select
 from contextlib import ExitStack
 from typing import NoReturn
 
-from swarmcache.base.console import report
 from swarmcache.run.workspace import leftovers
 from swarmcache.run.workspace.owners import needed_unless_of
 from swarmcache.run.workspace.places import socket_places
+from swarmcache.system.console import report
 
 # Slurm shows the node as completing meanwhile. A longer removal continues in the background.
 WAIT_MAX_S = 60.0

@@ -1,4 +1,4 @@
-"""Reserves a view (``base/views.py``) for one job.
+"""Reserves a view (``values/views.py``) for one job.
 
 The fetcher takes it and tells the agent, which holds it until the job's files are saved. The
 daemon empties it then, or later if the agent was killed.
@@ -16,9 +16,9 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
-from swarmcache.base.locations import VIEW_PREFIX
-from swarmcache.base.views import HANDOVER_S, LOCK_SUFFIX
 from swarmcache.run.reports import clean_up_pulse
+from swarmcache.values.locations import VIEW_PREFIX
+from swarmcache.values.views import HANDOVER_S, LOCK_SUFFIX
 
 # The daemon has the lock of a released view while it removes that.
 _LOCK_ATTEMPTS = 20

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.pack_memory import RECENT_S
+from swarmcache.directories.daemon.pack_memory import RECENT_S
 from testbed.box import require
 from testbed.slow_disk import HARD_DISK, slow_disk
 from tests.support.local_daemons import LocalDaemons

@@ -18,9 +18,9 @@ from random import Random
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.client.answers import Answer
-from swarmcache.client.daemon_client import Client
-from swarmcache.fs.user_tree import User
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.layout.user_tree import User
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.disk_helpers import open_cache
 from tests.support.local_daemons import LocalDaemons, LocalNode

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.connection.cache_client import space_at
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.connection.cache_client import space_at
+from swarmcache.engine.client.daemon_client import Client
 from tests.support.engine.store.real_disks import MIB, setting
 from tests.support.inputs.unpacked_trees import unpack
 from tests.support.loop_disks import loop_disk

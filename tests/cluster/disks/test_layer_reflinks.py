@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.environments.layer import Derived, Layer
+from swarmcache.inputs.environments.layer import Derived, Layer
 from tests.support.loop_disks import XFS_MIN_MIB, loop_disk
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]

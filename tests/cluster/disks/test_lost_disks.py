@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from swarmcache.commands.demo import processes
 from swarmcache.errors import DiskFailed
+from swarmcache.tools.demo import processes
 from testbed.box import wait_until
 from testbed.fork_server import forking_in
 from tests.support.disk_helpers import ME, a_file, open_cache, publish

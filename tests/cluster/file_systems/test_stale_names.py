@@ -6,12 +6,12 @@ from math import inf
 
 import pytest
 
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.directories.root import FileSystemTypes, Root
-from swarmcache.client.directories.scan import scan_directory, scan_selection
-from swarmcache.core.directories.snapshot import Kind, Snapshot
-from swarmcache.fs import stale_names
-from swarmcache.protocol.directories import Scan
+from swarmcache.directories.client.root import FileSystemTypes, Root
+from swarmcache.directories.client.scan import scan_directory, scan_selection
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.wire.directories import Scan
+from swarmcache.engine.wire.snapshot import Kind, Snapshot
+from swarmcache.system.files import stale_names
 from testbed.box import wait_until
 from testbed.installation import install
 from tests.file_systems.shell import Shell
@@ -74,7 +74,7 @@ def test_other_file_systems_are_not_checked(tree):
 def test_a_job_drops_the_mounts_on_stale_names_and_says_so(tmp_path):
     """The mock's client keeps names for an hour, and this installation takes it for Lustre."""
     install(tmp_path / "venv")
-    (module,) = tmp_path.glob("venv/lib/*/site-packages/swarmcache/fs/stale_names.py")
+    (module,) = tmp_path.glob("venv/lib/*/site-packages/swarmcache/system/files/stale_names.py")
     module.write_text(module.read_text() + "STALE_NAME_TYPES.add('fuse.mock')\n")
     nfs = tmp_path / "nfs"
     run = [f"{tmp_path}/venv/bin/swarmcache", "run", f"--cache-dir={tmp_path}", f"--mount={nfs}"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 from tests.support.nfs import MARKS
 from tests.support.patient_command import PATIENT
 

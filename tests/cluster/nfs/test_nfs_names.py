@@ -34,8 +34,8 @@ PUBLISH = """
 """
 LOOK = """
 import asyncio, json, os, sys, swarmcache
-from swarmcache.client.request import Request
-from swarmcache.client.route import get_answers
+from swarmcache.engine.client.request import Request
+from swarmcache.engine.client.route import get_answers
 
 client = swarmcache.Client()
 read = lambda path: open(path).read().strip() if os.path.exists(path) else "missing"

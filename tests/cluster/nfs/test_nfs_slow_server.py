@@ -13,7 +13,7 @@ on_3 = pytest.mark.parametrize("nfs", ["3"], indirect=True)
 
 WAIT_FOR_HUNG = """
 import sys, time
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 
 with Client() as client:
     while True:
@@ -27,7 +27,7 @@ with Client() as client:
 READ_LONG_PIECES = """#!/usr/bin/env python
 import os, time
 from swarmcache import cli
-from swarmcache.core import read_sizes
+from swarmcache.engine.logic import read_sizes
 
 read_sizes.LONG_PIECE_S = read_sizes.TARGET_DELAY_MIN_S = 1000.0
 os.environ["SWARMCACHE_TRANSFER__CHUNK_SIZE"] = "6MiB"  # so that each range has a long piece

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.core.run.lifetime import SILENCE_MAX_S
+from swarmcache.run.logic.lifetime import SILENCE_MAX_S
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID, is_older_than
 from tests.support.run_site import copies_in, site_with, text_of, wait_for_text

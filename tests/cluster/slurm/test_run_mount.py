@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 from testbed.slurm import UID
 from tests.support.closing_report import without_report
 from tests.support.patient_command import PATIENT

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from swarmcache.core.run.srun import parse
+from swarmcache.run.logic.srun import parse
 from tests.support.inheritance import CALLER, PROBE, differences
 from tests.support.run_site import site_with, wait_for_text
 

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S
 from tests.support.run_site import copies_in, site_with, wait_for_text

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client, aio
-from swarmcache.client.buckets.siblings import ObjectSiblings
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
+from swarmcache.inputs.buckets.siblings import ObjectSiblings
 from testbed.box import wait_until
 from tests.support.inputs.buckets import FILES, MIB, content, store
 from tests.support.local_daemons import COMMAND, LocalDaemons
@@ -493,8 +493,8 @@ def test_a_pattern_that_selects_nothing_is_named_on_each_node(bucket, nodes):
 def test_an_outage_ends_a_request_that_outlasts_its_leases(bucket, tmp_path, key):
     store(bucket, "set/")
     bucket.hook = lambda request: Refuse(503, "SlowDown") if request.method == "GET" else None
-    short_leases = "from swarmcache.core.node import leases; leases.HUNG_S = 0.5\n"
-    short_outage = "from swarmcache.client.buckets import bucket; bucket.OUTAGE_MAX_S = 4\n"
+    short_leases = "from swarmcache.engine.logic.node import leases; leases.HUNG_S = 0.5\n"
+    short_outage = "from swarmcache.inputs.buckets import bucket; bucket.OUTAGE_MAX_S = 4\n"
     with LocalDaemons(tmp_path) as local:
         local.start_tracker()
         node = local.start_daemon(command=[*COMMAND[:2], short_leases + COMMAND[2]])

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.client import streaming
+from swarmcache.engine.client import streaming
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached, ReasonCode
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import Pause

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.files.exchanges import FEW_FILES
-from swarmcache.core.directories.scan_limits import THREADS_REMOTE
+from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
+from swarmcache.engine.client.files.exchanges import FEW_FILES
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import Refuse
 
@@ -18,8 +18,8 @@ pytestmark = pytest.mark.slow
 PROGRAM = [
     sys.executable,
     "-c",
-    "from swarmcache.client.buckets import limits; limits.affordable_requests = lambda: 48\n"
-    "from swarmcache.daemon.sources import reader; reader.memory_limit_bytes = lambda: 64 << 30\n"
+    "from swarmcache.inputs.buckets import limits; limits.affordable_requests = lambda: 48\n"
+    "from swarmcache.engine.daemon.sources import reader; reader.memory_limit_bytes = lambda: 64 << 30\n"
     + COMMAND[-1].replace("import main; sys.exit(main())", "import run; run()"),
 ]
 OBJECTS = {f"set/{number:04}": b"%04d" % number * 2000 for number in range(1500)}

@@ -17,9 +17,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmcache.client.connection.local_socket import Connection
-from swarmcache.client.files.messages import get_line
-from swarmcache.protocol.local import (
+from swarmcache.engine.client.connection.local_socket import Connection
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     Answer,
     CachedFile,
@@ -31,7 +32,6 @@ from swarmcache.protocol.local import (
     Rm,
     Working,
 )
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode

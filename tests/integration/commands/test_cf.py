@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import swarmcache
-from swarmcache.commands.cf.install import install
-from swarmcache.protocol.local import Answer as DaemonAnswer
-from swarmcache.protocol.local import Cached, Original, Progress
+from swarmcache.engine.wire.local import Answer as DaemonAnswer
+from swarmcache.engine.wire.local import Cached, Original, Progress
+from swarmcache.tools.cf.install import install
 from tests.support.scripted_daemon import Asked, ScriptedDaemon, caching_in
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
@@ -479,9 +479,9 @@ def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> 
     ).stderr
 
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
-    assert "swarmcache.commands.cf.main" in modules
+    assert "swarmcache.tools.cf.main" in modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
-    assert (heavy | {"swarmcache.commands.cf.actions", "swarmcache.config"}) & modules == set()
+    assert (heavy | {"swarmcache.tools.cf.actions", "swarmcache.engine.config"}) & modules == set()
 
 
 def test_a_daemon_that_disconnects_causes_a_fallback(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.cf.install import install
+from swarmcache.tools.cf.install import install
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import swarmcache
-from swarmcache.commands.cf import package as cf_package
-from swarmcache.commands.cf.install import SCRIPT, install
 from swarmcache.errors import LocalError, UsageError
 from swarmcache.run.observer.own_reads import is_swarmcache
+from swarmcache.tools.cf import package as cf_package
+from swarmcache.tools.cf.install import SCRIPT, install
 from tests.support.local_daemons import COMMAND
 from tests.support.scripted_daemon import ScriptedDaemon, caching_in
 

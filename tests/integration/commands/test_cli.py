@@ -24,14 +24,14 @@ from rich.console import Console
 
 import swarmcache
 from swarmcache.cli import put_pythonpath_last
-from swarmcache.client.answers import Progress
-from swarmcache.commands.app import COMMANDS, GROUPS, build_app
-from swarmcache.protocol.directories import Done
-from swarmcache.protocol.local import Answer as DaemonAnswer
-from swarmcache.protocol.local import NodeStatus, Original
-from swarmcache.protocol.local import Progress as DaemonProgress
-from swarmcache.terminal.progress import TransferDisplay
-from swarmcache.terminal.tally import GetTally
+from swarmcache.engine.client.answers import Progress
+from swarmcache.engine.commands.app import COMMANDS, GROUPS, build_app
+from swarmcache.engine.terminal.progress import TransferDisplay
+from swarmcache.engine.terminal.tally import GetTally
+from swarmcache.engine.wire.directories import Done
+from swarmcache.engine.wire.local import Answer as DaemonAnswer
+from swarmcache.engine.wire.local import NodeStatus, Original
+from swarmcache.engine.wire.local import Progress as DaemonProgress
 from tests.support.scripted_daemon import Asked, ScriptedDaemon, caching_in
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
@@ -348,8 +348,8 @@ def test_a_get_imports_no_slow_module(
 
     modules = {line.rpartition("|")[2].strip() for line in imports.splitlines()}
     assert "not cached" not in imports
-    assert "swarmcache.client.route" in modules
-    assert not {"swarmcache.client.lanes", "swarmcache.client.branches"} & modules
+    assert "swarmcache.engine.client.route" in modules
+    assert not {"swarmcache.engine.client.lanes", "swarmcache.engine.client.branches"} & modules
     heavy = {"typer", "rich", "msgspec", "asyncio", "socket", "logging", "argparse"}
     assert heavy & modules == set()
 
@@ -458,7 +458,7 @@ def test_the_bar_ends_quietly_with_its_terminal() -> None:
     script = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.terminal.progress import TransferDisplay
+from swarmcache.engine.terminal.progress import TransferDisplay
 display = TransferDisplay()
 display.show("file", 1, 2)
 sys.stdin.read()

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.commands.app import run
-from swarmcache.protocol.local import CachedFile, Ls
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.commands.app import run
+from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons

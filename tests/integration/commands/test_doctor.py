@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 
 from swarmcache import Client
-from swarmcache.base.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
-from swarmcache.commands.doctor.checks import examine
-from swarmcache.commands.doctor.findings import LISTED_MAX, Report
 from swarmcache.disk import Cache
-from swarmcache.protocol.local import Failed, NodeStatus
+from swarmcache.engine.wire.local import Failed, NodeStatus
 from swarmcache.run.workspace.places import Place
+from swarmcache.tools.doctor.checks import examine
+from swarmcache.tools.doctor.findings import LISTED_MAX, Report
+from swarmcache.values.locations import SWARM_SOCKET_NAME, SWARMS_DIRS, swarm_prefix
 from testbed.box import wait_until
 from tests.support.directories.cached_trees import Tree
 from tests.support.disk_helpers import (
@@ -112,8 +112,8 @@ def test_without_a_daemon_the_tracker_is_tried(settings: Path) -> None:
 
 @pytest.mark.parametrize("in_swarm", [False, True])
 def test_without_an_installation_run_is_the_only_advice(tmp_path, monkeypatch, in_swarm):
-    monkeypatch.setattr("swarmcache.config.loading.find_config_file", lambda *_: None)
-    monkeypatch.setattr("swarmcache.commands.doctor.checks.daemon_traces", lambda _: [])
+    monkeypatch.setattr("swarmcache.engine.config.loading.find_config_file", lambda *_: None)
+    monkeypatch.setattr("swarmcache.tools.doctor.checks.daemon_traces", lambda _: [])
     swarm = Path(SWARMS_DIRS[0], f"{swarm_prefix(os.geteuid())}ended", SWARM_SOCKET_NAME)
     path = swarm if in_swarm else tmp_path / "none.sock"
 
@@ -127,8 +127,8 @@ def test_without_an_installation_run_is_the_only_advice(tmp_path, monkeypatch, i
 @pytest.fixture
 def bare_socket(tmp_path, monkeypatch):
     """The socket's path on a node that allows mounts, and has neither settings nor a daemon."""
-    monkeypatch.setattr("swarmcache.config.loading.find_config_file", lambda *_: None)
-    monkeypatch.setattr("swarmcache.commands.doctor.checks.daemon_traces", lambda _: [])
+    monkeypatch.setattr("swarmcache.engine.config.loading.find_config_file", lambda *_: None)
+    monkeypatch.setattr("swarmcache.tools.doctor.checks.daemon_traces", lambda _: [])
     monkeypatch.setattr("swarmcache.run.mounts.namespace.obstacle", lambda: "")
     return tmp_path / "none.sock"
 
@@ -162,7 +162,11 @@ def test_a_settings_file_for_run_alone_asks_for_no_daemon(bare_socket, tmp_path,
     ("probe", "result", "verdict"),
     [
         ("run.mounts.namespace.obstacle", "turned off", "but not with --mount"),
-        ("runtime.process_setup.address_space_limit_bytes", 1 << 20, "not cache: the address"),
+        (
+            "system.service.process_setup.address_space_limit_bytes",
+            1 << 20,
+            "not cache: the address",
+        ),
         ("run.workspace.places.socket_places", [], "not cache: its socket"),
         (
             "run.workspace.places.cache_candidates",

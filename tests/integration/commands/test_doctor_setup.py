@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.doctor.checks import examine
-from swarmcache.config.loading import load_with_origins
-from swarmcache.config.running import describe, differences
-from swarmcache.protocol.local import NodeStatus
+from swarmcache.engine.config.loading import load_with_origins
+from swarmcache.engine.config.running import describe, differences
+from swarmcache.engine.wire.local import NodeStatus
+from swarmcache.tools.doctor.checks import examine
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons, LocalNode
 from tests.support.scripted_daemon import ScriptedDaemon

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.locate import (
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.errors import DaemonUnavailable, DirectoryUnusable, SourceUnreadable
+from swarmcache.locating.client import (
     FileLocations,
     NodeBytes,
     Replica,
@@ -20,7 +21,6 @@ from swarmcache.client.locate import (
     own_path,
     rank_hosts,
 )
-from swarmcache.errors import DaemonUnavailable, DirectoryUnusable, SourceUnreadable
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode

@@ -5,10 +5,10 @@ import os
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.all_or_nothing import Rollback, find_obstacle
-from swarmcache.commands.app import run
-from swarmcache.commands.cf.main import run_cf
-from swarmcache.filesystem import SwarmcacheFileSystem
+from swarmcache.engine.commands.app import run
+from swarmcache.inputs.all_or_nothing import Rollback, find_obstacle
+from swarmcache.tools.cf.main import run_cf
+from swarmcache.tools.fsspec import SwarmcacheFileSystem
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 
@@ -95,7 +95,7 @@ def test_the_checks_of_all_or_nothing_overlap(prepare, files, overlap):
 
 def test_the_files_of_a_submitted_job_overlap(files, overlap, tmp_path, monkeypatch):
     (tmp_path / "job").write_text(f"#!/bin/bash\nswarmcache get {' '.join(files)}\n")
-    monkeypatch.setattr("swarmcache.commands.submit.slurm.Slurm.nodes", lambda _: [])
+    monkeypatch.setattr("swarmcache.tools.submit.slurm.Slurm.nodes", lambda _: [])
 
     assert run(["submit", "--dry-run", "sbatch", str(tmp_path / "job")]) == 0
 

@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.app import run
-from swarmcache.commands.cache.prefetch import run_prefetch
-from swarmcache.protocol.local import PREFETCH_FILES_MAX, Answer, CachedFile, End, Ls, Placed
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.commands.app import run
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import PREFETCH_FILES_MAX, Answer, CachedFile, End, Ls, Placed
+from swarmcache.tools.prefetch.command import run_prefetch
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode

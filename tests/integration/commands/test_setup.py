@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.app import run
-from swarmcache.config import load, load_secrets
+from swarmcache.engine.commands.app import run
+from swarmcache.engine.config import load, load_secrets
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S
 from tests.support.tools import installed
 from tests.support.wheel import build_wheel
@@ -323,7 +323,7 @@ def test_the_wheel_has_every_data_file_of_the_package(tmp_path):
 
     with zipfile.ZipFile(build_wheel(tmp_path)) as wheel:
         assert data - set(wheel.namelist()) == set()
-    assert "swarmcache/commands/setup/units/swarmcache.socket" in data
+    assert "swarmcache/tools/setup/units/swarmcache.socket" in data
 
 
 def test_a_command_that_needs_this_shells_variables_is_refused(setup, image, tmp_path, monkeypatch):

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.units import HostPort
-from swarmcache.commands.app import run
-from swarmcache.net.direct import is_this_host
-from swarmcache.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
+from swarmcache.engine.commands.app import run
+from swarmcache.engine.net.direct import is_this_host
+from swarmcache.engine.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
+from swarmcache.values.units import HostPort
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server
 
@@ -142,7 +142,7 @@ def test_a_missing_daemon_is_an_error_where_one_is_expected(
 ) -> None:
     named = on_head("status", f"--socket={tmp_path}/other.sock")
     with monkeypatch.context() as patch:
-        patch.setattr("swarmcache.commands.status.head_node.is_this_host", lambda _: False)
+        patch.setattr("swarmcache.tools.status.head_node.is_this_host", lambda _: False)
         on_another_host = on_head("status")
     with socket.socket(socket.AF_UNIX) as crashed:
         crashed.bind(f"{tmp_path}/daemon.sock")

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.client.cp import source_changes
+from swarmcache.writeback import source_changes
 
 
 @pytest.fixture

@@ -21,18 +21,18 @@ from typing import Any
 
 import pytest
 
-from swarmcache.base.clock import now_s
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.connection import slot as write_slot
-from swarmcache.client.cp import acl
-from swarmcache.client.cp.copy import CopyOutcome, CopyProgress, copy_files
-from swarmcache.client.cp.temp_files import new_name
-from swarmcache.client.cp.tree.stager import LINK_OVER_DIRECTORY
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
+from swarmcache.engine.client.connection import slot as write_slot
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
+from swarmcache.engine.layout.user_tree import acl_for
+from swarmcache.engine.wire.local import Answer, End, OfferReplica, OfferReplicas, Slot, WriteSlot
 from swarmcache.errors import UsageError
-from swarmcache.fs.user_tree import acl_for
-from swarmcache.protocol.local import Answer, End, OfferReplica, OfferReplicas, Slot, WriteSlot
+from swarmcache.system.clock import now_s
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback import acl
+from swarmcache.writeback.copy import CopyOutcome, CopyProgress, copy_files
+from swarmcache.writeback.temp_files import new_name
+from swarmcache.writeback.tree.stager import LINK_OVER_DIRECTORY
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.hanging_disks import served_directory
@@ -535,7 +535,7 @@ def test_without_a_daemon_errors_stand_out_from_warnings(tmp_path: Path) -> None
 def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarmcache.client.connection.slot.SILENCE_MAX_S", 0.05)
+    monkeypatch.setattr("swarmcache.engine.client.connection.slot.SILENCE_MAX_S", 0.05)
     sources = [make(tmp_path / name) for name in "abc"]
     (tmp_path / "server").mkdir()
     tmp_path.chmod(0o700)
@@ -862,8 +862,8 @@ def test_a_copy_that_waits_says_so_in_the_log_of_its_job(tmp_path: Path) -> None
     tmp_path.chmod(0o700)
     run = """
 import sys
-from swarmcache.commands import app as commands
-from swarmcache.commands.cp import main as cp_command
+from swarmcache.engine.commands import app as commands
+from swarmcache.writeback import main as cp_command
 cp_command.WAIT_S = 0
 sys.exit(commands.run(sys.argv[1:]))
 """
@@ -890,7 +890,7 @@ def test_a_copy_times_out_on_a_hung_file_server(tmp_path: Path) -> None:
     run = """
 import sys
 from swarmcache.cli import main
-from swarmcache.client.cp import copy
+from swarmcache.writeback import copy
 copy.CLEANUP_S = 0.1
 sys.exit(main())
 """
@@ -933,8 +933,8 @@ STOPPING = [
 import os, signal, sys, time
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache.cli import main
-from swarmcache.client.calls import threads as calls
-from swarmcache.commands.cp import main as cp_command
+from swarmcache.engine.client.calls import threads as calls
+from swarmcache.writeback import main as cp_command
 for number in (signal.SIGHUP, signal.SIGTERM):  # the test runner may ignore them
     signal.signal(number, signal.SIG_DFL)
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.writeback.copy import copy_files
 
 FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:40").split(":"))
 QUICK_SEEDS = 3

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.base.copies import user_directory_of
-from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.link_targets import ONLY_IN_CACHE, UNEDITED
-from swarmcache.client.daemon_client import Client as DaemonClient
-from swarmcache.client.views import link_into_view, reset_view
+from swarmcache.engine.client.daemon_client import Client as DaemonClient
+from swarmcache.run.view_requests import link_into_view, reset_view
+from swarmcache.system.copies import user_directory_of
+from swarmcache.values.locations import LINK_MTIME_NS
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.link_targets import ONLY_IN_CACHE, UNEDITED
 from tests.support.cp.copies import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
 

@@ -15,11 +15,11 @@ import fsspec
 import pytest
 
 import swarmcache
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp import publication, source_changes, staging, temp_files
-from swarmcache.client.cp.source_changes import GROWN
-from swarmcache.commands.cp.main import run_cp
-from swarmcache.commands.doctor.clean import clean
+from swarmcache.tools.doctor.clean import clean
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback import publication, source_changes, staging, temp_files
+from swarmcache.writeback.main import run_cp
+from swarmcache.writeback.source_changes import GROWN
 from tests.support.cp.copies import (
     SHARD_BYTES,
     append,
@@ -60,7 +60,7 @@ def remote(tmp_path):
 @pytest.fixture
 def one_at_a_time(monkeypatch):
     """For a test that acts between the reads of two files."""
-    monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
+    monkeypatch.setattr("swarmcache.system.side_by_side.CALLS_MAX", 1)
 
 
 @pytest.mark.parametrize("by_pattern", [False, True])

@@ -9,12 +9,12 @@ import fsspec
 import pytest
 
 import swarmcache
-from swarmcache.base.locations import OWN_DIRECTORY
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.link_targets import LINKED
-from swarmcache.client.cp.tree.stager import LINK_OVER_DIRECTORY
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.cf import actions
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.tools.cf import actions
+from swarmcache.values.locations import OWN_DIRECTORY
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.link_targets import LINKED
+from swarmcache.writeback.tree.stager import LINK_OVER_DIRECTORY
 from tests.support.cp.copies import cp, errors, hidden
 
 NO_DAEMON = "/nonexistent/daemon.sock"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.cp.modes import PRIVATE
+from swarmcache.writeback.modes import PRIVATE
 from tests.support.cp.copies import cp
 from tests.support.local_daemons import LocalDaemons
 

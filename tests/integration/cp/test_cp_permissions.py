@@ -12,8 +12,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.client.cp.target import WRITE_PROTECTED
-from swarmcache.fs.user_tree import acl_for
+from swarmcache.engine.layout.user_tree import acl_for
+from swarmcache.writeback.target import WRITE_PROTECTED
 from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
 

@@ -10,9 +10,9 @@ import shutil
 
 import pytest
 
-from swarmcache.client.connection.slot import Slot
-from swarmcache.client.cp.tree import listing
-from swarmcache.core.copy_passes import PAUSES_MAX
+from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.writeback.logic.copy_passes import PAUSES_MAX
+from swarmcache.writeback.tree import listing
 from tests.support.cp.copies import (
     SHARD_BYTES,
     append,
@@ -38,7 +38,7 @@ RUN_NAMES = ["bert_epoch3", "model_a", "backwardFacingStep2D"]
 
 @pytest.fixture(autouse=True)
 def _quick_and_repeatable(monkeypatch, pauses):
-    monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
+    monkeypatch.setattr("swarmcache.system.side_by_side.CALLS_MAX", 1)
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda _: None)
 

@@ -14,8 +14,8 @@ PROGRAM = f"""
 import os, resource, signal, sys, threading, time
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 import swarmcache
-from swarmcache.client.cp import copy, deferred_signals
-from swarmcache.commands import signals
+from swarmcache.writeback import copy, deferred_signals
+from swarmcache.engine.commands import signals
 
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 copy.CLEANUP_S = signals.CLEANUP_S = 0.01

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client.connection.slot import Slot
-from swarmcache.client.cp.file import FileCopy
-from swarmcache.client.cp.target import TAKEN
-from swarmcache.client.cp.tree import copy as tree_copy
-from swarmcache.client.cp.tree import listing
-from swarmcache.client.cp.tree.unfinished import is_unfinished_copy
-from swarmcache.client.cp.updates import NEWER, earlier_mtime_ns, is_up_to_date
-from swarmcache.commands import fast_parser
+from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.engine.commands import fast_parser
+from swarmcache.writeback.file import FileCopy
+from swarmcache.writeback.target import TAKEN
+from swarmcache.writeback.tree import copy as tree_copy
+from swarmcache.writeback.tree import listing
+from swarmcache.writeback.tree.unfinished import is_unfinished_copy
+from swarmcache.writeback.updates import NEWER, earlier_mtime_ns, is_up_to_date
 from tests.support.cp.copies import append, cp, errors, hidden, once_at, save, visible
 
 NO_DAEMON = "/nonexistent/daemon.sock"
@@ -294,7 +294,7 @@ def test_a_file_that_is_overwritten_after_its_read_arrives_next(out, synced, nam
 def test_a_slow_sync_does_not_undo_a_later_one(
     out, synced, monkeypatch, text, directory, name, moment
 ):
-    monkeypatch.setattr("swarmcache.base.side_by_side.CALLS_MAX", 1)
+    monkeypatch.setattr("swarmcache.system.side_by_side.CALLS_MAX", 1)
     for file in "az":
         put(out / directory / file, "v2", 2000)
     result = synced / directory / "a" if name == "." else synced / "a"

@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.files import exchanges
+from swarmcache.engine.client.files import exchanges
+from swarmcache.engine.wire.local import Failed
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.local import Failed
 from tests.support.local_daemons import COMMAND, LocalDaemons
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon, caching_in
 

@@ -31,9 +31,9 @@ from random import Random
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.connection import cache_client
-from swarmcache.protocol.local import CachedFile, Ls
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
@@ -61,7 +61,7 @@ CHECKED_MAIN = """
 import sys
 from pathlib import Path
 from swarmcache.cli import main
-from swarmcache.client import route
+from swarmcache.engine.client import route
 
 def resolve_and_check(request, resolve=route._resolve):
     answers = list(resolve(request))

@@ -11,26 +11,20 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.base.locations import swarm_prefix
-from swarmcache.commands.doctor import checks
-from swarmcache.commands.doctor.cluster_checks import check_ports
-from swarmcache.commands.doctor.encryption_checks import check_connections, check_encryption_setting
-from swarmcache.commands.doctor.findings import Finding, Note
-from swarmcache.config import load
+from swarmcache.engine.config import load
+from swarmcache.engine.net.metrics import daemon_metrics, tracker_metrics
+from swarmcache.engine.wire import noise
 from swarmcache.errors import ConfigError
-from swarmcache.net.metrics import daemon_metrics, tracker_metrics
-from swarmcache.protocol import noise
-from swarmcache.protocol.run import Options, Plan, Stop, encode
+from swarmcache.run.logic.protocol import Options, Plan, Stop, encode
 from swarmcache.run.running_daemon import refusal
+from swarmcache.tools.doctor import checks
+from swarmcache.tools.doctor.cluster_checks import check_ports
+from swarmcache.tools.doctor.encryption_checks import check_connections, check_encryption_setting
+from swarmcache.tools.doctor.findings import Finding, Note
+from swarmcache.values.locations import swarm_prefix
 from testbed import fork_server
 from testbed.box import wait_until
-from tests.support.local_daemons import (
-    COMMAND,
-    PATIENCE_S,
-    LocalDaemons,
-    LocalNode,
-    Server,
-)
+from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server
 from tests.support.relay import DAMAGES
 
 pytestmark = pytest.mark.slow
@@ -42,7 +36,7 @@ DAMAGING = f"""
 import pathlib, sys
 sys.path.insert(0, {str(fork_server.REPOSITORY)!r})
 from swarmcache.cli import main
-from swarmcache.net.chunk_server import ChunkServer
+from swarmcache.engine.net.chunk_server import ChunkServer
 from tests.support.relay import DAMAGES
 order, send = pathlib.Path(sys.argv.pop(1)), ChunkServer._send_paced
 
@@ -413,7 +407,7 @@ def test_a_job_is_told_of_a_permanent_daemon_on_another_of_its_nodes(site):
     )
 
     done = subprocess.run(
-        [sys.executable, "-c", "from swarmcache.commands.run.agent import main; main()"],
+        [sys.executable, "-c", "from swarmcache.run.agent.main import main; main()"],
         input=encode(plan) + encode(Stop()),
         env={"SWARMCACHE_SOCKET": str(node.socket)},
         capture_output=True,

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from swarmcache.base.clock import boot_id
-from swarmcache.core.gossip.datagram_auth import ENVELOPE_BYTES, VERSION
-from swarmcache.core.gossip.records import EPOCH_MAX
-from swarmcache.daemon.cluster import peers_file
-from swarmcache.daemon.cluster.peers_file import PEERS_MAX, PeersFile
+from swarmcache.membership import peers_file
+from swarmcache.membership.logic.gossip.datagram_auth import ENVELOPE_BYTES, VERSION
+from swarmcache.membership.logic.gossip.records import EPOCH_MAX
+from swarmcache.membership.peers_file import PEERS_MAX, PeersFile
+from swarmcache.system.clock import boot_id
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, LocalDaemons, LocalNode
 
@@ -27,8 +27,8 @@ FAILS_AT_FIRST = [
     f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.core.gossip.state import Gossip
-from swarmcache.daemon.cluster.status_meter import StatusMeter
+from swarmcache.membership.logic.gossip.state import Gossip
+from swarmcache.membership.status_meter import StatusMeter
 
 def failing_once(function, calls_before):
     calls = []

@@ -11,10 +11,10 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.base.protocol_numbers import LOCAL_PROTOCOL
-from swarmcache.base.version import software_version
-from swarmcache.client.connection import slot
+from swarmcache.engine.client.connection import slot
 from swarmcache.errors import LocalProtocolMismatch
+from swarmcache.system.version import software_version
+from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_bucket import MockBucket
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.slow
 OWN = f"swarmcache {software_version()} (protocol {LOCAL_PROTOCOL})"
 CAUSE = f"the daemon is swarmcache 9.1.0 (protocol 99), but the client is {OWN}: install one"
 AS_LATER_RELEASE = (
-    "import swarmcache.base.protocol_numbers as numbers; numbers.LOCAL_PROTOCOL = 99\n"
-    "import swarmcache.base.version as version; version.software_version = lambda: '9.1.0'\n"
+    "import swarmcache.values.protocol_numbers as numbers; numbers.LOCAL_PROTOCOL = 99\n"
+    "import swarmcache.system.version as version; version.software_version = lambda: '9.1.0'\n"
 )
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.local import ipc as local_server
-from swarmcache.daemon.local.ipc import LocalConnection, LocalServer
-from swarmcache.protocol.local import AnyRequest, Cached, Found, LookUp
+from swarmcache.engine.daemon.local import ipc as local_server
+from swarmcache.engine.daemon.local.ipc import LocalConnection, LocalServer
+from swarmcache.engine.wire.local import AnyRequest, Cached, Found, LookUp
 
 FILES = 50
 

@@ -11,11 +11,11 @@ import aiohttp
 import pytest
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from swarmcache.base.clock import now_s
-from swarmcache.base.units import HostPort
-from swarmcache.commands.app import run
+from swarmcache.engine.commands.app import run
+from swarmcache.engine.net.metrics import CACHE_S, serving_metrics
 from swarmcache.errors import LocalError
-from swarmcache.net.metrics import CACHE_S, serving_metrics
+from swarmcache.system.clock import now_s
+from swarmcache.values.units import HostPort
 from testbed.box import wait_until
 from tests.support.engine.daemon.metrics import SECRET_NAME, figures, metrics_url
 from tests.support.local_daemons import LocalDaemons

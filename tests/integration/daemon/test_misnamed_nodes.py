@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from blake3 import blake3
 
-from swarmcache.base.units import HostPort
 from swarmcache.chunks import ChunkLayout, choose_chunk_size
-from swarmcache.config import load
-from swarmcache.net.link import client_session, connect
-from swarmcache.protocol.auth import Keyring
-from swarmcache.protocol.control import (
+from swarmcache.engine.config import load
+from swarmcache.engine.net.lifecycle import cluster_keys
+from swarmcache.engine.net.link import client_session, connect
+from swarmcache.engine.wire.auth import Keyring
+from swarmcache.engine.wire.control import (
     Have,
     NodeAddress,
     Peers,
@@ -26,7 +26,7 @@ from swarmcache.protocol.control import (
     decode_from_tracker,
     encode,
 )
-from swarmcache.runtime.lifecycle import cluster_keys
+from swarmcache.values.units import HostPort
 from testbed.box import wait_until
 from tests.support.local_daemons import EndedEarly, LocalDaemons, LocalNode
 from tests.support.versions import shared_version

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
-from swarmcache.base.version import software_version
+from swarmcache.system.version import software_version
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 
@@ -15,7 +15,7 @@ OWN = f"swarmcache {software_version()} (protocol {NETWORK_PROTOCOL})"
 LATER = f"swarmcache 9.8.7 (protocol {NETWORK_PROTOCOL + 1})"
 REMEDY = "install one release on all hosts, and restart the tracker and the daemons"
 _PATCH = (
-    "import swarmcache.base.protocol_numbers as numbers, swarmcache.base.version as version\n"
+    "import swarmcache.values.protocol_numbers as numbers, swarmcache.system.version as version\n"
     "numbers.NETWORK_PROTOCOL += 1\n"
     "version.software_version = lambda: '9.8.7'\n"
 )

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.connection.local_socket import REPLY_MAX_BYTES, parse_answer
-from swarmcache.client.directories.agent import Agent
-from swarmcache.core.directories.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
-from swarmcache.daemon.directories.driver import BUILDS_PER_CLASS_MAX
-from swarmcache.protocol.directories import Scan
-from swarmcache.protocol.local import OpenExtraction, encode_request
+from swarmcache.directories.client.agent import Agent
+from swarmcache.directories.daemon.driver import BUILDS_PER_CLASS_MAX
+from swarmcache.directories.logic.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
+from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, parse_answer
+from swarmcache.engine.wire.directories import Scan
+from swarmcache.engine.wire.local import OpenExtraction, encode_request
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
@@ -28,8 +28,8 @@ SETTINGS = '[cache]\nmax_usage = "64MiB"\nmin_free = "1MiB"\nmin_age = "0s"\n'
 DAEMON = """
 import os, sys, time
 sys.path.insert(0, {parent!r})
-from swarmcache.daemon.transfers.replica_copy import ReplicaCopy
-from swarmcache.storage.directories.extraction import ExtractionBuild
+from swarmcache.writeback.daemon.replica_copy import ReplicaCopy
+from swarmcache.directories.store.extraction import ExtractionBuild
 
 def pausing(function):
     def call(*arguments):

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.answers import Answer, Progress
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.daemon_client import Client
-from swarmcache.daemon.local import socket_activation as module
-from swarmcache.daemon.local.socket_activation import check_passed, passed_socket
+from swarmcache.engine.client.answers import Answer, Progress
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.daemon.local import socket_activation as module
+from swarmcache.engine.daemon.local.socket_activation import check_passed, passed_socket
 from swarmcache.errors import LocalError
+from swarmcache.writeback.copy import copy_files
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.local_daemons import PATIENCE_S, EndedEarly, LocalDaemons
 

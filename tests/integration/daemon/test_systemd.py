@@ -12,7 +12,7 @@ from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 from tests.support.tools import installed
 
-UNITS = PACKAGE_PARENT / "swarmcache/commands/setup/units"
+UNITS = PACKAGE_PARENT / "swarmcache/tools/setup/units"
 
 
 def test_the_units_pass_systemd_verification(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_log_lines_carry_journal_priorities(tmp_path: Path) -> None:
         node = local.start_daemon(command=["/usr/bin/env", variable, *COMMAND])
 
         # It serves before it has found the tracker.
-        connected = "<6>INFO swarmcache.daemon.cluster.tracker_session: connected to the tracker"
+        connected = "<6>INFO swarmcache.membership.tracker_session: connected to the tracker"
         wait_until(lambda: connected in node.said(), PATIENCE_S, connected)
         # The units log a line without a priority, such as a server's fatal error, as an error.
         assert [line for line in node.said().splitlines() if not line.startswith("<")] == []

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.client import route
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX
-from swarmcache.records.manifest_files import SUFFIX
+from swarmcache.engine.client import route
+from swarmcache.engine.layout.manifest_files import SUFFIX
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX
 from testbed.box import wait_until
 from tests.support.directories.snapshots import some_names
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons

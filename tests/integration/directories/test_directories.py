@@ -17,19 +17,15 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.directories import scan, scan_files, session, trees
-from swarmcache.client.directories.root import Root
-from swarmcache.core.directories.grants import GRANT_S
-from swarmcache.core.directories.snapshot import (
-    PACKED_FILE_MAX_BYTES,
-    Kind,
-    Snapshot,
-)
-from swarmcache.protocol.directories import Scan
-from swarmcache.protocol.local import Failed, encode_answer
-from swarmcache.runtime.file_workers import operations
+from swarmcache.directories.client import scan, scan_files, session, trees
+from swarmcache.directories.client.root import Root
+from swarmcache.directories.logic.grants import GRANT_S
+from swarmcache.directories.workers import operations
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.connection.local_socket import Connection, Connections
+from swarmcache.engine.wire.directories import Scan
+from swarmcache.engine.wire.local import Failed, encode_answer
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, Kind, Snapshot
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import LocalDaemons
@@ -227,7 +223,7 @@ def test_a_directory_swapped_after_the_scan_gives_one_version(cluster, tree, mon
 def test_a_killed_client_holds_up_no_other_request(cluster, tree, step):
     put(tree / "a", b"a")
     program = (
-        "import os, sys, swarmcache; from swarmcache.client.directories import trees;"
+        "import os, sys, swarmcache; from swarmcache.directories.client import trees;"
         f"trees.{step} = lambda *_: os.kill(os.getpid(), 9);"
         "swarmcache.Client(sys.argv[1]).get(sys.argv[2])"
     )
@@ -398,7 +394,7 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
 
     monkeypatch.setattr(operations, "_read_source", read_slowly)
     monkeypatch.setattr(threading.Thread, "start", start_few)
-    monkeypatch.setattr("swarmcache.client.calls.workers.start_thread", start_few_workers)
+    monkeypatch.setattr("swarmcache.engine.client.calls.workers.start_thread", start_few_workers)
     refuse_call_threads(monkeypatch)
     answer = cluster.a.get(tree, strict=True)
     monkeypatch.undo()

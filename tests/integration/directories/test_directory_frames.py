@@ -11,9 +11,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from swarmcache import Client
-from swarmcache.base.clock import now_s
-from swarmcache.core.directories.snapshot import MAGIC, Entry, Kind, encode_segment
-from swarmcache.protocol.directories import (
+from swarmcache.engine.wire.directories import (
     FROM_CLIENT_MAX_BYTES,
     HEADER,
     Alive,
@@ -28,6 +26,8 @@ from swarmcache.protocol.directories import (
     Tick,
     encode_frame,
 )
+from swarmcache.engine.wire.snapshot import MAGIC, Entry, Kind, encode_segment
+from swarmcache.system.clock import now_s
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 from tests.support.scripted_daemon import HELLO

@@ -20,9 +20,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from swarmcache import Client
-from swarmcache.client.connection import cache_client
-from swarmcache.protocol.local import Rm
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import Rm
 from tests.support import directory_model as model
 from tests.support import job_processes as jobs
 from tests.support.directory_model import ADDED, Model, Use, name_in_layer

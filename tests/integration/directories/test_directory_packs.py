@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import trees
-from swarmcache.core.directories.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
-from swarmcache.runtime.file_workers import operations
+from swarmcache.directories.client import trees
+from swarmcache.directories.workers import operations
+from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES, SEGMENT_ENTRIES_MAX
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import contents, put
@@ -31,10 +31,10 @@ DAEMON = """
 import os, sys, time
 from dataclasses import replace
 sys.path.insert(0, {parent!r})
-from swarmcache.daemon import pack_memory
-from swarmcache.daemon import pending
-from swarmcache.daemon.sources import examiner as source
-from swarmcache.storage.directories.building.build import Build
+from swarmcache.engine.daemon import pack_memory
+from swarmcache.engine.daemon import pending
+from swarmcache.engine.daemon.sources import examiner as source
+from swarmcache.directories.store.building.build import Build
 pack_memory.RECENT_MAX_BYTES = 0
 unpack, holders = Build.unpack_all, pending.PendingRequests.holders
 examine = source.SourceExaminer.examine_directory

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client import route
+from swarmcache.engine.client import route
 from tests.support.local_daemons import LocalDaemons
 from tests.support.trees import contents, put
 

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from swarmcache import Client
-from swarmcache.commands.status.tables import Limits, status_lines
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.tools.status.tables import Limits, status_lines
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import put
@@ -18,7 +18,7 @@ LARGE = PACKED_FILE_MAX_BYTES + 1
 DAEMON = """
 import os, sys, time
 sys.path.insert(0, {parent!r})
-from swarmcache.daemon.sources import reader as source_reader
+from swarmcache.engine.daemon.sources import reader as source_reader
 
 def pausing(fd, *arguments, pread=source_reader._pread):
     while os.readlink(f"/proc/self/fd/{{fd}}").endswith("/z") and os.path.exists({pause!r}):

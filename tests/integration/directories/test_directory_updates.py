@@ -18,10 +18,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.core.directories.snapshot import (
-    PACKED_FILE_MAX_BYTES,
-)
-from swarmcache.fs.mount_table import MountTable, find_mount
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.system.files.mount_table import MountTable, find_mount
 from tests.support.directories.snapshots import segments_of, some_names
 from tests.support.local_daemons import LocalDaemons
 from tests.support.trees import contents, put

@@ -20,11 +20,11 @@ from pathlib import Path
 import pytest
 
 import swarmcache
-from swarmcache.client import prefetched
-from swarmcache.client.directories import trees
-from swarmcache.client.environments.prefixes import Relocation
-from swarmcache.client.environments.prompts import with_prompt
+from swarmcache.directories.client import trees
 from swarmcache.errors import NotCached
+from swarmcache.inputs.environments import prefetched
+from swarmcache.inputs.environments.prefixes import Relocation
+from swarmcache.inputs.environments.prompts import with_prompt
 from tests.support.local_daemons import COMMAND, LocalDaemons
 
 pytestmark = pytest.mark.slow

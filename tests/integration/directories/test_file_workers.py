@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.directories import agent, scan, trees
-from swarmcache.client.directories.root import Root
-from swarmcache.protocol.directories import Scan
-from swarmcache.runtime.buffers import shared_place
-from swarmcache.runtime.file_workers import operations
-from swarmcache.runtime.file_workers.pool import START_FILES
+from swarmcache.directories.client import agent, scan, trees
+from swarmcache.directories.client.root import Root
+from swarmcache.directories.workers import operations
+from swarmcache.directories.workers.pool import START_FILES
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.wire.directories import Scan
+from swarmcache.system.service.buffers import shared_place
 from tests.support.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import contents
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 DAEMON = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.daemon import pack_memory
+from swarmcache.engine.daemon import pack_memory
 from tests.support.file_workers import kill_workers_once_in_each_operation
 pack_memory.RECENT_MAX_BYTES = 1 << 20
 kill_workers_once_in_each_operation()

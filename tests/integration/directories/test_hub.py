@@ -14,10 +14,10 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client.hub import lock, resolver
-from swarmcache.client.hub.name import parse
-from swarmcache.client.hub.variables import Variables
-from swarmcache.commands.app import run
+from swarmcache.engine.commands.app import run
+from swarmcache.inputs.hub import lock, resolver
+from swarmcache.inputs.hub.name import parse
+from swarmcache.inputs.hub.variables import Variables
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
 from tests.support.mock_hub import TOKEN, MockHub, blob_of, content_of, fill_cache

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import swarmcache
-from swarmcache.client.hub.jobs import job_variables, make_hub_cache, pin
+from swarmcache.inputs.hub.jobs import job_variables, make_hub_cache, pin
 from tests.support.local_daemons import LocalDaemons
 from tests.support.mock_hub import MockHub
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.core.directories.snapshot import DirectorySource
 from swarmcache.disk import Cache
+from swarmcache.engine.wire.snapshot import DirectorySource
 from testbed.box import wait_until
 from testbed.fork_server import Forked
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons

@@ -20,8 +20,8 @@ import asyncio, gc, sys
 gc.disable()
 gc.enable = gc.collect = lambda: None
 
-from swarmcache.daemon import pack_memory
-from swarmcache.daemon.transfers.packs import Delivery
+from swarmcache.engine.daemon import pack_memory
+from swarmcache.directories.daemon.packs import Delivery
 pack_memory.RECENT_S = 0
 take = asyncio.Queue.get
 
@@ -41,8 +41,8 @@ sys.exit(main())
 CLIENT = """
 import itertools, sys
 from swarmcache import Client
-from swarmcache.client.directories import agent, session
-from swarmcache.protocol.directories import encode_frame
+from swarmcache.directories.client import agent, session
+from swarmcache.engine.wire.directories import encode_frame
 
 socket, directory, unfinished, route = sys.argv[1:]
 packs, send = itertools.count(1), session.Session._send

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 import swarmcache
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, encode_snapshot
-from swarmcache.fs.attributes import ACL_NAME, read_acl
-from swarmcache.fs.user_tree import acl_for
+from swarmcache.engine.layout.user_tree import acl_for
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, Entry, Kind, encode_snapshot
+from swarmcache.system.files.attributes import ACL_NAME, read_acl
 from tests.support.directories.site_copies import CLIENT, LIES
 from tests.support.local_daemons import LocalDaemons
 from tests.support.trees import put
@@ -293,7 +293,7 @@ def test_a_scan_reads_only_the_acls_of_changed_files(cluster, top, mode, monkeyp
         read.extend([os.path.basename(file)] if isinstance(file, bytes) else [])
         return read_acl(file)
 
-    monkeypatch.setattr("swarmcache.fs.attributes.read_acl", counting)
+    monkeypatch.setattr("swarmcache.system.files.attributes.read_acl", counting)
     with swarmcache.Client(cluster.node.socket) as client:
         client.get(top, strict=True)
         assert sorted(read) == [b"kept", b"shared"]

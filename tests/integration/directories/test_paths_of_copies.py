@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.base.locations import VIEW_PREFIX
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.session import Session
-from swarmcache.client.directory_options import DirectoryOptions
-from swarmcache.protocol.directories import Done, Fallback, GetFiles
-from swarmcache.protocol.local import Rm
+from swarmcache.directories.client.root import Root
+from swarmcache.directories.client.session import Session
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.directory_options import DirectoryOptions
+from swarmcache.engine.wire.directories import Done, Fallback, GetFiles
+from swarmcache.engine.wire.local import Rm
+from swarmcache.values.locations import VIEW_PREFIX
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client, disk, peer
-from swarmcache.core.directories.snapshot import is_of_a_directory
-from swarmcache.protocol.local import LOOK_UP_MAX
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import LOOK_UP_MAX
+from swarmcache.engine.wire.snapshot import is_of_a_directory
 from tests.support.local_daemons import LocalDaemons
 from tests.support.tight_disk import replace
 from tests.support.users import ANN

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.directories.root import Root
-from swarmcache.client.directories.scan import scan_directory
-from swarmcache.protocol.directories import Scan
+from swarmcache.directories.client.root import Root
+from swarmcache.directories.client.scan import scan_directory
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.wire.directories import Scan
 from testbed.box import wait_until
 from tests.support.directories.site_copies import CLIENT, LIES, get
 from tests.support.local_daemons import LocalDaemons

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 from tests.support.directories.site_list import site, wait_for_log
 from tests.support.local_daemons import COMMAND
 from tests.support.programs import write_program

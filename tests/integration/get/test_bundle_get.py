@@ -11,18 +11,18 @@ from typing import Any
 
 import pytest
 
-from swarmcache.client import route
-from swarmcache.client.all_or_nothing import Rollback
-from swarmcache.client.answers import Answer
-from swarmcache.client.bundle_get import REPORTED_MAX, BundleAnswer
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.directories.get import DirectoryAnswer
-from swarmcache.client.request import Request, get_files
-from swarmcache.client.route import get_answers
-from swarmcache.commands.get.main import prepare_get
-from swarmcache.protocol.local import Ls, Pin
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.directories.client.get import DirectoryAnswer
+from swarmcache.engine.client import route
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.request import Request, get_files
+from swarmcache.engine.client.route import get_answers
+from swarmcache.engine.commands.get.main import prepare_get
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import Ls, Pin
+from swarmcache.inputs.all_or_nothing import Rollback
+from swarmcache.inputs.bundle_get import REPORTED_MAX, BundleAnswer
 from tests.support.local_daemons import COMMAND, LocalDaemons, LocalNode
 
 pytestmark = pytest.mark.slow

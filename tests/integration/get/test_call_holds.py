@@ -13,11 +13,11 @@ import pytest
 
 from swarmcache import aio
 from swarmcache.api import Client
-from swarmcache.client import route
-from swarmcache.client.directories.session import Session
-from swarmcache.client.files import exchanges
-from swarmcache.client.request import Held, Request
-from swarmcache.protocol.directories import Open
+from swarmcache.directories.client.session import Session
+from swarmcache.engine.client import route
+from swarmcache.engine.client.files import exchanges
+from swarmcache.engine.client.request import Held, Request
+from swarmcache.engine.wire.directories import Open
 from testbed.box import wait_until
 from tests.support.engine.client.tight_cache import TIGHT
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons

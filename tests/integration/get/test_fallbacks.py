@@ -11,8 +11,8 @@ import pytest
 
 from swarmcache import aio
 from swarmcache.api import Client
-from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.files import messages
+from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.files import messages
 from swarmcache.errors import REASON_CODES, NotCached
 from testbed.box import wait_until
 from tests.support.engine.daemon.metrics import SMALL_CACHE_WITH_METRICS, figures, too_large
@@ -133,7 +133,7 @@ def test_the_daemon_counts_a_timeout(node, client, tmp_path):
 
 def test_a_suspended_daemon_learns_of_the_timeouts_later(node, client, tmp_path, monkeypatch):
     monkeypatch.setattr(messages, "GRACE_S", 0.0)
-    monkeypatch.setattr("swarmcache.client.directories.session.GRACE_S", 0.0)
+    monkeypatch.setattr("swarmcache.directories.client.session.GRACE_S", 0.0)
     sources = [file_of(tmp_path / "directory" / str(number)) for number in range(100)]
     with counting(node, timeout=101):
         os.kill(node.process.pid, signal.SIGSTOP)
@@ -144,7 +144,7 @@ def test_a_suspended_daemon_learns_of_the_timeouts_later(node, client, tmp_path,
 
 
 def test_a_report_does_not_wait_for_a_daemon_with_a_full_backlog(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr("swarmcache.client.connection.local_socket.SEND_MAX_S", 3600)
+    monkeypatch.setattr("swarmcache.engine.client.connection.local_socket.SEND_MAX_S", 3600)
     path = os.fsencode(tmp_path_factory.mktemp("run") / "daemon.sock")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)

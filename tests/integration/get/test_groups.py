@@ -24,9 +24,9 @@ DAEMON = """
 import errno, os, sys, time
 sys.path.insert(0, {parent!r})
 from swarmcache import disk
-from swarmcache.core.node import leases
-from swarmcache.daemon.sources import reader as source_reader
-from swarmcache.net.source_bytes import SpanSource
+from swarmcache.engine.logic.node import leases
+from swarmcache.engine.daemon.sources import reader as source_reader
+from swarmcache.engine.net.source_bytes import SpanSource
 
 leases.HUNG_S = 3600.0  # a pause must not end a group
 pread, begin, read = source_reader._pread, disk.Cache.begin, SpanSource.read

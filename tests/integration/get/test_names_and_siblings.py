@@ -11,13 +11,13 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.files import link_names, namesakes, siblings
-from swarmcache.client.files.siblings import SAMPLE_MAX
-from swarmcache.client.request import Request
-from swarmcache.client.route import SELECTION_FILES_MIN, get_answers
-from swarmcache.daemon.upkeep.maintenance import SWEEP_STEPS
-from swarmcache.protocol.local import Pin, Rm
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.files import link_names, namesakes, siblings
+from swarmcache.engine.client.files.siblings import SAMPLE_MAX
+from swarmcache.engine.client.request import Request
+from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
+from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
+from swarmcache.engine.wire.local import Pin, Rm
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 

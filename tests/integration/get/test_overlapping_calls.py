@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files import exchanges
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files import exchanges
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 

@@ -11,10 +11,10 @@ import fsspec
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.cp.target import WRITE_PROTECTED
-from swarmcache.client.directories.root import Root
+from swarmcache.directories.client.root import Root
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.writeback.target import WRITE_PROTECTED
 from testbed.box import wait_until
 from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
@@ -31,7 +31,7 @@ min_age = "0s"
 # The tests own their originals. This command takes them for another user's.
 AS_READER = [
     *COMMAND[:-1],
-    "from swarmcache.client.directories.root import Root; Root.is_read_only = lambda _: True\n"
+    "from swarmcache.directories.client.root import Root; Root.is_read_only = lambda _: True\n"
     + COMMAND[-1],
 ]
 

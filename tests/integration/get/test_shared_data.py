@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 import typer.main
 
-from swarmcache.commands.app import build_app
+from swarmcache.engine.commands.app import build_app
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S
 from tests.support.tools import installed

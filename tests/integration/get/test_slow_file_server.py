@@ -15,10 +15,10 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directories import scan
-from swarmcache.client.files import messages
+from swarmcache.directories.client import scan
+from swarmcache.directories.workers import operations
+from swarmcache.engine.client.files import messages
 from swarmcache.errors import ReasonCode
-from swarmcache.runtime.file_workers import operations
 from testbed.box import wait_until
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
@@ -27,10 +27,10 @@ pytestmark = pytest.mark.slow
 DAEMON = """
 import os, sys, time
 sys.path.insert(0, {parent!r})
-from swarmcache.core.node import leases
+from swarmcache.engine.logic.node import leases
 leases.HUNG_S = 2.0
-from swarmcache.daemon.sources import examiner as source
-from swarmcache.daemon.sources import reader as source_reader
+from swarmcache.engine.daemon.sources import examiner as source
+from swarmcache.engine.daemon.sources import reader as source_reader
 
 def pausing(function, flag):
     def call(*arguments):

@@ -9,11 +9,11 @@ from random import Random
 
 import pytest
 
-from swarmcache.client.answers import Answer
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files import exchanges
-from swarmcache.client.files.messages import look_up_line
-from swarmcache.client.files.source import open_source
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files import exchanges
+from swarmcache.engine.client.files.messages import look_up_line
+from swarmcache.engine.client.files.source import open_source
 from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.local_daemons import LocalDaemons, LocalNode

@@ -25,12 +25,12 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client.connection.cache_client import ask
-from swarmcache.client.files import source as source_module
-from swarmcache.protocol.directories import Done, Tick
-from swarmcache.protocol.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Rm, Unpin
-from swarmcache.protocol.local import Answer as DaemonAnswer
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.files import source as source_module
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.directories import Done, Tick
+from swarmcache.engine.wire.local import LOOK_UP_MAX, Cached, Get, Outcome, Pin, Rm, Unpin
+from swarmcache.engine.wire.local import Answer as DaemonAnswer
 from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons, LocalNode
@@ -350,8 +350,8 @@ def test_without_a_daemon_there_is_the_original_path_or_an_error(tmp_path: Path)
 def test_a_program_imports_only_what_it_uses() -> None:
     program = (
         "import sys; before = set(sys.modules); import swarmcache\n"
-        "new = set(sys.modules) - before - {'swarmcache.base'}\n"
-        "assert new == {'__future__', 'swarmcache', 'swarmcache.base.lazy_imports'}, new\n"
+        "new = set(sys.modules) - before - {'swarmcache.system'}\n"
+        "assert new == {'__future__', 'swarmcache', 'swarmcache.system.lazy_imports'}, new\n"
         "assert all(getattr(swarmcache, name) for name in swarmcache.__all__)\n"
         "assert set(swarmcache.__all__) <= set(dir(swarmcache))\n"
         "assert not hasattr(swarmcache, 'nothing')\n"
@@ -427,7 +427,7 @@ def test_a_thread_can_fork_after_an_import_was_interrupted() -> None:
     """^C in a notebook arrives just as the import begins or ends."""
     program = textwrap.dedent("""\
         import os, sys, threading
-        from swarmcache.base import lazy_imports
+        from swarmcache.system import lazy_imports
 
         def interrupt(frame, event, _):
             if event == "return":
@@ -944,7 +944,7 @@ async def test_cancelling_a_task_cancels_its_copy(
     (tmp_path / "server").mkdir()
     (source,) = small_files(tmp_path, 1)
     writing, check_cancelled, ended = threading.Event(), threading.Event(), threading.Event()
-    module = importlib.import_module("swarmcache.client.cp.copy")
+    module = importlib.import_module("swarmcache.writeback.copy")
     copy_files = module.copy_files
 
     def copy_slowly(*arguments: Any, on_progress: Any, **options: Any) -> Any:

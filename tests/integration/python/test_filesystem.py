@@ -11,7 +11,7 @@ from fsspec.tests import abstract
 
 from swarmcache.api import Client
 from swarmcache.errors import NotCached
-from swarmcache.filesystem import SwarmcacheFileSystem, bulk_reads
+from swarmcache.tools.fsspec import SwarmcacheFileSystem, bulk_reads
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 

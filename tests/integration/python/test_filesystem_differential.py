@@ -12,7 +12,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from swarmcache.filesystem import SwarmcacheFileSystem
+from swarmcache.tools.fsspec import SwarmcacheFileSystem
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow

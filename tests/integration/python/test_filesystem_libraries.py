@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from swarmcache.filesystem import SwarmcacheFileSystem
+from swarmcache.tools.fsspec import SwarmcacheFileSystem
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = [pytest.mark.libraries, pytest.mark.slow]

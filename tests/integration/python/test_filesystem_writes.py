@@ -19,8 +19,8 @@ import fsspec
 import pytest
 
 from swarmcache import CopyFailed
-from swarmcache.client.calls import threads as calls
-from swarmcache.filesystem import SwarmcacheFileSystem, source_files
+from swarmcache.engine.client.calls import threads as calls
+from swarmcache.tools.fsspec import SwarmcacheFileSystem, source_files
 from tests.support.local_daemons import PACKAGE_PARENT
 
 
@@ -381,7 +381,7 @@ LEFT_OPEN = """
 import atexit, gzip, multiprocessing, sys, threading
 atexit.register(lambda: files[0].write(b" and last"))
 import fsspec
-from swarmcache.filesystem import SwarmcacheFileSystem
+from swarmcache.tools.fsspec import SwarmcacheFileSystem
 
 fs = SwarmcacheFileSystem(socket_path="no.sock", timeout_s=600)
 files = []
@@ -450,7 +450,7 @@ def test_a_finished_file_may_outlive_the_modules_at_exit(tmp_path, monkeypatch):
     files = fsspec.filesystem("swarmcache", socket_path=str(tmp_path / "no.sock"))
     with files.open(str(tmp_path / "file"), "wb") as file:
         file.write(b"data")
-    monkeypatch.setattr("swarmcache.filesystem.writers.exits", None)  # as Python does at exit
+    monkeypatch.setattr("swarmcache.tools.fsspec.writers.exits", None)  # as Python does at exit
 
     file.__del__()
 

@@ -12,12 +12,12 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.client import gathering, small_batches, stream_batches, streaming
-from swarmcache.client.calls.threads import POLL_S
-from swarmcache.client.connection.local_socket import Connection
-from swarmcache.client.files.exchanges import CLOCK_TICK_MAX_NS
-from swarmcache.filesystem import SwarmcacheFileSystem, recent
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client import gathering, small_batches, stream_batches, streaming
+from swarmcache.engine.client.calls.threads import POLL_S
+from swarmcache.engine.client.connection.local_socket import Connection
+from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.tools.fsspec import SwarmcacheFileSystem, recent
 from testbed.box import wait_until
 from tests.support.fuse_server import FuseServer
 from tests.support.hung_paths import HungPaths

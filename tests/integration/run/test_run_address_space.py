@@ -11,8 +11,8 @@ pytestmark = pytest.mark.slow
 # 64 helpers at once, and then the address space in MiB.
 THREADS = """
 import mmap, threading
-from swarmcache.base.side_by_side import _helpers_max
-from swarmcache.runtime.process_setup import set_up_process
+from swarmcache.system.side_by_side import _helpers_max
+from swarmcache.system.service.process_setup import set_up_process
 set_up_process()
 for _ in range(_helpers_max()):
     threading.Thread(target=threading.Event().wait, daemon=True).start()

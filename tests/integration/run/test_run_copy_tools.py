@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.core.run.mounts import MOUNTS_MAX
-from swarmcache.protocol.run import Input, Kind
+from swarmcache.run.logic.mounts import MOUNTS_MAX
+from swarmcache.run.logic.protocol import Input, Kind
 from swarmcache.run.originals import may_write_to
 from tests.support.local_daemons import LocalDaemons
 from tests.support.run.jobs import SWARMCACHE

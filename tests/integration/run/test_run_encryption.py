@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.run.main import prepare_run
-from swarmcache.protocol.run import Options
+from swarmcache.run.commands.main import prepare_run
 from swarmcache.run.coordinator.planning import prepare
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.running_daemon import refusal
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, LocalDaemons
@@ -112,7 +112,7 @@ def test_a_plain_daemon_on_another_node_stops_the_job(tmp_path, monkeypatch):
 
 def test_a_job_does_not_start_without_the_library(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SWARMCACHE_SOCKET", str(tmp_path / "no-daemon"))
-    monkeypatch.setitem(sys.modules, "swarmcache.protocol.noise", None)
+    monkeypatch.setitem(sys.modules, "swarmcache.engine.wire.noise", None)
 
     assert prepare_run(["sh", "-c", "exit 7"], encrypt=True)() == 1
     assert "pip install --upgrade cryptography" in capsys.readouterr().err

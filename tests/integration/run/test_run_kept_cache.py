@@ -7,11 +7,11 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from swarmcache.client.connection import local_socket
-from swarmcache.commands.status.command import View
-from swarmcache.commands.status.tables import Limits, status_lines
+from swarmcache.engine.client.connection import local_socket
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.run.workspace import directories, kept_cache, owners, places
+from swarmcache.tools.status.command import View
+from swarmcache.tools.status.tables import Limits, status_lines
 from tests.support.disk_helpers import change_index, make_old, open_cache
 from tests.support.run.jobs import SWARMCACHE, pack, run
 from tests.support.trees import write
@@ -72,7 +72,7 @@ def test_status_shows_a_kept_cache_unless_a_daemon_is_expected(tmp_path, kept, m
     def no_tracker(no_daemon, *_):
         raise no_daemon
 
-    monkeypatch.setattr("swarmcache.commands.status.head_node.ask_tracker_instead", no_tracker)
+    monkeypatch.setattr("swarmcache.tools.status.head_node.ask_tracker_instead", no_tracker)
     view = View(None, None, statistics=False, everything=False)
 
     status = view.query()

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 from tests.support.mock_hub import MockHub, commit_of, fill_cache
 from tests.support.run.jobs import SWARMCACHE, run
 from tests.support.run.mounts import crowd, originals_under, put

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
 from testbed.box import wait_until
 from tests.support.closing_report import without_report
 from tests.support.mock_hub import fill_cache

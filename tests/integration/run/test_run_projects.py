@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.client.directory_options import DirectoryOptions
-from swarmcache.client.request import Request
-from swarmcache.client.route import get_answers
-from swarmcache.core.run.mounts import MOUNTS_MAX
+from swarmcache.engine.client.directory_options import DirectoryOptions
+from swarmcache.engine.client.request import Request
+from swarmcache.engine.client.route import get_answers
+from swarmcache.run.logic.mounts import MOUNTS_MAX
 from tests.support.run.jobs import node, run
 from tests.support.run.mounts import LARGE, crowd, originals_under, put
 from tests.support.trees import age

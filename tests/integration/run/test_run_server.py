@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.protocol.run import Join, Problem, decode_report, encode
+from swarmcache.run.logic.protocol import Join, Problem, decode_report, encode
 from testbed.fork_server import Forked
 
 pytestmark = pytest.mark.slow
@@ -17,9 +17,9 @@ import os, sys, time
 from pathlib import Path
 from swarmcache.run.server import main as server
 from swarmcache.run.workspace.directories import Directories
-from swarmcache.protocol.run import Options
-from swarmcache.protocol.run import Plan
-from swarmcache.daemon.cluster import tracker_session
+from swarmcache.run.logic.protocol import Options
+from swarmcache.run.logic.protocol import Plan
+from swarmcache.membership import tracker_session
 
 own = Path(sys.argv[1])
 connect, Tracker, prepare = tracker_session.connect, server.Tracker, server._prepare

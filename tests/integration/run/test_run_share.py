@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
-from swarmcache.commands.app import run
-from swarmcache.protocol.run import Options, Plan
+from swarmcache.engine.commands.app import run
 from swarmcache.run.coordinator import share
+from swarmcache.run.logic.protocol import Options, Plan
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 from tests.support.closing_report import without_report
 
 PLACE = f"sweep@{NETWORK_PROTOCOL}@encrypted.swarm"
@@ -158,7 +158,7 @@ def test_without_the_secret_a_job_keeps_its_own_swarm(fault, reason, environ, mo
         root.touch()
     else:
         monkeypatch.setattr(
-            "swarmcache.base.private_secret.read_secret", lambda _: time.sleep(1000)
+            "swarmcache.system.private_secret.read_secret", lambda _: time.sleep(1000)
         )
 
     assert share.shared(PLAN, "sweep", environ, 0.01 if fault == "hung" else 60) is PLAN

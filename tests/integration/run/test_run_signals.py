@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.procfs import processes_of
+from swarmcache.system.procfs import processes_of
 from testbed.box import wait_until
 from tests.support.run.jobs import SWARMCACHE
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
+from swarmcache.run.logic.private_copies import PRIVATE_COPY_MAX_BYTES
 from tests.support.run.jobs import node, pack, run, saved_below
 from tests.support.run.overlapping_jobs import NOTICE, make_large, start
 from tests.support.trees import write

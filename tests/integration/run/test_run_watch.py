@@ -109,7 +109,7 @@ def test_a_file_system_below_an_emptied_directory_is_read_only_too(tmp_path):
     for name in ("data/a", "data/b", "other", "copy"):
         (tmp_path / name).mkdir(parents=True)
     program = """import os
-from swarmcache.protocol.run import Mount
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run import system_calls
 from swarmcache.run.mounts.mounter import unmount_emptied
 point = os.path.abspath(b"data")

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from swarmcache.core.run.mounts import BUDGET
-from swarmcache.daemon.stored.interface import POSTPONED
+from swarmcache.run.logic.mounts import BUDGET
+from swarmcache.tools.cache.stored import POSTPONED
 from testbed.box import wait_until
 from tests.support.run.jobs import node, run
 from tests.support.run.mounts import LARGE, crowd, put, started, unmount
@@ -81,7 +81,7 @@ def test_an_environment_gets_no_overlay(tmp_path):
 def test_a_node_that_cannot_give_the_order_says_so_and_mounts_the_copy(tmp_path, statement, cause):
     crowd(tmp_path / "set/many")
     imports = "from swarmcache.run.mounts import ordering\n"
-    imports += "from swarmcache.core.directories import orders\n"
+    imports += "from swarmcache.directories.logic import orders\n"
 
     done = run(tmp_path, "--mount=set", "sh", "-c", FIND, program=patched(imports + statement))
 

@@ -2,10 +2,10 @@
 
 import os
 
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 
 SHARD_BYTES = MARKER_MAX_BYTES + 1
 SECOND_NS = 10**9

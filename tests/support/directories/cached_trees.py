@@ -10,17 +10,11 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion, choose_chunk_size
-from swarmcache.core.directories.snapshot import (
-    DirectorySource,
-    Entry,
-    Kind,
-    Snapshot,
-    encode_snapshot,
-)
 from swarmcache.disk import Cache
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 
 ME = User(os.geteuid(), "me")
 MIB = 1 << 20

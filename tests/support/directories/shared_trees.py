@@ -2,8 +2,8 @@
 
 import time
 
-from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.fs.user_tree import User
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from tests.support.directories.cached_trees import MTIME_NS, Tree
 from tests.support.users import ANN, BEN
 

@@ -2,7 +2,7 @@
 
 from simulations.model.directories import DirectoryJob
 from simulations.model.source_directory import FILES_PER_PACK, SourceDirectory
-from swarmcache.core.groups import PackGroup
+from swarmcache.engine.logic.groups import PackGroup
 from tests.support.engine.daemon.simulated_site import MIB, Site
 
 PACKS = 12

@@ -15,7 +15,7 @@ print(json.dumps([copy, copy.from_file_server_bytes + copy.from_peers_bytes]))
 # Makes a client pass the snapshot on its stdin off as its scan, and answer each read with zeros.
 LIES = """
 import sys
-from swarmcache.client.directories import trees
+from swarmcache.directories.client import trees
 snapshot = sys.stdin.buffer.read()
 trees.scan_directory = lambda *_: snapshot
 trees.read_pack = lambda root, pack, *_: pack.data

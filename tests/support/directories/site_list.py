@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.path_expansion import user_name
+from swarmcache.values.path_expansion import user_name
 from testbed.box import wait_until
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 from tests.support.trees import put

@@ -3,7 +3,7 @@
 import itertools
 import os
 
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 
 
 def entry_of(path):

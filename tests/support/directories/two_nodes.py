@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.core.directories.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from tests.support.local_daemons import LocalDaemons
 
 LARGE = PACKED_FILE_MAX_BYTES + 1

@@ -5,8 +5,8 @@ import os
 import stat
 from dataclasses import dataclass
 
-from swarmcache.client.archives.streams import ArchiveFile, Limits
-from swarmcache.client.archives.unpack import Unpacker
+from swarmcache.inputs.archives.streams import ArchiveFile, Limits
+from swarmcache.inputs.archives.unpack import Unpacker
 
 
 def unpack(archive, top, limit_bytes=1 << 30, on_step=lambda: None, reserve=lambda *_: None):

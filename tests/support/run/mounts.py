@@ -6,8 +6,8 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
-from swarmcache.base.job_mounts import find_record
-from swarmcache.core.run.mounts import BUDGET
+from swarmcache.run.logic.mounts import BUDGET
+from swarmcache.system.job_mounts import find_record
 from tests.support.run.jobs import SWARMCACHE, run
 from tests.support.run.overlapping_jobs import Job
 

@@ -7,8 +7,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from swarmcache.base.procfs import processes_of
-from swarmcache.core.run.private_copies import PRIVATE_COPY_MAX_BYTES
+from swarmcache.run.logic.private_copies import PRIVATE_COPY_MAX_BYTES
+from swarmcache.system.procfs import processes_of
 from tests.support.run.jobs import SWARMCACHE
 
 NOTICE = "writes through them reach the originals"

@@ -1,6 +1,6 @@
 """A plan for the state machines of `run`."""
 
-from swarmcache.protocol import run as messages
+from swarmcache.run.logic import protocol as messages
 
 TIMEOUT_S = 10.0
 OPTIONS = messages.Options([messages.Input(messages.Kind.DATA, b"/d", "D")], None, False, None)

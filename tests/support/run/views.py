@@ -4,9 +4,9 @@ import os
 from functools import partial
 from pathlib import Path
 
-from swarmcache.daemon.credentials import Credentials, acting_as
-from swarmcache.daemon.handlers.views import change_view
-from swarmcache.protocol.local import LinkIntoView, ResetView
+from swarmcache.directories.views.handler import change_view
+from swarmcache.engine.daemon.credentials import Credentials, acting_as
+from swarmcache.engine.wire.local import LinkIntoView, ResetView
 from tests.support.directories.cached_trees import ME
 
 

@@ -2,7 +2,7 @@
 
 import os
 
-from swarmcache.base.locations import swarm_prefix
+from swarmcache.values.locations import swarm_prefix
 
 SWARM = f"swarmcache-{os.geteuid()}-job-7-abcd"
 PREFIX = swarm_prefix(os.geteuid())

@@ -4,7 +4,7 @@ import os
 import random
 import subprocess
 
-from swarmcache.base.escapes import escape_controls, shell_line
+from swarmcache.values.escapes import escape_controls, shell_line
 
 PIECES = ["a", "7", " ", "'", "\\", "$", "é", "\n", "\t", "\x1b", "\x7f", "\x9b", "\udcff"]
 

@@ -7,14 +7,14 @@ from random import Random
 
 import pytest
 
-from swarmcache.base.file_servers import file_server_of
-from swarmcache.config import load
-from swarmcache.core.tracker.events import MessageReceived, NodeConnected
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.daemon.sources.mounts import unmatched_file_servers
-from swarmcache.fs.mount_table import Mount
-from swarmcache.net.metrics import tracker_metrics
-from swarmcache.protocol.control import HeldLease, Join, NodeAddress, Register, WantWrite
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.sources.mounts import unmatched_file_servers
+from swarmcache.engine.logic.tracker.events import MessageReceived, NodeConnected
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.net.metrics import tracker_metrics
+from swarmcache.engine.wire.control import HeldLease, Join, NodeAddress, Register, WantWrite
+from swarmcache.system.files.mount_table import Mount
+from swarmcache.values.file_servers import file_server_of
 
 CONFIG = load(
     {

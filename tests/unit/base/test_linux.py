@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from swarmcache.base import linux
+from swarmcache.system import linux
 
 
 @pytest.mark.parametrize("name", [name for name in vars(linux) if name.isupper()])

@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from swarmcache.base import side_by_side as loops
-from swarmcache.base.side_by_side import CALLS_MAX, parallel_map
+from swarmcache.system import side_by_side as loops
+from swarmcache.system.side_by_side import CALLS_MAX, parallel_map
 from tests.support.overlap import Overlap
 
 

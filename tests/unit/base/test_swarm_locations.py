@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from swarmcache.base.locations import job_of, sockets_meant_by, swarm_owner, swarm_sockets
-from swarmcache.client.connection.local_socket import standing_sockets
+from swarmcache.engine.client.connection.local_socket import standing_sockets
+from swarmcache.values.locations import job_of, sockets_meant_by, swarm_owner, swarm_sockets
 
 UID, SESSION = 7, 500
 HETEROGENEOUS = {"SLURM_JOB_ID_HET_GROUP_0": "1", "SLURM_JOB_ID_HET_GROUP_1": "2"}

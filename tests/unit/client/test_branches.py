@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.client.branches import Branches
-from swarmcache.client.calls import threads
-from swarmcache.client.request import Request
+from swarmcache.engine.client.branches import Branches
+from swarmcache.engine.client.calls import threads
+from swarmcache.engine.client.request import Request
 from tests.support.local_daemons import PATIENCE_S
 from tests.support.no_threads import refuse_call_threads
 

@@ -13,9 +13,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.base.locations import RESULTS_DIRECTORY
-from swarmcache.client import bundles
-from swarmcache.client.bundles import (
+from swarmcache.engine.client import bundles
+from swarmcache.engine.client.bundles import (
     LINE_MAX_BYTES,
     RESULT_AGE_MAX_S,
     NoBundle,
@@ -25,6 +24,7 @@ from swarmcache.client.bundles import (
     write_result,
 )
 from swarmcache.errors import SourceUnreadable
+from swarmcache.values.locations import RESULTS_DIRECTORY
 from tests.support.text_files import saved_as
 
 LINES = [b"/a/b", b"/c d"]

@@ -21,22 +21,19 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmcache.client import daemon_client as client_module
-from swarmcache.client import holds as held
-from swarmcache.client.answers import Answer, Progress
-from swarmcache.client.connection import local_socket
-from swarmcache.client.connection.local_socket import Connection, Connections
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files import exchanges, messages
-from swarmcache.client.files.exchanges import REQUESTS_MAX, Exchanges
-from swarmcache.client.files.source import open_source
-from swarmcache.core.node import batches
-from swarmcache.errors import DaemonRefused, DaemonUnavailable
-from swarmcache.protocol.directories import Fallback
-from swarmcache.protocol.local import (
-    Answer as DaemonAnswer,
-)
-from swarmcache.protocol.local import (
+from swarmcache.engine.client import daemon_client as client_module
+from swarmcache.engine.client import holds as held
+from swarmcache.engine.client.answers import Answer, Progress
+from swarmcache.engine.client.connection import local_socket
+from swarmcache.engine.client.connection.local_socket import Connection, Connections
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files import exchanges, messages
+from swarmcache.engine.client.files.exchanges import REQUESTS_MAX, Exchanges
+from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.logic.node import batches
+from swarmcache.engine.wire.directories import Fallback
+from swarmcache.engine.wire.local import Answer as DaemonAnswer
+from swarmcache.engine.wire.local import (
     Cached,
     Failed,
     Get,
@@ -45,9 +42,8 @@ from swarmcache.protocol.local import (
     StatusOf,
     encode_answer,
 )
-from swarmcache.protocol.local import (
-    Progress as DaemonProgress,
-)
+from swarmcache.engine.wire.local import Progress as DaemonProgress
+from swarmcache.errors import DaemonRefused, DaemonUnavailable
 from testbed.box import wait_until
 from tests.support.descriptors import has_open, open_descriptors, opened_since
 from tests.support.disk_helpers import as_stranger, needs_root
@@ -507,7 +503,7 @@ def test_open_waits_for_a_kernel_lease_on_the_source(daemon: ScriptedDaemon, sou
 def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> None:
     get(daemon, source)
     program = (
-        "import sys; from swarmcache.client.daemon_client import Client;"
+        "import sys; from swarmcache.engine.client.daemon_client import Client;"
         f"assert Client({str(daemon.path)!r}).get({str(source)!r}).hit;"
         "print(sorted({'msgspec', 'socket', 'typing', 'pathlib', 'tomllib'} & set(sys.modules)))"
     )
@@ -1099,7 +1095,7 @@ def test_a_daemon_of_another_user_is_not_trusted(source: Path, run_dir: Path) ->
 @pytest.fixture
 def no_defaults(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(local_socket, "default_socket_candidates", lambda uid: ["/nowhere/d.sock"])
-    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
+    monkeypatch.setattr("swarmcache.values.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
 
 
@@ -1124,7 +1120,7 @@ def test_settings_readable_only_by_root_are_ignored(
     file = root.parent / "config.toml"
     file.write_text("[daemon]\nsocket = '/somewhere/else'\n")
     file.chmod(0o600)
-    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", str(file))
+    monkeypatch.setattr("swarmcache.values.locations.SYSTEM_CONFIG", str(file))
 
     assert local_socket.configured_socket(None) == b"/somewhere/else"
     with as_stranger():
@@ -1177,7 +1173,7 @@ def test_settings_that_name_no_socket_are_not_even_parsed(source: Path, tmp_path
 def test_the_first_default_that_answers_is_taken(
     daemon: ScriptedDaemon, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarmcache.base.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
+    monkeypatch.setattr("swarmcache.values.locations.SYSTEM_CONFIG", "/nowhere/config.toml")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     candidates = ["/nowhere/d.sock", str(daemon.path)]
     monkeypatch.setattr(local_socket, "default_socket_candidates", lambda uid: candidates)

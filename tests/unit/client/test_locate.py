@@ -7,11 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.locate import FileLocations, Replica, local_path, locate, own_path, room_for
-from swarmcache.commands.cache.locate import show_locations, show_paths
-from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
-from swarmcache.protocol.local import (
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.wire.local import (
     Answer,
     Cached,
     CopyPath,
@@ -26,6 +23,16 @@ from swarmcache.protocol.local import (
     RoomEstimate,
     Working,
 )
+from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
+from swarmcache.locating.client import (
+    FileLocations,
+    Replica,
+    local_path,
+    locate,
+    own_path,
+    room_for,
+)
+from swarmcache.locating.command import show_locations, show_paths
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.scripted_daemon import HANG_UP, Asked, ScriptedDaemon
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.client.files.namesakes import NAMESAKES_MAX, Namesakes, prefix_of
+from swarmcache.engine.client.files.namesakes import NAMESAKES_MAX, Namesakes, prefix_of
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from swarmcache.client import route
-from swarmcache.client.answers import Answer
-from swarmcache.client.connection.local_socket import Connections
-from swarmcache.client.directories import get, selections
-from swarmcache.client.request import Request
+from swarmcache.directories.client import get, selections
+from swarmcache.engine.client import route
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.request import Request
 
 LONG = ["f"] * route.SELECTION_FILES_MIN
 

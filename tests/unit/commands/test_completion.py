@@ -3,8 +3,8 @@
 import pytest
 import typer.main
 
-from swarmcache.commands.app import build_app
-from swarmcache.commands.completion import complete
+from swarmcache.engine.commands.app import build_app
+from swarmcache.engine.commands.completion import complete
 
 
 @pytest.mark.parametrize(

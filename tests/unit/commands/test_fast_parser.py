@@ -13,12 +13,12 @@ import typer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.client import directory_options as options
-from swarmcache.client.connection.local_socket import plain_socket_setting
-from swarmcache.commands import app
-from swarmcache.commands.app import build_app
-from swarmcache.commands.fast_parser import COMMANDS, parse
-from swarmcache.protocol import directories as trees
+from swarmcache.engine.client import directory_options as options
+from swarmcache.engine.client.connection.local_socket import plain_socket_setting
+from swarmcache.engine.commands import app
+from swarmcache.engine.commands.app import build_app
+from swarmcache.engine.commands.fast_parser import COMMANDS, parse
+from swarmcache.engine.wire import directories as trees
 
 VALUES = ["a", "", "5", "0.5", "-1", "nan", "inf", "1_0", "./a//b/", "a/../b", "//a", "a=b", "--"]
 VALUES += ["30s", "1h 30m", "never", "soon"]
@@ -47,7 +47,7 @@ def passed_by_typer(name, arguments):
 
     module = next(module for module, names in app.COMMANDS.items() if name in names)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(f"swarmcache.commands.{module}.prepare_{name}", record)
+        patch.setattr(f"swarmcache.engine.commands.{module}.prepare_{name}", record)
         DECLARED[name].main(arguments, standalone_mode=False)
     return {key: str(it) if isinstance(it, os.PathLike) else it for key, it in passed.items()}
 

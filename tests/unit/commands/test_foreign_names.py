@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from swarmcache.commands.cache import locate
+from swarmcache.locating import command as locate
 
 NAME = "node\x1b[2J\nforged"
 

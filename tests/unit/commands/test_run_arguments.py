@@ -4,7 +4,7 @@ import glob
 
 import pytest
 
-from swarmcache.commands.run.arguments import with_repeated_paths
+from swarmcache.run.commands.arguments import with_repeated_paths
 
 
 @pytest.fixture(autouse=True)

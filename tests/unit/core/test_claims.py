@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.base.paths import is_within
-from swarmcache.core import claims
-from swarmcache.core.claims import ClaimTable, Job, PathSet
+from swarmcache.engine.logic import claims
+from swarmcache.engine.logic.claims import ClaimTable, Job, PathSet
+from swarmcache.values.paths import is_within
 
 paths = st.lists(st.sampled_from([b"/a", b"/ab", b"/b"]), max_size=3).map(b"".join)
 

@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from swarmcache.core.copy_modes import (
+from swarmcache.system.logic.copy_modes import (
     NO_ID,
     Account,
     Attributes,

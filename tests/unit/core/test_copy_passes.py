@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmcache.core.copy_passes import PASSES_MAX, Fate, Passes
-from swarmcache.core.late_entries import Change, File, Verdict
+from swarmcache.writeback.logic.copy_passes import PASSES_MAX, Fate, Passes
+from swarmcache.writeback.logic.late_entries import Change, File, Verdict
 
 A, B, LATE = b"/a", b"/b", b"/late"
 

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.disk_choice import Offer, order_offers
-from swarmcache.core.eviction import Candidate, choose_victims
+from swarmcache.engine.logic.disk_choice import Offer, order_offers
+from swarmcache.engine.logic.eviction import Candidate, choose_victims
 
 NOW_S = 1e6
 

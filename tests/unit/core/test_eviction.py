@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simulations.model.settings import least_recently_used
-from swarmcache.core.eviction import (
+from swarmcache.engine.logic.eviction import (
     AGE_MIN_S,
     WANTED_S,
     Candidate,

@@ -3,14 +3,14 @@
 import tracemalloc
 from random import Random
 
-from swarmcache.core.eviction_figures import (
+from swarmcache.engine.logic.eviction_figures import (
     GHOST_WAYS,
     EvictionCounter,
     GhostList,
     describe_evictions,
 )
-from swarmcache.core.tracker.statistics import TrackerStatistics, statistics_line
-from swarmcache.protocol.control import Evictions, NodeIncrease
+from swarmcache.engine.logic.tracker.statistics import TrackerStatistics, statistics_line
+from swarmcache.engine.wire.control import Evictions, NodeIncrease
 
 
 def keys(count):

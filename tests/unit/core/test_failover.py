@@ -14,7 +14,10 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.failover import (
+from swarmcache.engine.logic.node.events import TimePassed
+from swarmcache.engine.logic.tracker.handover import LEASE_S, PRESENT_S, Handover
+from swarmcache.engine.wire.control import StandsIn
+from swarmcache.membership.logic.failover import (
     BUSY_S,
     CONNECT_S,
     NEWCOMER_S,
@@ -43,9 +46,6 @@ from swarmcache.core.failover import (
     UseTracker,
     order_of,
 )
-from swarmcache.core.node.events import TimePassed
-from swarmcache.core.tracker.handover import LEASE_S, PRESENT_S, Handover
-from swarmcache.protocol.control import StandsIn
 
 TRACKER = "tracker"
 LATENCY_S = 0.005

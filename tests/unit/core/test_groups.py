@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, FileVersion, full_mask
-from swarmcache.core.groups import (
+from swarmcache.engine.logic.groups import (
     MEMBER_CHUNK_BYTES,
     MEMBER_MAX_BYTES,
     Group,

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.finished_results import parents
-from swarmcache.core.late_entries import (
+from swarmcache.writeback.logic.finished_results import parents
+from swarmcache.writeback.logic.late_entries import (
     Change,
     Directory,
     File,

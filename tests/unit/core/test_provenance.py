@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.base.locations import LINK_MTIME_NS
-from swarmcache.core.provenance import Provenance, State, provenance_of
+from swarmcache.directories.logic.provenance import Provenance, State, provenance_of
+from swarmcache.values.locations import LINK_MTIME_NS
 
 MTIME_NS = 1_700_000_000_123_456_789
 ROW = State(5, MTIME_NS, inode=7)

@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.further_requests import (
+from swarmcache.engine.logic.further_requests import (
     REQUEST_BYTES,
     SLOW_KEPT_S,
     FurtherRequests,
     further_request_count,
 )
-from swarmcache.core.read_sizes import (
+from swarmcache.engine.logic.read_sizes import (
     PIECE_MIN_BYTES,
     BucketWindow,
     RangePlan,

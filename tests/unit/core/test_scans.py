@@ -1,10 +1,10 @@
 """Coalescing of directory scans: the tracker's part and the node's."""
 
-from swarmcache.core.node.events import AnswerScan, ScanWanted, SendToTracker
-from swarmcache.core.node.scans import Scans
-from swarmcache.core.tracker.handover import LEASE_S
-from swarmcache.core.tracker.scans import TrackerScans
-from swarmcache.protocol.control import EndScan, ScanResult, ScanTurn, SnapshotId, WantScan
+from swarmcache.engine.logic.node.events import AnswerScan, ScanWanted, SendToTracker
+from swarmcache.engine.logic.node.scans import Scans
+from swarmcache.engine.logic.tracker.handover import LEASE_S
+from swarmcache.engine.logic.tracker.scans import TrackerScans
+from swarmcache.engine.wire.control import EndScan, ScanResult, ScanTurn, SnapshotId, WantScan
 
 KEY = b"k" * 32
 SNAPSHOT = SnapshotId(b"v" * 32, b"d" * 32, 100)

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.eviction import Candidate, choose_victims
-from swarmcache.core.shares import Shares, choose_fairly
+from swarmcache.engine.logic.eviction import Candidate, choose_victims
+from swarmcache.engine.logic.shares import Shares, choose_fairly
 
 NOW_S = 100_000.0
 MIN_AGE_S = 3600.0

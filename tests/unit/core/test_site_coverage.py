@@ -6,15 +6,20 @@ from random import Random
 import msgspec
 import pytest
 
-from swarmcache.commands.doctor.coverage_checks import check_disks, check_site_list
-from swarmcache.commands.doctor.findings import Report
-from swarmcache.commands.status.tables import Limits, status_lines
-from swarmcache.core.dashboard.overview import Overview
-from swarmcache.core.site_list.coverage import NAMED_MAX
-from swarmcache.core.tracker.events import MessageReceived, NodeConnected, NodeLost, TimePassed
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.net.metrics import tracker_metrics
-from swarmcache.protocol.control import Heartbeat, NodeAddress, Register, SiteCopy
+from swarmcache.engine.logic.tracker.events import (
+    MessageReceived,
+    NodeConnected,
+    NodeLost,
+    TimePassed,
+)
+from swarmcache.engine.logic.tracker.site_coverage import NAMED_MAX
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.net.metrics import tracker_metrics
+from swarmcache.engine.wire.control import Heartbeat, NodeAddress, Register, SiteCopy
+from swarmcache.tools.doctor.coverage_checks import check_disks, check_site_list
+from swarmcache.tools.doctor.findings import Report
+from swarmcache.tools.logic.overview import Overview
+from swarmcache.tools.status.tables import Limits, status_lines
 
 PATH = b"/nfs/corpus"
 CLOCK_S = 9000.0  # of each node, when the tracker's shows 0

@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.directories.overlaps import Size
-from swarmcache.core.site_list import events as ev
-from swarmcache.core.site_list.keeper import CHECKS_MAX, RELOAD_DELAY_S, SILENT_S, SiteKeeper
-from swarmcache.core.site_list.owners import owner_of
-from swarmcache.core.site_list.path_state import RETRY_MAX_S, RETRY_MIN_S
-from swarmcache.core.site_list.room import CapacityAndPins, giving_way
-from swarmcache.protocol.directories import Need
+from swarmcache.directories.logic.overlaps import Size
+from swarmcache.engine.logic.pin_owners import owner_of
+from swarmcache.engine.wire.directories import Need
+from swarmcache.site_list.logic import events as ev
+from swarmcache.site_list.logic.keeper import CHECKS_MAX, RELOAD_DELAY_S, SILENT_S, SiteKeeper
+from swarmcache.site_list.logic.path_state import RETRY_MAX_S, RETRY_MIN_S
+from swarmcache.site_list.logic.room import CapacityAndPins, giving_way
 
 INTERVAL_S = 3600.0
 A, B = b"/nfs/a", b"/nfs/b"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmcache.core.site_list.events import PinnedCopy
-from swarmcache.core.site_list.path_state import PathState
+from swarmcache.site_list.logic.events import PinnedCopy
+from swarmcache.site_list.logic.path_state import PathState
 
 DIRECTORY = PinnedCopy(1, 1, 0, 0.0, root=b"/nfs/set")
 FILE = PinnedCopy(1, 1, 0, 0.0)

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.size_classes import SIZE_CLASSES, size_class
+from swarmcache.engine.logic.size_classes import SIZE_CLASSES, size_class
 
 
 @given(st.integers(0, 1 << 62), st.integers(0, 1 << 23))

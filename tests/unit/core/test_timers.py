@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from swarmcache.core.timers import Timers
+from swarmcache.engine.logic.timers import Timers
 
 keys = st.sampled_from("abcd")
 times = st.integers(0, 20).map(float)

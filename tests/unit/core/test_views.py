@@ -3,7 +3,14 @@
 from hypothesis import given as for_all
 from hypothesis import strategies as st
 
-from swarmcache.core.views import DIRECTORY, GIVEN_DIRECTORY, Given, State, Step, step_for
+from swarmcache.directories.logic.views import (
+    DIRECTORY,
+    GIVEN_DIRECTORY,
+    Given,
+    State,
+    Step,
+    step_for,
+)
 
 small = st.integers(1, 2)
 states = st.none() | st.just(DIRECTORY) | st.builds(State, small, small, small)

@@ -4,7 +4,12 @@ import time
 
 import pytest
 
-from swarmcache.daemon.credentials import Credentials, acting_as, is_acting_as, side_by_side_as
+from swarmcache.engine.daemon.credentials import (
+    Credentials,
+    acting_as,
+    is_acting_as,
+    side_by_side_as,
+)
 
 
 @pytest.mark.as_root

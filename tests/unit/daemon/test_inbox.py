@@ -2,8 +2,8 @@
 
 import os
 
-from swarmcache.core.directories.snapshot import PACKS_IN_FLIGHT
-from swarmcache.daemon.directories.inbox import Inbox
+from swarmcache.directories.daemon.inbox import Inbox
+from swarmcache.engine.wire.snapshot import PACKS_IN_FLIGHT
 
 SIZE_BYTES = 1 << 16
 

@@ -3,10 +3,10 @@
 import asyncio
 from types import SimpleNamespace
 
-from swarmcache.core.node.events import ReplicaDropped
-from swarmcache.daemon import pack_memory
-from swarmcache.daemon.pack_memory import RECENT_MAX_BYTES, PackMemory
-from swarmcache.storage.directories.packs import Pack
+from swarmcache.directories.daemon import pack_memory
+from swarmcache.directories.daemon.pack_memory import RECENT_MAX_BYTES, PackMemory
+from swarmcache.directories.store.packs import Pack
+from swarmcache.engine.logic.node.events import ReplicaDropped
 
 HALF = Pack(memoryview(bytes(RECENT_MAX_BYTES // 2)), b"digest")
 

@@ -4,8 +4,16 @@ import os
 
 import pytest
 
-from swarmcache.fs import attributes
-from swarmcache.fs.attributes import GROUP, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ, rights_of
+from swarmcache.system.files import attributes
+from swarmcache.system.files.attributes import (
+    GROUP,
+    GROUP_OBJ,
+    MASK,
+    OTHER,
+    USER,
+    USER_OBJ,
+    rights_of,
+)
 
 
 @pytest.mark.parametrize(

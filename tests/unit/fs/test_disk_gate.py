@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from swarmcache.errors import DiskHangs
-from swarmcache.fs.disk_gate import DiskGate
-from swarmcache.runtime.executor import ThreadPool
+from swarmcache.system.files.disk_gate import DiskGate
+from swarmcache.system.service.executor import ThreadPool
 
 DEADLINE_S = 10.0
 

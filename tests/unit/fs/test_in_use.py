@@ -18,10 +18,10 @@ from unittest.mock import patch
 
 import pytest
 
-from swarmcache.base.procfs import MountInfo
-from swarmcache.fs import in_use
-from swarmcache.fs.in_use import OpenFiles, UseCheck, file_system_of
-from swarmcache.fs.process_scan import FileSystem
+from swarmcache.system.files import in_use
+from swarmcache.system.files.in_use import OpenFiles, UseCheck, file_system_of
+from swarmcache.system.files.process_scan import FileSystem
+from swarmcache.system.procfs import MountInfo
 from testbed.box import SFTP_SERVER, require, wait_until
 from tests.support.disk_helpers import needs_root
 from tests.support.loop_disks import loop_disk

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.base import page_cache
-from swarmcache.fs import read_ahead as module
-from swarmcache.fs.read_ahead import DiskQueue, queue_of, read_ahead
+from swarmcache.system import page_cache
+from swarmcache.system.files import read_ahead as module
+from swarmcache.system.files.read_ahead import DiskQueue, queue_of, read_ahead
 
 PAGE = mmap.PAGESIZE
 PATIENCE_S = 30

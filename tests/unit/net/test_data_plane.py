@@ -22,23 +22,21 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile, chunk_digests
-from swarmcache.core.node.torrenting import upload_slots
-from swarmcache.core.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
-from swarmcache.errors import (
-    ChunkAbsent,
-    ChunkCorrupt,
-    NoSpace,
-    PeerBusy,
-    PeerUnavailable,
-    SwarmcacheError,
+from swarmcache.engine.logic.node.torrenting import upload_slots
+from swarmcache.engine.logic.node.torrenting.download import DEADLINE_RATE_BYTES_PER_S
+from swarmcache.engine.net import chunk_server
+from swarmcache.engine.net.buffer_pool import IDLE_MAX_BYTES, BufferPool
+from swarmcache.engine.net.chunk_client import (
+    ChunkFetcher,
+    FileCorrupt,
+    Section,
+    threads_per_pipeline,
 )
-from swarmcache.net import chunk_server
-from swarmcache.net.buffer_pool import IDLE_MAX_BYTES, BufferPool
-from swarmcache.net.chunk_client import ChunkFetcher, FileCorrupt, Section, threads_per_pipeline
-from swarmcache.net.chunk_connections import Connection, Timeout
-from swarmcache.net.chunk_server import ChunkServer
-from swarmcache.net.rate_limit import BURST_MIN_BYTES, RateLimit
-from swarmcache.protocol.auth import (
+from swarmcache.engine.net.chunk_connections import Connection, Timeout
+from swarmcache.engine.net.chunk_server import ChunkServer
+from swarmcache.engine.net.data import REQUEST_BYTES, RESPONSE_BYTES, ChunkRequest
+from swarmcache.engine.net.rate_limit import BURST_MIN_BYTES, RateLimit
+from swarmcache.engine.wire.auth import (
     CHALLENGE_BYTES,
     Acceptor,
     ClusterKey,
@@ -47,8 +45,15 @@ from swarmcache.protocol.auth import (
     Purpose,
     SessionKeys,
 )
-from swarmcache.protocol.data import REQUEST_BYTES, RESPONSE_BYTES, ChunkRequest
-from swarmcache.runtime.executor import current_call
+from swarmcache.errors import (
+    ChunkAbsent,
+    ChunkCorrupt,
+    NoSpace,
+    PeerBusy,
+    PeerUnavailable,
+    SwarmcacheError,
+)
+from swarmcache.system.service.executor import current_call
 from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors, opened_since
 from tests.support.engine.wire.data_plane import (
@@ -247,7 +252,9 @@ async def test_a_rate_limit_holds_for_all_transfers_together(path: Path, limited
 
 def test_a_rate_limit_waits_no_longer_than_it_must(monkeypatch) -> None:
     limit, waits_s = RateLimit(100), []
-    monkeypatch.setattr("swarmcache.net.rate_limit.time", SimpleNamespace(monotonic=lambda: 7.0))
+    monkeypatch.setattr(
+        "swarmcache.engine.net.rate_limit.time", SimpleNamespace(monotonic=lambda: 7.0)
+    )
     monkeypatch.setattr(limit._stopped, "wait", waits_s.append)
 
     for size_bytes in (50, 100, 1):

@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from swarmcache.net.encrypted_data import BLOCK_BYTES, EncryptedData, send_encrypted
-from swarmcache.protocol.noise import CipherState
-from swarmcache.protocol.records import RECORD_BYTES, Records
+from swarmcache.engine.net.encrypted_data import BLOCK_BYTES, EncryptedData, send_encrypted
+from swarmcache.engine.wire.noise import CipherState
+from swarmcache.engine.wire.records import RECORD_BYTES, Records
 
 
 def records():

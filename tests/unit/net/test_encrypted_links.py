@@ -10,16 +10,16 @@ from types import SimpleNamespace
 import pytest
 from blake3 import blake3
 
-from swarmcache.base.units import HostPort
 from swarmcache.chunks import ChunkLayout, SmallFile
+from swarmcache.engine.net.chunk_client import Section
+from swarmcache.engine.net.data import RESPONSE_BYTES, ChunkRequest
+from swarmcache.engine.net.encrypted_data import BLOCK_BYTES
+from swarmcache.engine.net.link import client_session
+from swarmcache.engine.store.chunk_sources import MemorySource
+from swarmcache.engine.wire.auth import CHALLENGE_BYTES, HELLO_BYTES, Keyring
+from swarmcache.engine.wire.records import RECORD_BYTES, SEALED_RECORD_BYTES
 from swarmcache.errors import AuthenticationFailed, EncryptionMismatch, PeerUnavailable
-from swarmcache.net.chunk_client import Section
-from swarmcache.net.encrypted_data import BLOCK_BYTES
-from swarmcache.net.link import client_session
-from swarmcache.protocol.auth import CHALLENGE_BYTES, HELLO_BYTES, Keyring
-from swarmcache.protocol.data import RESPONSE_BYTES, ChunkRequest
-from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES
-from swarmcache.storage.layout.chunk_sources import MemorySource
+from swarmcache.values.units import HostPort
 from tests.support.engine.wire import links
 from tests.support.engine.wire.data_plane import (
     DATA,

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import uvloop
 
-from swarmcache.net.keepalive import Keepalive
+from swarmcache.engine.net.keepalive import Keepalive
 
 INTERVAL_S = 0.05
 DEADLINE_S = 30.0

@@ -11,7 +11,11 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from swarmcache.base.units import HostPort
+from swarmcache.engine.net import link as link_module
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.link import Link, client_session, connect, connect_to_node, serve
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.control import MESSAGE_MAX_BYTES
 from swarmcache.errors import (
     AuthenticationFailed,
     BadMessage,
@@ -19,11 +23,7 @@ from swarmcache.errors import (
     PeerUnavailable,
     SwarmcacheError,
 )
-from swarmcache.net import link as link_module
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, client_session, connect, connect_to_node, serve
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.control import MESSAGE_MAX_BYTES
+from swarmcache.values.units import HostPort
 from tests.support.engine.wire.links import DEADLINE_S, KEY, dial, serving
 
 OTHER_KEY = Keyring([ClusterKey.from_secret(b"the secret of that cluster")])
@@ -472,7 +472,7 @@ async def test_a_disconnect_before_the_upgrade_logs_one_line(
             writer.write(b"GET /v1/peer HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
             await reader.read()
         writer.close()
-    assert [record.name for record in caplog.records] == ["swarmcache.net.link"]
+    assert [record.name for record in caplog.records] == ["swarmcache.engine.net.link"]
 
 
 async def test_a_connection_ends_when_its_secret_is_withdrawn_and_not_before(

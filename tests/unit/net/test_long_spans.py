@@ -15,17 +15,17 @@ from unittest import mock
 import pytest
 
 from swarmcache.chunks import ChunkLayout, chunk_digests
-from swarmcache.core.node.events import FetchChunk
-from swarmcache.core.node.torrenting import upload_slots
-from swarmcache.core.node.torrenting.spans import LONG_SPAN_PLANNED_S
-from swarmcache.daemon.transfers.span_writer import SpanWriter
+from swarmcache.engine.daemon.transfers.span_writer import SpanWriter
+from swarmcache.engine.logic.node.events import FetchChunk
+from swarmcache.engine.logic.node.torrenting import upload_slots
+from swarmcache.engine.logic.node.torrenting.spans import LONG_SPAN_PLANNED_S
+from swarmcache.engine.net import chunk_client, chunk_connections, chunk_server, source_bytes
+from swarmcache.engine.net.chunk_client import FetchCut, Section
+from swarmcache.engine.net.chunk_connections import Timeout
+from swarmcache.engine.net.data import ChunkRequest
+from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.errors import ChunkAbsent, ChunkCorrupt, DiskHangs, NoSpace, PeerUnavailable
-from swarmcache.net import chunk_client, chunk_connections, chunk_server, source_bytes
-from swarmcache.net.chunk_client import FetchCut, Section
-from swarmcache.net.chunk_connections import Timeout
-from swarmcache.protocol.control import NodeAddress
-from swarmcache.protocol.data import ChunkRequest
-from swarmcache.runtime.executor import current_call
+from swarmcache.system.service.executor import current_call
 from tests.support.directories.cached_trees import open_cache
 from tests.support.disk_helpers import ME, a_file
 from tests.support.engine.wire.data_plane import CHUNK_BYTES, Source, fetching, serving

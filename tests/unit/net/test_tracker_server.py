@@ -12,21 +12,21 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from swarmcache.base.units import HostPort
-from swarmcache.core.tracker.events import (
+from swarmcache.engine.logic.tracker.events import (
     JournalGrant,
     NodeConnected,
     SendMessage,
     TrackerEffect,
     TrackerEvent,
 )
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.net.http import UNAUTHENTICATED, serving_http
-from swarmcache.net.link import client_session, connect, serve
-from swarmcache.net.tracker_server import TrackerServer
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.control import Lease, NodeAddress
-from swarmcache.storage.lease_journal import LeaseJournal
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.net.http import UNAUTHENTICATED, serving_http
+from swarmcache.engine.net.link import client_session, connect, serve
+from swarmcache.engine.net.tracker_server import TrackerServer
+from swarmcache.engine.store.lease_journal import LeaseJournal
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.control import Lease, NodeAddress
+from swarmcache.values.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 DEADLINE_S = 20.0

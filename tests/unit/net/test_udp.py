@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from swarmcache.net import udp as module
-from swarmcache.net.dns import Resolver
-from swarmcache.net.socket_filter import SO_ATTACH_FILTER
-from swarmcache.net.udp import Address, Datagrams
+from swarmcache.engine.net.dns import Resolver
+from swarmcache.membership import udp as module
+from swarmcache.membership.socket_filter import SO_ATTACH_FILTER
+from swarmcache.membership.udp import Address, Datagrams
 from tests.support.descriptors import open_descriptors
 
 DEADLINE_S = 10.0

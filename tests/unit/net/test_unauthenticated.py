@@ -10,13 +10,13 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 import pytest
 from aiohttp import web
 
-from swarmcache.base.units import HostPort
-from swarmcache.net import http as http_server
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, client_session, connect, serve
-from swarmcache.net.metrics import serving_metrics
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.control import MESSAGE_MAX_BYTES
+from swarmcache.engine.net import http as http_server
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.link import Link, client_session, connect, serve
+from swarmcache.engine.net.metrics import serving_metrics
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.control import MESSAGE_MAX_BYTES
+from swarmcache.values.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 ANYWHERE = HostPort("127.0.0.1", 0)

@@ -8,8 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.errors import AuthenticationFailed, BadMessage, RemoteError
-from swarmcache.protocol.auth import (
+from swarmcache.engine.wire.auth import (
     CHALLENGE_BYTES,
     HELLO_BYTES,
     MAC_BYTES,
@@ -20,6 +19,7 @@ from swarmcache.protocol.auth import (
     Keyring,
     SessionKeys,
 )
+from swarmcache.errors import AuthenticationFailed, BadMessage, RemoteError
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 OTHER_KEY = Keyring([ClusterKey.from_secret(b"the secret of that cluster")])

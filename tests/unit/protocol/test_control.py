@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import inspect
 
-from swarmcache.errors import BadMessage
-from swarmcache.protocol.control import (
+from swarmcache.engine.wire.control import (
     HAVE_CHUNKS_MAX,
     LOADS_MAX,
     MESSAGE_MAX_BYTES,
@@ -38,6 +37,7 @@ from swarmcache.protocol.control import (
     decode_to_tracker,
     encode,
 )
+from swarmcache.errors import BadMessage
 
 VERSION = b"v" * 32
 DECODERS: list[tuple[Any, Callable[[bytes], Any]]] = [

@@ -7,10 +7,10 @@ from itertools import product
 
 import pytest
 
+from swarmcache.engine.wire import noise
+from swarmcache.engine.wire.auth import HELLO_BYTES, Acceptor, ClusterKey, Initiator, Keyring
+from swarmcache.engine.wire.records import Records
 from swarmcache.errors import AuthenticationFailed, BadMessage, EncryptionMismatch
-from swarmcache.protocol import noise
-from swarmcache.protocol.auth import HELLO_BYTES, Acceptor, ClusterKey, Initiator, Keyring
-from swarmcache.protocol.records import Records
 
 OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
 MODES = ("off", "prefer", "require")

@@ -15,10 +15,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from noise.connection import NoiseConnection
 
+from swarmcache.engine.wire import noise
+from swarmcache.engine.wire.noise import CipherState, Handshake
+from swarmcache.engine.wire.records import RECORD_BYTES, SEALED_RECORD_BYTES, Records, sealed_bytes
 from swarmcache.errors import AuthenticationFailed
-from swarmcache.protocol import noise
-from swarmcache.protocol.noise import CipherState, Handshake
-from swarmcache.protocol.records import RECORD_BYTES, SEALED_RECORD_BYTES, Records, sealed_bytes
 from tests.support.engine import wire
 
 VECTORS = json.loads(files(wire).joinpath("noise_vectors.json").read_text())["vectors"]

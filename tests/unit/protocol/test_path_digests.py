@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.protocol import path_digests
-from swarmcache.protocol.path_digests import PathMatcher, path_digest
+from swarmcache.engine.wire import path_digests
+from swarmcache.engine.wire.path_digests import PathMatcher, path_digest
 
 paths = st.lists(st.sampled_from([b"a", b"b", b"ab", b"\xff"]), min_size=1, max_size=4).map(
     lambda names: b"/" + b"/".join(names)

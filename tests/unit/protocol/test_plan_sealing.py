@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap
 
-from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.protocol.plan_sealing import PlanOpener, PlanSealer
-from swarmcache.protocol.run import Heartbeat, Join, KeyWanted, Options, Plan, PlanKey, encode
 from swarmcache.run.coordinator.launcher import Launcher
 from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.logic.coordinator import Coordinator
+from swarmcache.run.logic.protocol import Heartbeat, Join, KeyWanted, Options, Plan, PlanKey, encode
+from swarmcache.run.plan_sealing import PlanOpener, PlanSealer
 
 SECRET = b"0123456789abcdef" * 4
 PLAN = Plan("name", "job", SECRET, Options([], None, False, None), False, [], None, 1)

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
-from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL, UNNUMBERED
+from swarmcache.engine.wire.auth import HELLO_BYTES, Acceptor, ClusterKey, Initiator, Keyring
+from swarmcache.engine.wire.release import Release
 from swarmcache.errors import AuthenticationFailed, NetworkProtocolMismatch
-from swarmcache.protocol.auth import HELLO_BYTES, Acceptor, ClusterKey, Initiator, Keyring
-from swarmcache.protocol.release import Release
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL, UNNUMBERED
 
 MODES = ("off", "prefer", "require")
 

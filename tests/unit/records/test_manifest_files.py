@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
-from swarmcache.records.manifest_files import (
+from swarmcache.engine.layout.manifest_files import (
     decode_manifest,
     encode_manifest,
     encode_pack,

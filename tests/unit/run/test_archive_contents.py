@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from swarmcache.base import code_archive
+from swarmcache.run import code_archive
 from swarmcache.run.archiving import contents
 
 

@@ -11,17 +11,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.base.locations import SWARMS_DIRS
-from swarmcache.core.run import handover
-from swarmcache.core.run.handover import NodeInputs
 from swarmcache.errors import LocalError
-from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.activation import activated
 from swarmcache.run.coordinator.exports import with_exports
 from swarmcache.run.inputs import misspelt, substituted
 from swarmcache.run.job import Context
+from swarmcache.run.logic import handover
+from swarmcache.run.logic.handover import NodeInputs
+from swarmcache.run.logic.protocol import Input, Kind
 from swarmcache.run.workspace import links
 from swarmcache.run.workspace.directories import stable_directory
+from swarmcache.values.locations import SWARMS_DIRS
 from testbed import no_cloud
 
 DATA, PREFETCH = Input(Kind.DATA, b"/nfs/d", "D"), Input(Kind.DATA, b"/nfs/p")

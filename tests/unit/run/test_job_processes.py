@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from swarmcache.base.locations import SANDBOX_VARIABLE
 from swarmcache.run.job_processes import SWARM_VARIABLE, processes_of_command
+from swarmcache.values.locations import SANDBOX_VARIABLE
 
 
 @pytest.mark.parametrize(

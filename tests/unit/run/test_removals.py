@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.base.locations import OWN_DIRECTORY
 from swarmcache.run.watch.removals import HeldCaches
+from swarmcache.values.locations import OWN_DIRECTORY
 
 
 def make_copy(cache):

@@ -12,15 +12,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.base.locations import job_of
-from swarmcache.base.procfs import memory_limit_bytes
-from swarmcache.base.version import software_version
-from swarmcache.commands.app import run
-from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.core.run.lifetime import SILENCE_MAX_S, Lifetime
-from swarmcache.core.run.problems import LINES_MAX, Problems, isolated
-from swarmcache.protocol import run as messages
-from swarmcache.protocol.run import (
+from swarmcache.engine.commands.app import run
+from swarmcache.run import processes, reports
+from swarmcache.run.agent import saving
+from swarmcache.run.agent import supervisor as agent
+from swarmcache.run.coordinator import slurm
+from swarmcache.run.coordinator.hosts import find_launchers
+from swarmcache.run.coordinator.launcher import local_launcher
+from swarmcache.run.coordinator.swarm import Swarm
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.coordinator import Coordinator
+from swarmcache.run.logic.lifetime import SILENCE_MAX_S, Lifetime
+from swarmcache.run.logic.problems import LINES_MAX, Problems, isolated
+from swarmcache.run.logic.protocol import (
     Alive,
     Exited,
     Input,
@@ -33,18 +37,14 @@ from swarmcache.protocol.run import (
     decode_report,
     encode,
 )
-from swarmcache.run import processes, reports
-from swarmcache.run.agent import saving
-from swarmcache.run.agent import supervisor as agent
-from swarmcache.run.coordinator import slurm
-from swarmcache.run.coordinator.hosts import find_launchers
-from swarmcache.run.coordinator.launcher import local_launcher
-from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.server.limits import space_settings
 from swarmcache.run.server.log import FirstAttempts, Forwarder
 from swarmcache.run.workspace import added_files
 from swarmcache.run.workspace.directories import temporary_directory
 from swarmcache.run.workspace.places import Place, best_first, examine
+from swarmcache.system.procfs import memory_limit_bytes
+from swarmcache.system.version import software_version
+from swarmcache.values.locations import job_of
 from tests.support.programs import stand_in
 from tests.support.run.slurm import job_on_slurm
 
@@ -328,7 +328,7 @@ def test_an_exception_in_a_daemon_is_forwarded_once_with_its_cause(capfd):
 
 
 def test_a_tracker_that_is_lost_after_a_slow_start_is_reported(capfd):
-    log, forwarder = logging.Logger("swarmcache.daemon.cluster.tracker_session"), Forwarder()
+    log, forwarder = logging.Logger("swarmcache.membership.tracker_session"), Forwarder()
     log.addHandler(forwarder)
     attempts = FirstAttempts(forwarder)
 
@@ -354,7 +354,7 @@ def test_only_nodes_that_read_the_same_files_without_any_exchange_are_isolated()
 def test_a_daemon_is_imported_without_certificates_and_keeps_its_environment():
     script = """
 import os
-from swarmcache.runtime.start_up import lasting_imports
+from swarmcache.system.service.start_up import lasting_imports
 with lasting_imports():
     import ssl
     print(ssl.create_default_context().cert_store_stats()["x509"])

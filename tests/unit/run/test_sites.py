@@ -4,17 +4,17 @@ import os
 
 import pytest
 
-from swarmcache.base.procfs import Process
-from swarmcache.commands.doctor.job_checks import check_job
-from swarmcache.config import load
+from swarmcache.engine.config import load
+from swarmcache.engine.net import interfaces
 from swarmcache.errors import ConfigError
-from swarmcache.fs.mount_table import Mount
-from swarmcache.net import interfaces
-from swarmcache.protocol.run import Options, Plan
 from swarmcache.run import job_processes
 from swarmcache.run.coordinator.hosts import find_launchers
+from swarmcache.run.logic.protocol import Options, Plan
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.directories import cache_bases
+from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.procfs import Process
+from swarmcache.tools.doctor.job_checks import check_job
 from tests.support.run.slurm import job_on_slurm
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.protocol import run as messages
 from swarmcache.run.agent.unsaved import Unsaved
+from swarmcache.run.logic import protocol as messages
 from swarmcache.run.workspace.added_files import AddedFile, Zone
 from swarmcache.run.workspace.removal import remove_tree
 

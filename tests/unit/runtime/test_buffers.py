@@ -6,7 +6,7 @@ import resource
 
 import pytest
 
-from swarmcache.runtime.buffers import (
+from swarmcache.system.service.buffers import (
     SPARE_MAX_BYTES,
     Mappings,
     new_shared_memory,

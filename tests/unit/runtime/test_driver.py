@@ -8,9 +8,9 @@ import threading
 
 import pytest
 
-from swarmcache.base.clock import now_s
-from swarmcache.runtime import driver as machine_shell
-from swarmcache.runtime.driver import Driver
+from swarmcache.system.clock import now_s
+from swarmcache.system.service import driver as machine_shell
+from swarmcache.system.service.driver import Driver
 
 THREADS = 4
 EVENTS = 500

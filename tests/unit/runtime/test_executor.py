@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.bulkheads import Bulkheads
 from swarmcache.errors import NoThread
-from swarmcache.runtime import executor
-from swarmcache.runtime.executor import BulkheadPool, Call, current_call
+from swarmcache.system.logic.bulkheads import Bulkheads
+from swarmcache.system.service import executor
+from swarmcache.system.service.executor import BulkheadPool, Call, current_call
 
 OWNER_MAX, PLACE_MAX = 3, 2
 DEADLINE_S = 10.0
@@ -186,7 +186,7 @@ def test_close_waits_for_running_calls_and_cancels_waiting_ones(hangs: Hangs) ->
 
 
 def test_close_does_not_wait_for_hung_calls(hangs: Hangs, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmcache.runtime.executor.CLOSE_S", 0.01)
+    monkeypatch.setattr("swarmcache.system.service.executor.CLOSE_S", 0.01)
     threads = BulkheadPool("test", OWNER_MAX, PLACE_MAX)
     (future,) = begin(threads, hangs, 1)
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.config import load
+from swarmcache.engine.config import load
+from swarmcache.engine.net import lifecycle
+from swarmcache.engine.net.lifecycle import cluster_keys
 from swarmcache.errors import ConfigError
-from swarmcache.runtime import lifecycle
-from swarmcache.runtime.lifecycle import cluster_keys
 from tests.support.users import ANN
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.runtime import logs as server_log
-from swarmcache.runtime.logs import PERIOD_S, REPEATS_MAX, ServerLog
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.system.service import logs as server_log
+from swarmcache.system.service.logs import PERIOD_S, REPEATS_MAX, ServerLog
 from testbed.box import wait_until
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 
@@ -23,7 +23,7 @@ class Bench:
         self.now_s = 0.0
         self.stream = StringIO()
         self.handler = ServerLog(self.stream, lambda: self.now_s)
-        self.log = logging.Logger("swarmcache.net.link")
+        self.log = logging.Logger("swarmcache.engine.net.link")
         self.log.addHandler(self.handler)
 
     def lines(self) -> list[str]:

@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 import gc, weakref
-from swarmcache.runtime.start_up import lasting_imports
+from swarmcache.system.service.start_up import lasting_imports
 
 class Cycle:
     def __init__(self):

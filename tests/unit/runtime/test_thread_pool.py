@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from swarmcache.errors import NoThread
-from swarmcache.runtime.executor import ThreadPool
+from swarmcache.system.service.executor import ThreadPool
 
 DEADLINE_S = 10.0
 

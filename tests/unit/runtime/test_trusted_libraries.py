@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.runtime import own_libraries
+from swarmcache.system.service import own_libraries
 from tests.support.users import ANN, BEN
 
 

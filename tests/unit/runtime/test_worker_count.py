@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from swarmcache.base.procfs import cpu_quota_cores
-from swarmcache.runtime import worker_count
+from swarmcache.system.procfs import cpu_quota_cores
+from swarmcache.system.service import worker_count
 
 
 @pytest.mark.parametrize("version", [1, 2])

@@ -24,19 +24,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
-from swarmcache.errors import CacheDirUnusable, LocalError, NoSpace, SourceChanged
-from swarmcache.fs.user_tree import User, UserTree
-from swarmcache.records.manifest_files import decode_manifest, encode_header, encode_manifest
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.downloads.partial import (
+from swarmcache.engine.layout.manifest_files import decode_manifest, encode_header, encode_manifest
+from swarmcache.engine.layout.user_tree import User, UserTree
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.cache_root import open_cache_root
+from swarmcache.engine.store.downloads.partial import (
     JOURNAL_MAGIC,
     Partial,
     decode_journal,
     encode_record,
 )
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.layout.cache_root import open_cache_root
-from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.errors import CacheDirUnusable, LocalError, NoSpace, SourceChanged
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -1077,8 +1077,8 @@ def test_without_acls_only_the_daemons_own_user_is_served(root: Path) -> None:
         sys.path.insert(0, sys.argv[1])
         from tests.support.disk_helpers import *
         from tests.support.users import ANN
-        from swarmcache.storage.layout.cache_root import open_cache_root
-        from swarmcache.fs.user_tree import UserTree
+        from swarmcache.engine.store.cache_root import open_cache_root
+        from swarmcache.engine.layout.user_tree import UserTree
         path, fd = open_cache_root(sys.argv[2])
         tree = UserTree(path, fd)
         os.close(os.open("object", os.O_CREAT | os.O_WRONLY, dir_fd=fd))

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.fs.disk_calls import Stamp
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_listing import Removal
-from swarmcache.storage.index import cache_index
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.index.rows import USERS_MAX, Entry, Replica, Trust
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.engine.store.index import cache_index
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Replica, Trust
+from swarmcache.system.files.disk_calls import Stamp
 from tests.support import users
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

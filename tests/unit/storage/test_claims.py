@@ -4,10 +4,10 @@ import os
 
 import pytest
 
-from swarmcache.core.claims import Job
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.ledgers import claims
-from swarmcache.storage.ledgers.claims import JOURNAL_NAME, Claims, Remains
+from swarmcache.directories.records import claims
+from swarmcache.directories.records.claims import JOURNAL_NAME, Claims, Remains
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Job
 
 ANN, JOB = User(1001, "ann"), Job(1001, "17")
 REMAINS = Remains(ANN, b"/a", 5.0, size_bytes=4096, inodes=3)

@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 
+from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NoSpace
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.directories.cached_trees import ME, MIB, Tree, store, version_of
 from tests.support.disk_helpers import open_cache
 from tests.support.engine.store.eviction import age

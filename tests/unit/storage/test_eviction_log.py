@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.core.eviction_figures import describe_evictions
+from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
-from swarmcache.protocol.control import Evictions
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.space import UserLimits
+from swarmcache.engine.logic.eviction_figures import describe_evictions
+from swarmcache.engine.store.space import UserLimits
+from swarmcache.engine.wire.control import Evictions
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store, version_of
 from tests.support.engine.store.eviction import age
 

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.store import lease_journal
+from swarmcache.engine.store.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE, LeaseJournal
 from swarmcache.errors import DirectoryUnusable, LocalError, NoSpace
-from swarmcache.storage import lease_journal
-from swarmcache.storage.lease_journal import UNKNOWN_LEASE_ID, UNKNOWN_NODE, LeaseJournal
 from tests.support.descriptors import open_descriptors
 from tests.support.disk_helpers import needs_root
 
@@ -26,7 +26,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from swarmcache.storage.lease_journal import LeaseJournal
+from swarmcache.engine.store.lease_journal import LeaseJournal
 journal = LeaseJournal(Path(sys.argv[1]))
 journal.grant(5, "node1:7381")
 journal.grant(6, "node2:7381")

@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from swarmcache.base.private_secret import read_secret
-from swarmcache.base.protocol_numbers import NETWORK_PROTOCOL
-from swarmcache.core.sharing import VACANT, Term
 from swarmcache.errors import DirectoryUnusable
-from swarmcache.storage import meeting_place
-from swarmcache.storage.meeting_place import UNUSED_S, MeetingPlace
+from swarmcache.membership import meeting_place
+from swarmcache.membership.logic.sharing import VACANT, Term
+from swarmcache.membership.meeting_place import UNUSED_S, MeetingPlace
+from swarmcache.system.private_secret import read_secret
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 
 
 @pytest.fixture

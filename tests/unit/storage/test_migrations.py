@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.store.form_marks import FORM
+from swarmcache.engine.store.index.schema import SCHEMA_VERSION
+from swarmcache.engine.store.migrations import sequence
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.index.schema import SCHEMA_VERSION
-from swarmcache.storage.layout.form_marks import FORM
-from swarmcache.storage.migrations import sequence
 from tests.support.directories.cached_trees import ME, reopening
 
 

@@ -5,10 +5,10 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.core.site_list.owners import OWNER_MIN
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.pin_owners import OWNER_MIN
 from swarmcache.errors import NoSpace
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.site_pins import SitePins
+from swarmcache.site_list.pins import SitePins
 from tests.support import disk_helpers
 from tests.support.directories.cached_trees import ME, Tree, open_cache, store
 from tests.support.users import ANN

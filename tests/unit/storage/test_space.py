@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import FileVersion
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES, Demand
 from swarmcache.errors import NoSpace
-from swarmcache.fs import disk_calls, sparse
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES, Demand
+from swarmcache.system.files import disk_calls, sparse
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

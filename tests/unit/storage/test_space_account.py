@@ -6,9 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.errors import NoSpace, ReasonCode
-from swarmcache.records.object_files import INODES_PER_COPY
-from swarmcache.storage.space import (
+from swarmcache.engine.layout.object_files import INODES_PER_COPY
+from swarmcache.engine.store.space import (
     OVERHEAD_BYTES,
     UNCOUNTED_INODES,
     UNCOUNTED_MAX_BYTES,
@@ -19,6 +18,7 @@ from swarmcache.storage.space import (
     UserLimits,
     inodes_needed,
 )
+from swarmcache.errors import NoSpace, ReasonCode
 
 MIB = 1 << 20
 WANTED = FileVersion(b"/nfs/wanted", 0, 0)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.terminal.estimate import time_left_s, work_bytes
+from swarmcache.engine.terminal.estimate import time_left_s, work_bytes
 
 
 @given(size_bytes=st.integers(0, 1 << 40), done=st.integers(1, 10**6), left=st.integers(1, 10**6))

@@ -5,11 +5,11 @@ from itertools import islice
 
 from rich.console import Console
 
-from swarmcache.client.directories.session import DirectoryProgress
-from swarmcache.protocol.directories import Tick
-from swarmcache.terminal.meter import ProgressLines
-from swarmcache.terminal.progress import TransferDisplay
-from swarmcache.terminal.tally import Figures, GetTally
+from swarmcache.directories.client.session import DirectoryProgress
+from swarmcache.engine.terminal.meter import ProgressLines
+from swarmcache.engine.terminal.progress import TransferDisplay
+from swarmcache.engine.terminal.tally import Figures, GetTally
+from swarmcache.engine.wire.directories import Tick
 
 MIB = 1 << 20
 

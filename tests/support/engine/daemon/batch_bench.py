@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from swarmcache.chunks import FileVersion, mask_of, mask_to_bytes
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerFiles,
     FetchFiles,
     FilesWanted,
     NodeEffect,
     SendToTracker,
 )
-from swarmcache.protocol.control import BatchHolder, HeldBy, NodeAddress, WhoHas
+from swarmcache.engine.wire.control import BatchHolder, HeldBy, NodeAddress, WhoHas
 from tests.support.engine.daemon.node_bench import Bench, of
 
 REQUEST = 9

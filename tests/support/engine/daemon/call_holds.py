@@ -1,6 +1,6 @@
 """A stand-in for a client's connection, for the tests of what a call holds."""
 
-from swarmcache.fs.user_tree import User
+from swarmcache.engine.layout.user_tree import User
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in (1, 2, 3))
 CALL = 7

@@ -9,12 +9,12 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.node.events import NodeEvent
-from swarmcache.core.node.state import NodeState
 from swarmcache.disk import Cache
-from swarmcache.protocol.control import NodeAddress
-from swarmcache.runtime.background import BackgroundTasks
-from swarmcache.storage.downloads.partial import Partial
+from swarmcache.engine.logic.node.events import NodeEvent
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.system.service.background import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache, write
 

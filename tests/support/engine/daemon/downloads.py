@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.core.node.torrenting.download import Download
-from swarmcache.core.node.torrenting.spans import PeerRates
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.node.torrenting.download import Download
+from swarmcache.engine.logic.node.torrenting.spans import PeerRates
+from swarmcache.engine.wire.control import NodeAddress
 
 CHUNK_BYTES = 100
 WINDOW = 4

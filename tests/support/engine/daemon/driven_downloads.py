@@ -7,8 +7,8 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import ChunkLayout
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES
-from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
+from swarmcache.engine.daemon.transfers.files import FileTransfer, FileTransfers
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DriverBench
 

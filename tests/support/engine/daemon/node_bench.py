@@ -7,7 +7,7 @@ from random import Random
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     ChunksRead,
     ChunksRecovered,
     DiskWork,
@@ -25,8 +25,8 @@ from swarmcache.core.node.events import (
     TrackerConnected,
     TrackerMessage,
 )
-from swarmcache.core.node.state import NodeState
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.wire.control import (
     BetweenNodes,
     FromTracker,
     Have,

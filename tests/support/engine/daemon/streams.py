@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.daemon.sources.reader import SourceAccess
+from swarmcache.engine.daemon.sources.reader import SourceAccess
 
 
 @pytest.fixture

@@ -5,11 +5,11 @@ from __future__ import annotations
 from random import Random
 
 from swarmcache.chunks import ChunkLayout, mask_to_bytes
-from swarmcache.core.tracker.events import SendMessage, TrackerEffect
-from swarmcache.core.tracker.nodes import Node, TrackerNodes
-from swarmcache.core.tracker.slot_ledger import SlotLedger
-from swarmcache.core.tracker.torrents import QUERY_S, Torrent, TrackerTorrents
-from swarmcache.protocol.control import DiskStatus, Holding, Join, NodeAddress, Query
+from swarmcache.engine.logic.tracker.events import SendMessage, TrackerEffect
+from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
+from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
+from swarmcache.engine.logic.tracker.torrents import QUERY_S, Torrent, TrackerTorrents
+from swarmcache.engine.wire.control import DiskStatus, Holding, Join, NodeAddress, Query
 
 FILE = b"f" * 32
 SERVER = "nfs01:/export"

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from swarmcache.chunks import mask_to_bytes
-from swarmcache.core.tracker.events import (
+from swarmcache.engine.logic.tracker.events import (
     CloseSession,
     JournalEnd,
     JournalGrant,
@@ -20,8 +20,8 @@ from swarmcache.core.tracker.events import (
     TimePassed,
     TrackerEffect,
 )
-from swarmcache.core.tracker.state import TrackerState
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker.state import TrackerState
+from swarmcache.engine.wire.control import (
     Heartbeat,
     HeldLease,
     Join,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerNoSlot,
     AnswerSlot,
     NodeEffect,
@@ -16,8 +16,8 @@ from swarmcache.core.node.events import (
     WriterAnswered,
     WriteWanted,
 )
-from swarmcache.core.node.state import NodeState
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.wire.control import (
     EndWrite,
     Lease,
     NodeAddress,

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarmcache.chunks import FileVersion
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache
 
 SIZE_BYTES = 4 * CHUNK_BYTES

@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.commands.demo.processes import Program
+from swarmcache.engine.client.daemon_client import Client
 from swarmcache.errors import DaemonUnavailable
+from swarmcache.tools.demo.processes import Program
 from testbed.box import wait_until
 from tests.support.loop_disks import LoopDisk, loop_disk
 

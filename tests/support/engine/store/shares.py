@@ -8,9 +8,9 @@ from pathlib import Path
 
 from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES, UserLimits
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES, UserLimits
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill
 from tests.support.engine.store.eviction import FILE_BYTES, SIZE_BYTES
 

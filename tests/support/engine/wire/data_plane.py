@@ -13,10 +13,10 @@ from pathlib import Path
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, ChunkLayout, SmallFile
-from swarmcache.net.chunk_client import ChunkFetcher, Section
-from swarmcache.net.chunk_server import ChunkServer
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.data import ChunkRequest
+from swarmcache.engine.net.chunk_client import ChunkFetcher, Section
+from swarmcache.engine.net.chunk_server import ChunkServer
+from swarmcache.engine.net.data import ChunkRequest
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
 
 KEY = Keyring([ClusterKey.from_secret(b"a secret")])
 VERSION = b"v" * 32

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmcache.protocol.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
 
 OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 import aiohttp
 from aiohttp import web
 
-from swarmcache.base.units import HostPort
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.link import Link, connect, serve
+from swarmcache.engine.wire.auth import ClusterKey, Keyring, Purpose
 from swarmcache.errors import SwarmcacheError
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, connect, serve
-from swarmcache.protocol.auth import ClusterKey, Keyring, Purpose
+from swarmcache.values.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 DEADLINE_S = 10.0

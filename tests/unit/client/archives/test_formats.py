@@ -12,9 +12,9 @@ import zlib
 import inflate64
 import pytest
 
-from swarmcache.client.archives import unpack
-from swarmcache.client.archives.compression import zstd
 from swarmcache.errors import ArchiveRefused
+from swarmcache.inputs.archives import unpack
+from swarmcache.inputs.archives.compression import zstd
 from tests.support.inputs.archive_samples import (
     END,
     MTIME_S,

@@ -13,9 +13,9 @@ import zlib
 import inflate64
 import pytest
 
-from swarmcache.client.archives import streams, tar_reader, unpack
-from swarmcache.client.archives.compression import zstd
 from swarmcache.errors import ArchiveRefused
+from swarmcache.inputs.archives import streams, tar_reader, unpack
+from swarmcache.inputs.archives.compression import zstd
 from tests.support.inputs.archive_samples import (
     END,
     header,
@@ -177,7 +177,7 @@ def test_memory_does_not_grow_with_the_archive(tmp_path, monkeypatch, make):
     monkeypatch.setattr(unpack, "KNOWN_DIRECTORIES_MAX", 10)
     monkeypatch.setattr(unpack, "PENDING_IN_MEMORY_BYTES", 1000)
     monkeypatch.setattr(streams, "PIECE_BYTES", 4096)
-    monkeypatch.setattr("swarmcache.client.archives.zip_reader.COMMENT_MAX_BYTES", 0)
+    monkeypatch.setattr("swarmcache.inputs.archives.zip_reader.COMMENT_MAX_BYTES", 0)
 
     def peak_with(count):
         (directory := tmp_path / str(count)).mkdir()

@@ -14,9 +14,9 @@ import zipfile
 
 import pytest
 
-from swarmcache.client.archives.compression import zstd
-from swarmcache.client.archives.tar_reader import is_header
 from swarmcache.errors import ArchiveRefused
+from swarmcache.inputs.archives.compression import zstd
+from swarmcache.inputs.archives.tar_reader import is_header
 from tests.support.inputs.archive_samples import END, header, link, member, pax, sparse, zipped
 from tests.support.inputs.unpacked_trees import describe, unpack_bytes
 

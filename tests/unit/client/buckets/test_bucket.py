@@ -13,14 +13,14 @@ import pytest
 from botocore.exceptions import ClientError
 from botocore.retries.standard import ThrottledRetryableChecker, TransientRetryableChecker
 
-from swarmcache.base import lazy_imports
-from swarmcache.client.buckets import bucket as module
-from swarmcache.client.buckets import fast_reads
-from swarmcache.client.buckets.bucket import bucket_named
-from swarmcache.client.buckets.failures import failure_of
-from swarmcache.client.buckets.objects import version_of
-from swarmcache.client.buckets.outages import OUTAGE_MAX_S, Outage
 from swarmcache.errors import SourceChanged, SourceUnreadable
+from swarmcache.inputs.buckets import bucket as module
+from swarmcache.inputs.buckets import fast_reads
+from swarmcache.inputs.buckets.bucket import bucket_named
+from swarmcache.inputs.buckets.failures import failure_of
+from swarmcache.inputs.buckets.objects import version_of
+from swarmcache.inputs.buckets.outages import OUTAGE_MAX_S, Outage
+from swarmcache.system import lazy_imports
 from testbed import no_cloud
 from tests.support import mock_bucket
 from tests.support.mock_bucket import Cut, Drop, MockBucket, Refuse

@@ -4,8 +4,8 @@ import resource
 
 import pytest
 
-from swarmcache.base import procfs
-from swarmcache.client.buckets import limits
+from swarmcache.inputs.buckets import limits
+from swarmcache.system import procfs
 
 
 @pytest.mark.parametrize(

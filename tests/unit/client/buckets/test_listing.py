@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.base.patterns import parse_patterns
-from swarmcache.client.buckets import bucket as bucket_module
-from swarmcache.client.buckets import listing
-from swarmcache.client.buckets.bucket import bucket_named
-from swarmcache.client.buckets.objects import version_from
 from swarmcache.errors import SourceUnreadable
+from swarmcache.inputs.buckets import bucket as bucket_module
+from swarmcache.inputs.buckets import listing
+from swarmcache.inputs.buckets.bucket import bucket_named
+from swarmcache.inputs.buckets.objects import version_from
+from swarmcache.inputs.patterns import parse_patterns
 from tests.support import mock_bucket
 from tests.support.mock_bucket import MockBucket, Refuse
 

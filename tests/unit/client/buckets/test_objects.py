@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from swarmcache.client.buckets.objects import Listed, entries_of, version_in, version_of
-from swarmcache.core.directories.snapshot import Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Kind, Snapshot, encode_snapshot
 from swarmcache.errors import SourceUnreadable
+from swarmcache.inputs.buckets.objects import Listed, entries_of, version_in, version_of
 
 
 def listing(*keys, size=1):

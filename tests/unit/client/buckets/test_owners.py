@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from swarmcache.client.buckets.connection import Connection
-from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.errors import SourceUnreadable
+from swarmcache.inputs.buckets.connection import Connection
+from swarmcache.inputs.buckets.urls import BucketUrl
 from tests.support.inputs.buckets import server
 
 __all__ = ["server"]  # fixture

@@ -6,18 +6,18 @@ import random
 import msgspec
 import pytest
 
-from swarmcache.client.buckets import inventory, prefixes
-from swarmcache.client.buckets.inventory import Inventory
-from swarmcache.client.buckets.prefixes import Prefix
-from swarmcache.client.buckets.urls import BucketUrl
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.directories.packs import Pack
-from swarmcache.client.directories.trees import Work
-from swarmcache.client.hub.name import parse
-from swarmcache.core.directories.snapshot import Kind, Snapshot, encode_snapshot
-from swarmcache.core.further_requests import SLOW_SMALL_MAX
+from swarmcache.directories.client.packs import Pack
+from swarmcache.directories.client.trees import Work
+from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX
+from swarmcache.engine.wire.directories import Scan
+from swarmcache.engine.wire.snapshot import Kind, Snapshot, encode_snapshot
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
-from swarmcache.protocol.directories import Scan
+from swarmcache.inputs.buckets import inventory, prefixes
+from swarmcache.inputs.buckets.inventory import Inventory
+from swarmcache.inputs.buckets.prefixes import Prefix
+from swarmcache.inputs.buckets.urls import BucketUrl
+from swarmcache.inputs.hub.name import parse
 from tests.support import mock_bucket
 from tests.support.mock_bucket import MockBucket, Refuse
 

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import pytest
 
-from swarmcache.client.buckets.relays import open_relay
-from swarmcache.protocol.relay import FINE, QUESTION, Claim, ObjectVersion, bucket_path
+from swarmcache.engine.wire.relay import FINE, QUESTION, Claim, ObjectVersion, bucket_path
+from swarmcache.inputs.buckets.relays import open_relay
 
 CLAIM = Claim(bucket_path("store", b"data", b"a"), ObjectVersion(2, 0, 0))
 

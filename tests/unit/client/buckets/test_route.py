@@ -9,7 +9,7 @@ from botocore.awsrequest import AWSResponse
 from botocore.httpsession import URLLib3Session
 from urllib3 import HTTPResponse
 
-from swarmcache.client.buckets.connection import Connection
+from swarmcache.inputs.buckets.connection import Connection
 
 SESSION = b"""<CreateSessionResult><Credentials>
 <AccessKeyId>of-the-session</AccessKeyId><SecretAccessKey>made-up</SecretAccessKey>

@@ -5,10 +5,10 @@ import os
 
 import pytest
 
-from swarmcache.client.buckets.urls import BucketUrl
 from swarmcache.errors import SourceUnreadable
-from swarmcache.protocol.run import Input, Kind, Options
+from swarmcache.inputs.buckets.urls import BucketUrl
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.logic.protocol import Input, Kind, Options
 from swarmcache.run.workspace.links import path_for_job
 from tests.support.inputs.buckets import server
 from tests.support.mock_bucket import Refuse
@@ -91,7 +91,7 @@ def test_a_selection_needs_no_right_to_its_literal_key(server, text):
 
 
 def test_an_outage_does_not_show_that_the_literal_key_is_missing(server, monkeypatch):
-    monkeypatch.setattr("swarmcache.client.buckets.bucket.OUTAGE_MAX_S", 0)
+    monkeypatch.setattr("swarmcache.inputs.buckets.bucket.OUTAGE_MAX_S", 0)
     server.hook = lambda request: Refuse(503, "SlowDown") if "?" in request.key else None
 
     with pytest.raises(SourceUnreadable, match="is down"):

@@ -6,10 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.client.connection.local_socket import configured_socket, parse_answer, path_of
-from swarmcache.client.files.messages import get_line
+from swarmcache.engine.client.connection.local_socket import (
+    configured_socket,
+    parse_answer,
+    path_of,
+)
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.wire.local import Cached, Get, decode_request, encode_answer
 from swarmcache.errors import BadMessage, DaemonUnavailable
-from swarmcache.protocol.local import Cached, Get, decode_request, encode_answer
 
 paths = st.binary().filter(lambda path: b"\0" not in path).map(lambda path: b"/" + path)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.client.cp.checkpoint_names import Contents, Meaning, meaning_of
+from swarmcache.writeback.logic.checkpoint_names import Contents, Meaning, meaning_of
 
 NOTHING, RUN, DATA, ONE = Meaning
 

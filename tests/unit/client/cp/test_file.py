@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.cp import content, file
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.source_changes import GROWN
-from swarmcache.client.daemon_client import Client
+from swarmcache.engine.client.daemon_client import Client
 from swarmcache.errors import CopyFailed
+from swarmcache.writeback import content, file
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.source_changes import GROWN
 from tests.support.cp.files import MTIME_NS, fail
 from tests.support.descriptors import has_open
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from swarmcache.base import open_files
-from swarmcache.client.cp import new_files
+from swarmcache.system import open_files
+from swarmcache.writeback import new_files
 from tests.support.descriptors import has_open
 from tests.support.disk_helpers import needs_root
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.client.cp.acl import POSIX
-from swarmcache.client.cp.permissions import Permissions
+from swarmcache.writeback.acl import POSIX
+from swarmcache.writeback.permissions import Permissions
 
 
 def acl_of(mode, group):

@@ -4,10 +4,10 @@ import os
 
 import pytest
 
-from swarmcache.client.cp.publication import Publication
-from swarmcache.client.cp.source_changes import MARKER_MAX_BYTES
-from swarmcache.client.cp.target import LATER_MTIME
-from swarmcache.client.cp.tree import publishing
+from swarmcache.writeback.publication import Publication
+from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
+from swarmcache.writeback.target import LATER_MTIME
+from swarmcache.writeback.tree import publishing
 from tests.support.cp.copies import cp, errors, visible
 from tests.support.cp.files import MTIME_NS, fail
 

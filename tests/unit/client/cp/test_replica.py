@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from swarmcache.client.cp.replica import _may_offer
+from swarmcache.writeback.replica import _may_offer
 
 
 def test_a_source_that_cannot_be_examined_again_is_only_not_cached():

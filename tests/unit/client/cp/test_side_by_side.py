@@ -8,15 +8,16 @@ import time
 
 import pytest
 
-from swarmcache.base.clock import now_s
-from swarmcache.client.calls import threads
-from swarmcache.client.cp import copy, file, pipeline, replica, writeback
-from swarmcache.client.cp.gathered_progress import GatheredProgress
-from swarmcache.client.cp.run import CopyProgress, Run
-from swarmcache.client.cp.target import TAKEN
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.files.exchanges import TINY_FILE_MAX_BYTES
-from swarmcache.protocol.local import Slot, WriteSlot
+from swarmcache.engine.client.calls import threads
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
+from swarmcache.engine.wire.local import Slot, WriteSlot
+from swarmcache.system.clock import now_s
+from swarmcache.writeback import copy, file, pipeline, replica
+from swarmcache.writeback import dirty_pages as writeback
+from swarmcache.writeback.gathered_progress import GatheredProgress
+from swarmcache.writeback.run import CopyProgress, Run
+from swarmcache.writeback.target import TAKEN
 from testbed.box import wait_until
 from tests.support.cp.copies import errors, hidden, visible
 from tests.support.cp.files import fail

@@ -16,17 +16,17 @@ from types import FrameType
 
 import pytest
 
-from swarmcache.base.locations import COPY_PREFIX
-from swarmcache.client.cp import temp_files
-from swarmcache.client.cp.temp_files import (
+from swarmcache.tools.doctor import clean as left_over
+from swarmcache.tools.doctor.tree_walk import walk
+from swarmcache.values.locations import COPY_PREFIX
+from swarmcache.writeback import temp_files
+from swarmcache.writeback.temp_files import (
     ABANDONED_AFTER_S,
     first_names,
     machine_tag,
     make_beside,
     remove_left_over,
 )
-from swarmcache.commands.doctor import clean as left_over
-from swarmcache.commands.doctor.tree_walk import walk
 from tests.support.local_daemons import COMMAND
 
 UID = os.geteuid()

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.client.directories import listings
-from swarmcache.client.directories.listings import Listed, Listings
-from swarmcache.client.directories.root import DIRECTORY
+from swarmcache.directories.client import listings
+from swarmcache.directories.client.listings import Listed, Listings
+from swarmcache.directories.client.root import DIRECTORY
 
 
 def read(lister, directory, entries_max=10_000):

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from swarmcache.client.calls.workers import Workers
-from swarmcache.client.directories import packs
-from swarmcache.client.directories.root import Root
+from swarmcache.directories.client import packs
+from swarmcache.directories.client.root import Root
+from swarmcache.directories.workers import pool
+from swarmcache.engine.client.calls.workers import Workers
 from swarmcache.errors import LeaseExpired, SourceChanged
-from swarmcache.runtime.file_workers import pool
 from tests.support.descriptors import has_open
 from tests.support.directories.snapshots import entry_of
 

@@ -2,8 +2,8 @@
 
 import os
 
-from swarmcache.client.environments import layer, lock
-from swarmcache.client.environments.layer import Derived, Layer, Text
+from swarmcache.inputs.environments import layer, lock
+from swarmcache.inputs.environments.layer import Derived, Layer, Text
 
 
 def test_a_module_stays_while_its_directory_changes_between_link_and_real(tmp_path, monkeypatch):

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from swarmcache.client.environments import prefixes, shebangs
-from swarmcache.client.environments.prefixes import Relocation
+from swarmcache.inputs.environments import prefixes, shebangs
+from swarmcache.inputs.environments.prefixes import Relocation
 from tests.support.tools import installed
 
 # The interpreter's argument, and a script that prints whether that took effect, and its own.

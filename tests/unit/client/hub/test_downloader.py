@@ -5,9 +5,9 @@ import os
 
 import pytest
 
-from swarmcache.client.hub import downloader, lock, messages
-from swarmcache.client.hub.name import parse
-from swarmcache.client.hub.tasks import Cause, Task
+from swarmcache.inputs.hub import downloader, lock, messages
+from swarmcache.inputs.hub.name import parse
+from swarmcache.inputs.hub.tasks import Cause, Task
 from tests.support.mock_hub import TOKEN, MockHub, blob_of, fill_cache
 
 

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import pytest
 
-from swarmcache.client.hub.name import HubName, is_inside, parse
-from swarmcache.client.hub.variables import Variables
 from swarmcache.errors import SourceUnreadable
+from swarmcache.inputs.hub.name import HubName, is_inside, parse
+from swarmcache.inputs.hub.variables import Variables
 
 
 @pytest.mark.parametrize(

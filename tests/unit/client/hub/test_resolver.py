@@ -8,12 +8,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmcache.client.hub import resolver
-from swarmcache.client.hub.jobs import Pinned, job_variables, make_hub_cache, pin
-from swarmcache.client.hub.repository import Repository
-from swarmcache.client.hub.tasks import Cause, Outcome
-from swarmcache.client.hub.variables import Variables
 from swarmcache.errors import SourceUnreadable
+from swarmcache.inputs.hub import resolver
+from swarmcache.inputs.hub.jobs import Pinned, job_variables, make_hub_cache, pin
+from swarmcache.inputs.hub.repository import Repository
+from swarmcache.inputs.hub.tasks import Cause, Outcome
+from swarmcache.inputs.hub.variables import Variables
 from tests.support.mock_hub import blob_of, commit_of, content_of, fill_cache
 
 NAME = b"hf://org/model"

@@ -3,8 +3,8 @@
 import pytest
 from rich.cells import cell_len
 
-from swarmcache.commands.cache.table import FileTable
-from swarmcache.protocol.local import CachedFile
+from swarmcache.engine.wire.local import CachedFile
+from swarmcache.tools.cache.table import FileTable
 
 PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetensors"
 

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.commands.cf.arguments import (
+from swarmcache.errors import UsageError
+from swarmcache.tools.cf.arguments import (
     COPY,
     DESTINATION,
     HELP,
@@ -18,7 +19,6 @@ from swarmcache.commands.cf.arguments import (
     Arguments,
     parse,
 )
-from swarmcache.errors import UsageError
 
 
 def found(words: str) -> dict[str, Any]:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.commands.cf import config as cf_config
-from swarmcache.commands.cf.config import read_config
+from swarmcache.tools.cf import config as cf_config
+from swarmcache.tools.cf.config import read_config
 
 USER = "ann"
 

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from swarmcache.commands.status.tables import Limits, status_lines
-from swarmcache.core.eviction_figures import describe_evictions
-from swarmcache.protocol.control import Evictions
-from swarmcache.terminal.layout import Column, Row, table
+from swarmcache.engine.logic.eviction_figures import describe_evictions
+from swarmcache.engine.terminal.layout import Column, Row, table
+from swarmcache.engine.wire.control import Evictions
+from swarmcache.tools.status.tables import Limits, status_lines
 
 LUSTRE = "10.141.0.11@o2ib,10.141.0.12@o2ib:10.141.0.13@o2ib:/scratch"
 SHARD = "/lustre/projects/speech-2024/corpora/librispeech/features/logmel-80/train-960/shard-0.hdf"

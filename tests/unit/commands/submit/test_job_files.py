@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import typer
 
-from swarmcache.commands.run.command import app as run_app
-from swarmcache.commands.submit.job_files import DryRun, rewrite
-from swarmcache.commands.submit.job_script import JobScript, NoPreference
-from swarmcache.core.run.changed_variables import record_of
+from swarmcache.run.commands.command import app as run_app
+from swarmcache.run.logic.changed_variables import record_of
+from swarmcache.tools.submit.job_files import DryRun, rewrite
+from swarmcache.tools.submit.job_script import JobScript, NoPreference
 from testbed.box import wait_until
 
 pytestmark = pytest.mark.slow

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from swarmcache.commands.submit import samples
-from swarmcache.commands.submit.requests import Request, Use
-from swarmcache.commands.submit.samples import sample_inputs
+from swarmcache.tools.submit import samples
+from swarmcache.tools.submit.requests import Request, Use
+from swarmcache.tools.submit.samples import sample_inputs
 
 
 @pytest.fixture(autouse=True)

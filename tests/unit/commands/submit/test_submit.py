@@ -21,23 +21,23 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.daemon_client import Client
-from swarmcache.client.locate import FileLocations, Replica
-from swarmcache.commands.submit import scheduler, slurm, slurm_prolog, submit
-from swarmcache.commands.submit.grid_engine_requests import read_requests
-from swarmcache.commands.submit.job_script import (
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.errors import DaemonUnavailable, UsageError
+from swarmcache.locating.client import FileLocations, Replica
+from swarmcache.tools.submit import scheduler, slurm, slurm_prolog, submit
+from swarmcache.tools.submit.grid_engine_requests import read_requests
+from swarmcache.tools.submit.job_script import (
     SCRIPT_MAX_BYTES,
     NoPreference,
     array_tasks,
     names_at_scheduler,
     read_submission,
 )
-from swarmcache.commands.submit.prefetch import paths_to_prefetch
-from swarmcache.commands.submit.requests import Request
-from swarmcache.commands.submit.scheduler import CannotSubmit
-from swarmcache.commands.submit.slurm_prolog import comment_for, files_in
-from swarmcache.commands.submit.slurm_prolog import main as prolog
-from swarmcache.errors import DaemonUnavailable, UsageError
+from swarmcache.tools.submit.prefetch import paths_to_prefetch
+from swarmcache.tools.submit.requests import Request
+from swarmcache.tools.submit.scheduler import CannotSubmit
+from swarmcache.tools.submit.slurm_prolog import comment_for, files_in
+from swarmcache.tools.submit.slurm_prolog import main as prolog
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +105,7 @@ def test_the_scheduler_inherits_file_descriptors_and_its_exit_code_is_kept(tmp_p
     script = tmp_path / "script"
     script.write_text("the script")
     program = (
-        "import os, signal, sys; from swarmcache.commands.submit.scheduler import submit\n"
+        "import os, signal, sys; from swarmcache.tools.submit.scheduler import submit\n"
         "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
         "sys.exit(submit(['sh', '-c', 'cat /dev/fd/' + sys.argv[1] + '; exit 7'], None))\n"
     )
@@ -602,7 +602,7 @@ def test_a_prolog_with_a_broken_stderr_succeeds() -> None:
             [
                 sys.executable,
                 "-c",
-                "import sys, swarmcache.commands.submit.slurm_prolog as p; sys.exit(p.main())",
+                "import sys, swarmcache.tools.submit.slurm_prolog as p; sys.exit(p.main())",
             ],
             stderr=full,
             cwd=Path(submit.__file__).parents[3],
@@ -616,7 +616,7 @@ def test_a_prolog_with_a_broken_stderr_succeeds() -> None:
 @pytest.mark.parametrize("call", ["pwd.getpwuid", "os.getgrouplist"])
 def test_a_prolog_does_not_wait_for_a_directory_service_that_hangs(call: str) -> None:
     program = (
-        "import os, pwd, sys, swarmcache.commands.submit.slurm_prolog as p\n"
+        "import os, pwd, sys, swarmcache.tools.submit.slurm_prolog as p\n"
         "p.DIRECTORY_MAX_S = 0.1\n"
         f"{call} = lambda *_, pipe=os.pipe(): os.read(pipe[0], 1)\n"
         "sys.exit(p.main())"

@@ -3,9 +3,9 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.dashboard.history import RINGS, History
-from swarmcache.core.eviction_figures import describe_evictions
-from swarmcache.protocol.control import Evictions
+from swarmcache.engine.logic.eviction_figures import describe_evictions
+from swarmcache.engine.wire.control import Evictions
+from swarmcache.tools.logic.history import RINGS, History
 
 START_S = 1_800_000_000.0
 

@@ -3,14 +3,9 @@
 import msgspec
 import pytest
 
-from swarmcache.base.file_servers import user_mount_name
-from swarmcache.core.dashboard.overview import OVERDUE_S, Overview
-from swarmcache.core.dashboard.transfers import PERCENTS_MAX, TRANSFERS_MAX
-from swarmcache.core.dashboard.warnings import LONG_WAIT_S, LOST_WARNING_S
-from swarmcache.core.tracker import nodes
-from swarmcache.core.tracker.events import NodeRejected
-from swarmcache.errors import Incompatible
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker import nodes
+from swarmcache.engine.logic.tracker.events import NodeRejected
+from swarmcache.engine.wire.control import (
     PROGRESS_MAX,
     Heartbeat,
     Join,
@@ -20,6 +15,11 @@ from swarmcache.protocol.control import (
     Replicas,
     ReportCorrupt,
 )
+from swarmcache.errors import Incompatible
+from swarmcache.tools.logic.overview import OVERDUE_S, Overview
+from swarmcache.tools.logic.transfers import PERCENTS_MAX, TRANSFERS_MAX
+from swarmcache.tools.logic.warnings import LONG_WAIT_S, LOST_WARNING_S
+from swarmcache.values.file_servers import user_mount_name
 from tests.support.engine.daemon.tracker_bench import FILE, MIB, OTHER, SERVER, WALL_OFFSET_S, Bench
 
 

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from swarmcache.core.node.events import DiskMeasured
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.node.events import DiskMeasured
+from swarmcache.engine.wire.control import (
     PROGRESS_MAX,
     DiskStatus,
     Heartbeat,

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.directories.orders import OrderedDirectory, Orders
-from swarmcache.core.directories.snapshot import (
+from swarmcache.directories.logic.orders import OrderedDirectory, Orders
+from swarmcache.engine.wire.snapshot import (
     MAGIC,
     Entry,
     Kind,
@@ -16,8 +16,8 @@ from swarmcache.core.directories.snapshot import (
     encode_snapshot,
     with_originals,
 )
-from swarmcache.core.run.name_memory import NAME_BYTES, fit_in_memory
 from swarmcache.errors import BadMessage
+from swarmcache.run.logic.name_memory import NAME_BYTES, fit_in_memory
 
 ENTRIES = [Entry(name, Kind.FILE, 1) for name in (b"a", b"b", b"c")]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmcache.core.directories.pack_budget import PackBudget
-from swarmcache.core.directories.snapshot import PACK_MAX_BYTES
+from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES
 
 
 @pytest.mark.parametrize("size_bytes", [1, PACK_MAX_BYTES])

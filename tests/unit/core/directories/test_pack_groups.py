@@ -7,17 +7,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import ChunkLayout, chunks_in, full_mask
-from swarmcache.core.directories.pack_groups import (
+from swarmcache.directories.logic.pack_groups import (
     READ_MAX_BYTES,
     pack_group,
     reads_of,
     segment_of_read,
 )
-from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind, Segment
-from swarmcache.core.group_layout import GroupLayout
-from swarmcache.core.groups import nominal_size_bytes
-from swarmcache.core.node.torrenting.open_members import OpenMembers
-from swarmcache.storage.downloads.member_buffers import MemberBuffers
+from swarmcache.engine.logic.group_layout import GroupLayout
+from swarmcache.engine.logic.groups import nominal_size_bytes
+from swarmcache.engine.logic.node.torrenting.open_members import OpenMembers
+from swarmcache.engine.store.downloads.member_buffers import MemberBuffers
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Segment
 
 KIB = 1 << 10
 file_sizes = st.one_of(st.integers(0, 3), st.integers(200 * KIB, 1024 * KIB))

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from swarmcache.core.directories import portion
-from swarmcache.core.directories.revision import OverQuota, Ration, Revision
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run.room import InputRoom, files_that_fit
-from swarmcache.protocol.directories import Quota
+from swarmcache.directories.logic import portion
+from swarmcache.directories.logic.revision import OverQuota, Ration, Revision
+from swarmcache.engine.wire.directories import Quota
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.run.logic.room import InputRoom, files_that_fit
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.directories import recency
-from swarmcache.core.directories.recency import Owner, Recency, Sighting, owner_among
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.directories.logic import recency
+from swarmcache.directories.logic.recency import Owner, Recency, Sighting, owner_among
+from swarmcache.engine.wire.snapshot import Entry, Kind
 
 PATH = b"/d/sub/f"
 

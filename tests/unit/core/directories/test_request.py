@@ -3,12 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from swarmcache.core.directories import events as ev
-from swarmcache.core.directories.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
-from swarmcache.core.directories.request import DirectoryRequest, Goal, ScanHangs, TimedOut
-from swarmcache.core.directories.revision import Ration
-from swarmcache.core.directories.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
-from swarmcache.core.directories.snapshot import (
+from swarmcache.directories.logic import events as ev
+from swarmcache.directories.logic.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
+from swarmcache.directories.logic.request import DirectoryRequest, Goal, ScanHangs, TimedOut
+from swarmcache.directories.logic.revision import Ration
+from swarmcache.directories.logic.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
+from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
+from swarmcache.engine.wire.directories import EntryUnreadable, Quota
+from swarmcache.engine.wire.snapshot import (
     PACK_MAX_BYTES,
     PACKED_FILE_MAX_BYTES,
     Entry,
@@ -16,9 +18,7 @@ from swarmcache.core.directories.snapshot import (
     Snapshot,
     encode_snapshot,
 )
-from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
 from swarmcache.errors import NoSpace, NotCached, ReasonCode, SourceChanged
-from swarmcache.protocol.directories import EntryUnreadable, Quota
 
 STALL_S = 5.0
 LARGE = Entry(b"large", Kind.FILE, PACKED_FILE_MAX_BYTES + 1)

@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from swarmcache.core.directories import site
-from swarmcache.core.directories.loans import Ledger, Loan, Lot, total_of
-from swarmcache.core.directories.snapshot import DirectorySource, Entry, Kind
+from swarmcache.directories.logic import site
+from swarmcache.directories.logic.loans import Ledger, Loan, Lot, total_of
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind
 
 ROOT = b"/data"
 FILE = Entry(b"a/file", Kind.FILE, 10, mtime_ns=1, ctime_ns=2, inode=3, mode=0o640)

@@ -6,7 +6,7 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
-from swarmcache.core.directories.snapshot import (
+from swarmcache.engine.wire.snapshot import (
     PACK_MAX_BYTES,
     DirectorySource,
     Entry,

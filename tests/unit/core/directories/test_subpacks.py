@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind, Segment
-from swarmcache.core.directories.subpacks import Division, with_data
+from swarmcache.directories.logic.subpacks import Division, with_data
+from swarmcache.engine.wire.snapshot import Entry, Kind, Segment
 
 FILES = [Entry(b"%d" % number, Kind.FILE, 100) for number in range(10)]
 WHOLE = Segment.of(FILES)

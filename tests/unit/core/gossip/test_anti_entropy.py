@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.gossip.anti_entropy import (
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip.anti_entropy import (
     FAST_SYNC_ROUNDS,
     FAST_SYNC_S,
     MARKED_MAX,
@@ -19,14 +20,14 @@ from swarmcache.core.gossip.anti_entropy import (
     UNANSWERED_MAX,
     AntiEntropy,
 )
-from swarmcache.core.gossip.broadcast import STATUSES_SAVED
-from swarmcache.core.gossip.payloads import (
+from swarmcache.membership.logic.gossip.broadcast import STATUSES_SAVED
+from swarmcache.membership.logic.gossip.payloads import (
     PAYLOAD_MAX_BYTES,
     Digests,
     IntroductionsWanted,
     decode_payload,
 )
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.records import (
     RING,
     NodeProfile,
     NodeStatus,
@@ -37,11 +38,10 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.core.gossip.sender import Budget
-from swarmcache.core.gossip.state import BUDGET_BYTES_PER_S
-from swarmcache.core.gossip.sync_replies import PROFILES_SAVED
-from swarmcache.core.gossip.view import Newcomer, View
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.membership.logic.gossip.sender import Budget
+from swarmcache.membership.logic.gossip.state import BUDGET_BYTES_PER_S
+from swarmcache.membership.logic.gossip.sync_replies import PROFILES_SAVED
+from swarmcache.membership.logic.gossip.view import Newcomer, View
 
 
 def newcomer(number: int) -> Newcomer:

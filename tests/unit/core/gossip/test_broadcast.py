@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from random import Random
 
-from swarmcache.core.gossip.broadcast import WAITING_MAX, Broadcast, Route
-from swarmcache.core.gossip.events import GossipEffect, SendDatagram
-from swarmcache.core.gossip.local_record import LocalRecord
-from swarmcache.core.gossip.members import Members
-from swarmcache.core.gossip.payloads import STATUSES_MAX, Statuses, decode_payload, stay
-from swarmcache.core.gossip.records import BODY_BYTES, NodeProfile, StatusRecord, ring_id
-from swarmcache.core.gossip.sender import Outbox
-from swarmcache.core.gossip.view import View
-from swarmcache.core.timers import Timers
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.timers import Timers
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip.broadcast import WAITING_MAX, Broadcast, Route
+from swarmcache.membership.logic.gossip.events import GossipEffect, SendDatagram
+from swarmcache.membership.logic.gossip.local_record import LocalRecord
+from swarmcache.membership.logic.gossip.members import Members
+from swarmcache.membership.logic.gossip.payloads import STATUSES_MAX, Statuses, decode_payload, stay
+from swarmcache.membership.logic.gossip.records import (
+    BODY_BYTES,
+    NodeProfile,
+    StatusRecord,
+    ring_id,
+)
+from swarmcache.membership.logic.gossip.sender import Outbox
+from swarmcache.membership.logic.gossip.view import View
 
 
 def test_without_budget_the_freshest_statuses_wait_for_it_and_the_oldest_are_dropped() -> None:

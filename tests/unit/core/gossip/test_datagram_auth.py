@@ -14,8 +14,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.gossip import datagram_auth
-from swarmcache.core.gossip.datagram_auth import (
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.errors import BadMessage
+from swarmcache.membership.logic.gossip import datagram_auth
+from swarmcache.membership.logic.gossip.datagram_auth import (
     DATAGRAM_MAX_BYTES,
     ENVELOPE_BYTES,
     SKEW_US,
@@ -24,10 +26,8 @@ from swarmcache.core.gossip.datagram_auth import (
     DatagramAuth,
     Opened,
 )
-from swarmcache.core.gossip.payloads import PAYLOAD_MAX_BYTES, decode_payload
-from swarmcache.core.gossip.records import node_id
-from swarmcache.errors import BadMessage
-from swarmcache.protocol.auth import ClusterKey, Keyring
+from swarmcache.membership.logic.gossip.payloads import PAYLOAD_MAX_BYTES, decode_payload
+from swarmcache.membership.logic.gossip.records import node_id
 
 KEY = ClusterKey.from_secret(b"the secret of this cluster", "default")
 KEYS = Keyring([KEY])

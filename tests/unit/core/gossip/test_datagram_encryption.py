@@ -9,17 +9,17 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
-from swarmcache.core.gossip.datagram_auth import (
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.membership.logic.gossip.datagram_auth import (
     COPIES_LINGER_US,
     ENVELOPE_BYTES,
     SKEW_US,
     DatagramAuth,
     Opened,
 )
-from swarmcache.core.gossip.payloads import encode_ping
-from swarmcache.core.gossip.plain_nodes import LISTED_US, NODES_MAX
-from swarmcache.core.gossip.records import node_id
-from swarmcache.protocol.auth import ClusterKey, Keyring
+from swarmcache.membership.logic.gossip.payloads import encode_ping
+from swarmcache.membership.logic.gossip.plain_nodes import LISTED_US, NODES_MAX
+from swarmcache.membership.logic.gossip.records import node_id
 
 OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))
 A, B, C = "node-a:7381", "node-b:7381", "node-c:7381"

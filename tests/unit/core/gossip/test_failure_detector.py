@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from swarmcache.core.gossip.failure_detector import (
+from swarmcache.engine.logic.timers import Timers
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip.failure_detector import (
     DIRECT_PINGS,
     DIRECT_S,
     INDIRECT_S,
     ProbeResult,
     Probes,
 )
-from swarmcache.core.gossip.records import BODY_BYTES, NodeProfile, StatusRecord
-from swarmcache.core.gossip.view import View
-from swarmcache.core.timers import Timers
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.membership.logic.gossip.records import BODY_BYTES, NodeProfile, StatusRecord
+from swarmcache.membership.logic.gossip.view import View
 
 TARGET = 7
 

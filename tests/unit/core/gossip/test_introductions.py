@@ -11,14 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from simulations.gossip.cluster import some_status
-from swarmcache.core.gossip.introductions import (
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.errors import BadMessage
+from swarmcache.membership.logic.gossip.introductions import (
     INFLATED_MAX_BYTES,
     ROW_BYTES,
     Introduction,
     pack_introductions,
     read_introductions,
 )
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.records import (
     ADDRESS_BYTES_MAX,
     DIGEST_AT,
     DIGEST_BYTES,
@@ -32,8 +34,6 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.errors import BadMessage
-from swarmcache.protocol.control import NodeAddress
 
 ROOM = 1000
 

@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.gossip.payloads import (
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.errors import BadMessage
+from swarmcache.membership.logic.gossip.payloads import (
     MARKS_MAX,
     PAYLOAD_MAX_BYTES,
     Ack,
@@ -41,7 +43,7 @@ from swarmcache.core.gossip.payloads import (
     encode_statuses_wanted,
     profiles_for_datagrams,
 )
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.records import (
     ADDRESS_BYTES_MAX,
     BUCKETS,
     DIGEST_BYTES,
@@ -68,8 +70,6 @@ from swarmcache.core.gossip.records import (
     status_body,
     unpack_size,
 )
-from swarmcache.errors import BadMessage
-from swarmcache.protocol.control import NodeAddress
 
 PROFILE = NodeProfile(NodeAddress("node01.cluster:7381", 7382, "node01"), "rack7", "0.1.0", 1 << 40)
 STATUS = NodeStatus(

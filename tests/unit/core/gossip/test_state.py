@@ -7,16 +7,17 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.gossip import state as gossip
-from swarmcache.core.gossip.anti_entropy import FAST_SYNC_ROUNDS, AntiEntropy
-from swarmcache.core.gossip.broadcast import (
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip import state as gossip
+from swarmcache.membership.logic.gossip.anti_entropy import FAST_SYNC_ROUNDS, AntiEntropy
+from swarmcache.membership.logic.gossip.broadcast import (
     CONFIRM_S,
     CONFIRM_WAITS,
     HEARD_S,
     RECEIPTS,
     WAIT_NEAR_S,
 )
-from swarmcache.core.gossip.events import (
+from swarmcache.membership.logic.gossip.events import (
     ConnectOutcome,
     ConnectTried,
     DatagramReceived,
@@ -28,8 +29,8 @@ from swarmcache.core.gossip.events import (
     TimePassed,
     TryConnect,
 )
-from swarmcache.core.gossip.members import Member
-from swarmcache.core.gossip.payloads import (
+from swarmcache.membership.logic.gossip.members import Member
+from swarmcache.membership.logic.gossip.payloads import (
     Ack,
     Digests,
     Introductions,
@@ -57,8 +58,8 @@ from swarmcache.core.gossip.payloads import (
     encode_statuses,
     encode_statuses_wanted,
 )
-from swarmcache.core.gossip.profiles import ASKED_MAX
-from swarmcache.core.gossip.records import (
+from swarmcache.membership.logic.gossip.profiles import ASKED_MAX
+from swarmcache.membership.logic.gossip.records import (
     RING,
     MemberState,
     NodeProfile,
@@ -74,10 +75,9 @@ from swarmcache.core.gossip.records import (
     ring_id,
     status_body,
 )
-from swarmcache.core.gossip.sender import OVERHEAD_BYTES
-from swarmcache.core.gossip.state import Gossip
-from swarmcache.core.gossip.suspicion import RECORD_AGE_MAX_S, TOMBSTONE_S, WARNED_S
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.membership.logic.gossip.sender import OVERHEAD_BYTES
+from swarmcache.membership.logic.gossip.state import Gossip
+from swarmcache.membership.logic.gossip.suspicion import RECORD_AGE_MAX_S, TOMBSTONE_S, WARNED_S
 
 EPOCH = 1_000
 SELF = ring_id("self:1")

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.gossip.records import BODY_BYTES, RumourKind, StatusRecord
-from swarmcache.core.gossip.suspicion import (
+from swarmcache.engine.logic.timers import Timers
+from swarmcache.membership.logic.gossip.records import BODY_BYTES, RumourKind, StatusRecord
+from swarmcache.membership.logic.gossip.suspicion import (
     CONFIRMATIONS,
     GONE_FACTOR,
     GONE_LEAST,
@@ -21,8 +22,7 @@ from swarmcache.core.gossip.suspicion import (
     ClaimResult,
     Claims,
 )
-from swarmcache.core.gossip.view import View
-from swarmcache.core.timers import Timers
+from swarmcache.membership.logic.gossip.view import View
 
 OWN, MEMBER, OTHER, STRANGER = 1, 2, 3, 9
 EPOCH = 5

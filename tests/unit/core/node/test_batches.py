@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import FileVersion, mask_of, mask_to_bytes
-from swarmcache.core.node.batches import (
+from swarmcache.engine.logic.node.batches import (
     BATCH_S,
     BATCHED_MAX,
     BUSY_PAUSE_S,
     FETCH_MAX_BYTES,
     SINGLE_S,
 )
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerCached,
     AnswerFiles,
     DistrustPeer,
@@ -31,13 +31,7 @@ from swarmcache.core.node.events import (
     TrackerConnected,
     TrackerLost,
 )
-from swarmcache.protocol.control import (
-    BatchHolder,
-    HeldBy,
-    Replicas,
-    ReportCorrupt,
-    WhoHas,
-)
+from swarmcache.engine.wire.control import BatchHolder, HeldBy, Replicas, ReportCorrupt, WhoHas
 from tests.support.engine.daemon.batch_bench import FILES, IDS, REQUEST, BatchBench
 from tests.support.engine.daemon.node_bench import HIGHER, LOWER, of
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from swarmcache.core.node import events as ev
-from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
-from swarmcache.core.node.pipeline_rotation import SLICE_S
-from swarmcache.protocol.control import Have, Missing, Peers
+from swarmcache.engine.logic.node import events as ev
+from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
+from swarmcache.engine.logic.node.pipeline_rotation import SLICE_S
+from swarmcache.engine.wire.control import Have, Missing, Peers
 from tests.support.engine.daemon.node_bench import (
     CHUNK_BYTES,
     HIGHER,

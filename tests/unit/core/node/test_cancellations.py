@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmcache.core.node import events as ev
-from swarmcache.core.node.cancellations import CANCELLED_OPEN_S
-from swarmcache.protocol.control import HeldBy, Join, Lease, Leave, Missing
+from swarmcache.engine.logic.node import events as ev
+from swarmcache.engine.logic.node.cancellations import CANCELLED_OPEN_S
+from swarmcache.engine.wire.control import HeldBy, Join, Lease, Leave, Missing
 from tests.support.engine.daemon.batch_bench import REQUEST, BatchBench
 from tests.support.engine.daemon.groups import ALL, FILES, GROUP
 from tests.support.engine.daemon.node_bench import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerOriginal,
     ChunksRecovered,
     DiskProgressed,
@@ -10,12 +10,7 @@ from swarmcache.core.node.events import (
     RequestGone,
 )
 from swarmcache.errors import ReasonCode
-from tests.support.engine.daemon.node_bench import (
-    FILE,
-    Bench,
-    of,
-    waiting_for,
-)
+from tests.support.engine.daemon.node_bench import FILE, Bench, of, waiting_for
 
 
 def advance(bench, work, step_s):

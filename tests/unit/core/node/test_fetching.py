@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.node.fetching import ABANDON_S, DISK_TIMEOUT_FACTOR, Fetching
-from swarmcache.core.node.fetching_parts.interest import Interest
-from swarmcache.core.node.fetching_parts.phases import TRANSITIONS, Phase, Step
-from swarmcache.core.node.fetching_parts.progress import Progress
-from swarmcache.core.node.fetching_parts.reports import REPORT_MISSING_S
+from swarmcache.engine.logic.node.fetching import ABANDON_S, DISK_TIMEOUT_FACTOR, Fetching
+from swarmcache.engine.logic.node.interest import Interest
+from swarmcache.engine.logic.node.phases import TRANSITIONS, Phase, Step
+from swarmcache.engine.logic.node.progress import Progress
+from swarmcache.engine.logic.node.reports import REPORT_MISSING_S
 
 STALL_S = 5.0
 ACTIONS = ("want", "gone", "progress", "next phase", "restart", "join", "wait")

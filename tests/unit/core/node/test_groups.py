@@ -2,9 +2,16 @@
 
 import pytest
 
-from swarmcache.core.node import events
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.wire.control import (
+    BatchHolder,
+    HeldBy,
+    Leave,
+    RangeFailed,
+    Renewed,
+    Replicas,
+)
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.control import BatchHolder, HeldBy, Leave, RangeFailed, Renewed, Replicas
 from tests.support.engine.daemon.batch_bench import REQUEST, BatchBench
 from tests.support.engine.daemon.groups import ALL, FILES, GROUP
 from tests.support.engine.daemon.node_bench import LOWER, of

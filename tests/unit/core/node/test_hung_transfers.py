@@ -1,6 +1,6 @@
 """Leases follow progress, and waiting for the file server is no stall."""
 
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerOriginal,
     AnswerSlot,
     FetchChunk,
@@ -14,11 +14,10 @@ from swarmcache.core.node.events import (
     WarnHung,
     WriterAnswered,
 )
-from swarmcache.core.node.fetching import FILE_SERVER_WAIT_S
-from swarmcache.core.node.leases import HUNG_S, PROGRESS_TIMEOUT_MAX_S
-from swarmcache.core.node.writes import WRITE_OVERRUN_S
-from swarmcache.errors import ReasonCode
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.node.fetching import FILE_SERVER_WAIT_S
+from swarmcache.engine.logic.node.leases import HUNG_S, PROGRESS_TIMEOUT_MAX_S
+from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
+from swarmcache.engine.wire.control import (
     EndWrite,
     Heartbeat,
     HungMount,
@@ -29,6 +28,7 @@ from swarmcache.protocol.control import (
     Renewed,
     WantWrite,
 )
+from swarmcache.errors import ReasonCode
 from tests.support.engine.daemon.node_bench import (
     CHUNK_BYTES,
     HIGHER,

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.leases import HUNG_S, Leases
-from swarmcache.protocol.control import Lease
+from swarmcache.engine.logic.node.leases import HUNG_S, Leases
+from swarmcache.engine.wire.control import Lease
 
 FILES = [b"a" * 32, b"b" * 32]
 

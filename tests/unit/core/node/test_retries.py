@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmcache.core.node import events as ev
-from swarmcache.protocol.control import Joined
+from swarmcache.engine.logic.node import events as ev
+from swarmcache.engine.wire.control import Joined
 from tests.support.engine.daemon.node_bench import CHUNK_BYTES, Bench, of, version
 
 FILE = version()

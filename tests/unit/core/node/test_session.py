@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnnounceReplicas,
     DiskMeasured,
     FallbacksCounted,
@@ -13,7 +13,7 @@ from swarmcache.core.node.events import (
     TrackerConnected,
     TrackerLost,
 )
-from swarmcache.protocol.control import (
+from swarmcache.engine.wire.control import (
     LOADS_MAX,
     DiskStatus,
     Evictions,

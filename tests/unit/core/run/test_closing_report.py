@@ -5,26 +5,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.base.paths import is_within, parent_of
-from swarmcache.core.run import observations
-from swarmcache.core.run.advice import WIDE_JOB_NODES, Verdict, findings
-from swarmcache.core.run.closing_report import closing_report
-from swarmcache.core.run.events import CommandDue
-from swarmcache.core.run.observations import (
+from swarmcache.run.logic import observations
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.advice import WIDE_JOB_NODES, Verdict, findings
+from swarmcache.run.logic.closing_report import closing_report
+from swarmcache.run.logic.events import CommandDue
+from swarmcache.run.logic.observations import (
     DirectoryReads,
     Extent,
     InputUse,
     Observation,
     ServerReads,
 )
-from swarmcache.core.run.observer_limits import (
+from swarmcache.run.logic.observer_limits import (
     EVENTS_RESERVE_S,
     EVENTS_SHARE,
     Pace,
     watch_allowance,
 )
-from swarmcache.core.run.observers import START_MAX_S, Observers, Outcome
-from swarmcache.protocol import run as messages
+from swarmcache.run.logic.observers import START_MAX_S, Observers, Outcome
+from swarmcache.values.paths import is_within, parent_of
 
 MIB = 1 << 20
 

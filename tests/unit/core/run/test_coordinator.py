@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.run import events
-from swarmcache.core.run.coordinator import STOP_MAX_S, Coordinator, Phase
-from swarmcache.core.waits import FILE_SERVER_WAIT_S
+from swarmcache.engine.logic.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
-from swarmcache.protocol import run as messages
+from swarmcache.run.logic import events
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.coordinator import STOP_MAX_S, Coordinator, Phase
 from tests.support.run.plans import PLAN, TIMEOUT_S
 
 HEALTHY = ("quick", "slow")

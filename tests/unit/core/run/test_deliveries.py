@@ -5,10 +5,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from swarmcache.core.run import watch
-from swarmcache.core.run.deliveries import Original, Refusal, Verdict, judge
-from swarmcache.protocol.deliveries import Manner
-from swarmcache.protocol.run import Mount
+from swarmcache.engine.wire.deliveries import Manner
+from swarmcache.run.logic import watch
+from swarmcache.run.logic.deliveries import Original, Refusal, Verdict, judge
+from swarmcache.run.logic.protocol import Mount
 
 MOUNT = Mount(b"/nfs/a", b"/nfs/a", b"/cache/nfs/a", b"/cache", size_bytes=5, mtime_ns=7)
 AS_MOUNTED = Original(exists=True, is_writable=True, is_replaceable=True, state=(5, 7))

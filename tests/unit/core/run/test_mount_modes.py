@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.core.run.mount_modes import DUPLICATES_MAX_BYTES, duplicable, lacks_write
+from swarmcache.run.logic.mount_modes import DUPLICATES_MAX_BYTES, duplicable, lacks_write
 
 
 @pytest.mark.parametrize(

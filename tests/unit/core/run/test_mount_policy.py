@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmcache.base.paths import with_ancestors
-from swarmcache.core.directories.layout import layout_of
-from swarmcache.core.run.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.directories.logic.layout import layout_of
+from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide
+from swarmcache.values.paths import with_ancestors
 
 ORIGINAL, RECENT_WORK, ONE_MOUNT, COPY = Verdict
 SITE = "work/venv/lib/python3.12/site-packages"

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.run.mounts import Directory, choose
+from swarmcache.run.logic.mounts import Directory, choose
 
 
 def tree(name, files=0, *children):

@@ -5,8 +5,8 @@ from math import inf
 
 import pytest
 
-from swarmcache.core.run import name_watch
-from swarmcache.core.run.name_watch import PAUSE_MAX_S, PAUSE_MIN_S, Cover
+from swarmcache.run.logic import name_watch
+from swarmcache.run.logic.name_watch import PAUSE_MAX_S, PAUSE_MIN_S, Cover
 
 COVERS = [Cover(number, b"/%d" % (number % 3), b"%d" % number) for number in range(30)]
 

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.run import events
-from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.core.run.networks import OFFERS_MAX, Interface, ranked
-from swarmcache.protocol import run as messages
+from swarmcache.engine.logic.networks import OFFERS_MAX, Interface, ranked
+from swarmcache.run.logic import events
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.coordinator import Coordinator
 from tests.support.run.plans import PLAN, TIMEOUT_S
 
 SPEEDS = {"docker0": 0, "eth1": 1000, "eth0": 1000, "eth10": 25_000, "ib0": None}

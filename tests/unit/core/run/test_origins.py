@@ -1,7 +1,7 @@
 """The three figures of the closing report add up to the job's inputs."""
 
-from swarmcache.core.run.origins import InputTally, totals_of_job
-from swarmcache.protocol.run import Origins, Totals
+from swarmcache.run.logic.origins import InputTally, totals_of_job
+from swarmcache.run.logic.protocol import Origins, Totals
 
 
 def test_what_was_not_transferred_came_from_the_cache_and_counts_once():

@@ -1,9 +1,9 @@
 """What `run --verbose` says of the phases."""
 
-from swarmcache.core.run import events
-from swarmcache.core.run.coordinator import Coordinator
-from swarmcache.core.run.phases import PhaseTimes
-from swarmcache.protocol import run as messages
+from swarmcache.run.logic import events
+from swarmcache.run.logic import protocol as messages
+from swarmcache.run.logic.coordinator import Coordinator
+from swarmcache.run.logic.phases import PhaseTimes
 from tests.support.run.plans import PLAN
 
 

@@ -2,7 +2,7 @@
 
 from itertools import repeat
 
-from swarmcache.core.run.private_copies import (
+from swarmcache.run.logic.private_copies import (
     PRIVATE_COPY_ENTRIES_MAX,
     PRIVATE_COPY_MAX_BYTES,
     fits_private_copy,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmcache.core.run import protection
-from swarmcache.core.run.handover import NodeInputs
-from swarmcache.protocol.run import Input, Kind, Options, Protected
+from swarmcache.run.logic import protection
+from swarmcache.run.logic.handover import NodeInputs
+from swarmcache.run.logic.protocol import Input, Kind, Options, Protected
 
 INPUTS = [
     Input(Kind.DATA, b"/nfs/a", "A"),

@@ -5,8 +5,8 @@ import random
 import msgspec
 import pytest
 
-from swarmcache.core.run.release_rounds import ROUND_MAX_S, ReleaseRounds
-from swarmcache.protocol.run import Granted, Release, Released, ReleaseWanted, Wish
+from swarmcache.run.logic.protocol import Granted, Release, Released, ReleaseWanted, Wish
+from swarmcache.run.logic.release_rounds import ROUND_MAX_S, ReleaseRounds
 from swarmcache.run.reports import parts_of
 
 A, B = (0, 0), (0, 1)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from swarmcache.core.run import rounds
+from swarmcache.run.logic import rounds
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from signal import SIGTERM, SIGUSR1
 
 import pytest
 
-from swarmcache.core.run.signals import MEMORY_S, WAIT_S, Forwarding, Placement
+from swarmcache.run.logic.signals import MEMORY_S, WAIT_S, Forwarding, Placement
 
 
 @pytest.mark.parametrize(

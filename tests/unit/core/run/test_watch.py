@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from swarmcache.core.run import watch
-from swarmcache.protocol.run import Link, Mount
+from swarmcache.run.logic import watch
+from swarmcache.run.logic.protocol import Link, Mount
 
 A, B = Mount(b"/a", b"/a", b"/1/a", b"/1"), Mount(b"/b", b"/b", b"/2/b", b"/2")
 LINK = Link(0, b"/1/c", b"/1")

@@ -2,10 +2,10 @@
 
 from random import Random
 
-from swarmcache.core.tracker import admission, state
-from swarmcache.core.tracker.admission import SLICE_GAP_S, SLICE_WORK
-from swarmcache.core.tracker.events import SendMessage, TimePassed
-from swarmcache.protocol.control import Joined, Leave, Locate, Located, Peers, Renewed, Replicas
+from swarmcache.engine.logic.tracker import admission, state
+from swarmcache.engine.logic.tracker.admission import SLICE_GAP_S, SLICE_WORK
+from swarmcache.engine.logic.tracker.events import SendMessage, TimePassed
+from swarmcache.engine.wire.control import Joined, Leave, Locate, Located, Peers, Renewed, Replicas
 from tests.support.engine.daemon.tracker_bench import FILE, Bench
 
 PAGES = [[Random(page * 1000 + n).randbytes(32) for n in range(1000)] for page in range(12)]

@@ -3,9 +3,9 @@
 import pytest
 
 from swarmcache.chunks import chunks_in, mask_from_bytes
-from swarmcache.core.groups import group_id
-from swarmcache.core.tracker.groups import CLAIM_S
-from swarmcache.protocol.control import Leave, Replicas, ServeGroup, WhoHas
+from swarmcache.engine.logic.groups import group_id
+from swarmcache.engine.logic.tracker.groups import CLAIM_S
+from swarmcache.engine.wire.control import Leave, Replicas, ServeGroup, WhoHas
 from tests.support.engine.daemon.tracker_bench import Bench
 
 IDS = [bytes([number]) * 32 for number in range(6)]

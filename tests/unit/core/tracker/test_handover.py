@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.handover import (
+from swarmcache.engine.logic.tracker.handover import (
     ACTING_GRANTS_S,
     ACTING_NOTICES_S,
     AWAY_MAX_S,

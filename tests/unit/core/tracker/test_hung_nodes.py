@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarmcache.core.tracker.slot_ledger import HUNG_COUNTED_S
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker.slot_ledger import HUNG_COUNTED_S
+from swarmcache.engine.wire.control import (
     SLOW_READ_S,
     Heartbeat,
     HungMount,

@@ -7,9 +7,9 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.events import CloseSession, SendMessage, TrackerEffect
-from swarmcache.core.tracker.nodes import NODE_SILENT_S, SEEDS_EVERY_S, Node, TrackerNodes
-from swarmcache.protocol.control import DiskStatus, NodeAddress, Revoked
+from swarmcache.engine.logic.tracker.events import CloseSession, SendMessage, TrackerEffect
+from swarmcache.engine.logic.tracker.nodes import NODE_SILENT_S, SEEDS_EVERY_S, Node, TrackerNodes
+from swarmcache.engine.wire.control import DiskStatus, NodeAddress, Revoked
 
 
 def node(name: str, session: int) -> Node:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.partner_graph import ACTIVE_FRACTION, FAR_DIVISOR, PartnerGraph
+from swarmcache.engine.logic.tracker.partner_graph import ACTIVE_FRACTION, FAR_DIVISOR, PartnerGraph
 
 PEERS_MAX = 40
 # The largest torrent that is a full mesh with rack labels.

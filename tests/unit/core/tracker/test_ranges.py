@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.chunks import ChunkLayout, full_mask
-from swarmcache.core.tracker.ranges import choose_range
+from swarmcache.engine.logic.tracker.ranges import choose_range
 
 MIB = 1 << 20
 

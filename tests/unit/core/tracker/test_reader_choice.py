@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.core.tracker.reader_choice import least_busy
+from swarmcache.engine.logic.tracker.reader_choice import least_busy
 
 
 def node(leases, *, has_kept_up=True, rate=100.0):

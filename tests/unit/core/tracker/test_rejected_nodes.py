@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from swarmcache.core.tracker.nodes import Node, TrackerNodes
+from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
+from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.errors import EncryptionMismatch, TurnedAway
-from swarmcache.protocol.control import NodeAddress
 
 
 @pytest.mark.parametrize(("cause", "listed"), [(EncryptionMismatch, []), (TurnedAway, ["a:1"])])

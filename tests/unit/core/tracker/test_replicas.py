@@ -7,10 +7,10 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarmcache.core.tracker.nodes import Node, TrackerNodes
-from swarmcache.core.tracker.replicas import SHARDS, TrackerReplicas
-from swarmcache.core.tracker.statistics import TrackerStatistics
-from swarmcache.protocol.control import DiskStatus, Locate, NodeAddress
+from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
+from swarmcache.engine.logic.tracker.replicas import SHARDS, TrackerReplicas
+from swarmcache.engine.logic.tracker.statistics import TrackerStatistics
+from swarmcache.engine.wire.control import DiskStatus, Locate, NodeAddress
 
 FILES = [bytes([number]) * 32 for number in (0, 1, 130, 255)]
 

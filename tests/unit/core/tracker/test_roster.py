@@ -1,7 +1,7 @@
 """The nodes that a restarted tracker waits for."""
 
-from swarmcache.core.tracker.events import JournalNode
-from swarmcache.core.tracker.roster import LOST_KEPT_S, Roster
+from swarmcache.engine.logic.tracker.events import JournalNode
+from swarmcache.engine.logic.tracker.roster import LOST_KEPT_S, Roster
 
 
 def test_a_node_stays_listed_until_it_has_been_lost_for_a_while():

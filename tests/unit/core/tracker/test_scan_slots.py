@@ -1,7 +1,7 @@
 """The scan of a directory does not wait for the writes of its user."""
 
-from swarmcache.core.tracker.writes import TURN_S
-from swarmcache.protocol.control import EndWrite, Renewed, WantWrite, WriteLease
+from swarmcache.engine.logic.tracker.writes import TURN_S
+from swarmcache.engine.wire.control import EndWrite, Renewed, WantWrite, WriteLease
 from tests.support.engine.daemon.tracker_bench import SERVER, Bench
 
 WRITES = [WantWrite(bytes([number]) * 16, SERVER, "ada") for number in range(10)]

@@ -9,11 +9,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from swarmcache.core.tracker.file_servers import FileServers
-from swarmcache.core.tracker.slot_ledger import SlotLedger
-from swarmcache.core.tracker.statistics import TrackerStatistics
-from swarmcache.core.tracker.user_queue import Work
-from swarmcache.protocol.control import HungMount
+from swarmcache.engine.logic.tracker.file_servers import FileServers
+from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
+from swarmcache.engine.logic.tracker.statistics import TrackerStatistics
+from swarmcache.engine.logic.tracker.user_queue import Work
+from swarmcache.engine.wire.control import HungMount
 
 SLOTS = 3
 tickets = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])

@@ -10,25 +10,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import mask_from_bytes, range_mask
-from swarmcache.core.tracker.events import (
+from swarmcache.engine.logic.tracker.events import (
     JournalGrant,
     MessageReceived,
     NodeConnected,
     NodeLost,
     SendMessage,
 )
-from swarmcache.core.tracker.file_servers import IDLE_SERVERS_MAX
-from swarmcache.core.tracker.grants import (
+from swarmcache.engine.logic.tracker.file_servers import IDLE_SERVERS_MAX
+from swarmcache.engine.logic.tracker.grants import (
     CHUNK_COUNT_MAX,
     LEASE_MARGIN_S,
     READ_AGAIN_S,
     READ_FAILURES_MAX,
 )
-from swarmcache.core.tracker.handover import LEASE_S
-from swarmcache.core.tracker.nodes import NODE_SILENT_S, REJECTED_S
-from swarmcache.core.tracker.torrents import QUERY_S
-from swarmcache.protocol import control as messages
-from swarmcache.protocol.control import (
+from swarmcache.engine.logic.tracker.handover import LEASE_S
+from swarmcache.engine.logic.tracker.nodes import NODE_SILENT_S, REJECTED_S
+from swarmcache.engine.logic.tracker.torrents import QUERY_S
+from swarmcache.engine.wire import control as messages
+from swarmcache.engine.wire.control import (
     LOCATE_MAX,
     LOCATED_NODES_MAX,
     SEEDS_MAX,

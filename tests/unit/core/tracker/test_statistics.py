@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from swarmcache.core.tracker.slot_ledger import SlotLedger
-from swarmcache.core.tracker.statistics import TrackerStatistics, statistics_line
+from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
+from swarmcache.engine.logic.tracker.statistics import TrackerStatistics, statistics_line
+from swarmcache.engine.wire.control import NodeIncrease, NodeTotals
 from swarmcache.errors import REASON_CODES
-from swarmcache.protocol.control import NodeIncrease, NodeTotals
 from tests.support.local_daemons import LocalDaemons
 
 SLOTS = 2

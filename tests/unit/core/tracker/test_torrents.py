@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import full_mask, mask_to_bytes
-from swarmcache.core.tracker.events import TrackerEffect
-from swarmcache.core.tracker.torrents import QUERIED_MIN
-from swarmcache.protocol.control import Missing
-from swarmcache.protocol.control import ReportCorrupt as Corrupt
+from swarmcache.engine.logic.tracker.events import TrackerEffect
+from swarmcache.engine.logic.tracker.torrents import QUERIED_MIN
+from swarmcache.engine.wire.control import Missing
+from swarmcache.engine.wire.control import ReportCorrupt as Corrupt
 from tests.support.engine.daemon.torrent_bench import FILE, Bench
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.config import load
-from swarmcache.daemon.cluster import rejection_file
-from swarmcache.daemon.cluster.rejection_file import RejectionFile
+from swarmcache.engine.config import load
+from swarmcache.membership import rejection_file
+from swarmcache.membership.rejection_file import RejectionFile
 
 
 @pytest.fixture(autouse=True)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.core.gossip.records import DiskHealth
-from swarmcache.daemon.cluster import status_meter
-from swarmcache.daemon.cluster.status_meter import StatusMeter
 from swarmcache.disk import Cache
 from swarmcache.errors import DiskFailed
+from swarmcache.membership import status_meter
+from swarmcache.membership.logic.gossip.records import DiskHealth
+from swarmcache.membership.status_meter import StatusMeter
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, open_cache, publish
 
 

@@ -9,17 +9,17 @@ from random import Random
 import pytest
 from aiohttp import web
 
-from swarmcache.base.clock import now_s
-from swarmcache.base.units import HostPort
-from swarmcache.config import load
-from swarmcache.core.failover import Failover
-from swarmcache.core.node.events import TrackerConnected, TrackerLost, TrackerMessage
-from swarmcache.daemon.cluster.tracker_session import TrackerClient
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, client_session, serve
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.control import NodeAddress, Renewed, encode
-from swarmcache.runtime.background import BackgroundTasks
+from swarmcache.engine.config import load
+from swarmcache.engine.logic.node.events import TrackerConnected, TrackerLost, TrackerMessage
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.link import Link, client_session, serve
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.control import NodeAddress, Renewed, encode
+from swarmcache.membership.logic.failover import Failover
+from swarmcache.membership.tracker_session import TrackerClient
+from swarmcache.system.clock import now_s
+from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.values.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])
 DEADLINE_S = 30.0

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.daemon.credentials import Credentials
-from swarmcache.daemon.directories import access_check
-from swarmcache.daemon.directories.access_check import FILES_PER_CALL, AccessCheck
+from swarmcache.directories.daemon import access_check
+from swarmcache.directories.daemon.access_check import FILES_PER_CALL, AccessCheck
+from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.errors import SourceFailed
 from tests.support.descriptors import has_open
 from tests.support.directories.snapshots import entry_of

@@ -7,10 +7,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind, Segment
-from swarmcache.daemon.directories.channel import Channel
-from swarmcache.errors import SourceFailed
-from swarmcache.protocol.directories import (
+from swarmcache.directories.daemon.channel import Channel
+from swarmcache.engine.wire.directories import (
     HEADER,
     GetFiles,
     InboxMade,
@@ -19,6 +17,8 @@ from swarmcache.protocol.directories import (
     Reply,
     encode_frame,
 )
+from swarmcache.engine.wire.snapshot import Entry, Kind, Segment
+from swarmcache.errors import SourceFailed
 
 
 def receive(sock, kind):

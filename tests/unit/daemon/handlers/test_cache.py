@@ -11,9 +11,15 @@ from typing import Any
 
 import pytest
 
-from swarmcache.base.path_expansion import user_name
-from swarmcache.config import load
-from swarmcache.core.node.events import (
+from swarmcache.disk import Cache
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.local import dispatch
+from swarmcache.engine.daemon.local.dispatch import Dispatcher
+from swarmcache.engine.daemon.local.ipc import LocalServer
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.node.events import (
     AnswerHolders,
     NodeEffect,
     NodeEvent,
@@ -21,20 +27,12 @@ from swarmcache.core.node.events import (
     ReplicasRecovered,
     TimePassed,
 )
-from swarmcache.core.node.state import NodeState
-from swarmcache.daemon.handlers import cache as cache_requests
-from swarmcache.daemon.handlers.cache import REQUESTS_PER_USER_MAX, CacheHandler
-from swarmcache.daemon.local import dispatch
-from swarmcache.daemon.local.dispatch import Dispatcher
-from swarmcache.daemon.local.ipc import LocalServer
-from swarmcache.daemon.sources.examiner import SourceExaminer
-from swarmcache.daemon.stored import selection
-from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import Cache
-from swarmcache.fs.disk_calls import Stamp
-from swarmcache.fs.user_tree import User
-from swarmcache.protocol.control import NodeAddress
-from swarmcache.protocol.local import (
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.index.cache_index import LISTED_ROWS
+from swarmcache.engine.store.index.rows import Entry, Replica, Trust
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.engine.wire.local import (
     AboutCache,
     AboutFile,
     CachedFile,
@@ -50,10 +48,12 @@ from swarmcache.protocol.local import (
     decode_cache_answer,
     encode_request,
 )
-from swarmcache.runtime.driver import Driver
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.index.cache_index import LISTED_ROWS
-from swarmcache.storage.index.rows import Entry, Replica, Trust
+from swarmcache.system.files.disk_calls import Stamp
+from swarmcache.system.service.driver import Driver
+from swarmcache.tools.cache import handler as cache_requests
+from swarmcache.tools.cache import selection
+from swarmcache.tools.cache.handler import REQUESTS_PER_USER_MAX, CacheHandler
+from swarmcache.values.path_expansion import user_name
 from tests.support.daemon_context import a_context
 from tests.support.directories.cached_trees import Tree
 from tests.support.disk_helpers import ME, a_file, publish

@@ -12,23 +12,23 @@ from typing import Any
 
 import pytest
 
-from swarmcache.base.path_expansion import user_name
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.pack_budget import PackBudget
-from swarmcache.core.directories.request import DirectoryRequest, Goal
-from swarmcache.core.node.events import AnswerStatus, NodeEvent, StatusWanted
-from swarmcache.core.node.fetching import Fetching
-from swarmcache.core.node.fetching_parts.interest import Interest
-from swarmcache.core.node.fetching_parts.progress import Progress
-from swarmcache.daemon.directory_downloads import DirectoryDownload
-from swarmcache.daemon.handlers import get as get_module
-from swarmcache.daemon.handlers import status
-from swarmcache.daemon.handlers.get import Holds
-from swarmcache.daemon.local.dispatch import Dispatcher
-from swarmcache.daemon.local.ipc import LocalConnection, LocalServer
+from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
+from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.disk import Cache
-from swarmcache.protocol.local import AnyRequest, Cached, StatusOf
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.engine.daemon.handlers import get as get_module
+from swarmcache.engine.daemon.handlers.get import Holds
+from swarmcache.engine.daemon.local.dispatch import Dispatcher
+from swarmcache.engine.daemon.local.ipc import LocalConnection, LocalServer
+from swarmcache.engine.logic.node.events import AnswerStatus, NodeEvent, StatusWanted
+from swarmcache.engine.logic.node.fetching import Fetching
+from swarmcache.engine.logic.node.interest import Interest
+from swarmcache.engine.logic.node.progress import Progress
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.wire.local import AnyRequest, Cached, StatusOf
+from swarmcache.tools.status import handler as status
+from swarmcache.values.path_expansion import user_name
 from tests.support.daemon_context import a_context
 from tests.support.scripted_daemon import HELLO
 

@@ -12,12 +12,10 @@ from typing import Any
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.daemon.handlers.locate import THREADS_PER_USER_MAX, LocateHandler
-from swarmcache.daemon.local.dispatch import Dispatcher
-from swarmcache.daemon.sources.examiner import SourceFile
-from swarmcache.errors import SourceUnreadable
-from swarmcache.fs.user_tree import User
-from swarmcache.protocol.local import (
+from swarmcache.engine.daemon.local.dispatch import Dispatcher
+from swarmcache.engine.daemon.sources.examiner import SourceFile
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.local import (
     LOCATIONS_FILES_MAX,
     AboutPlaces,
     Answer,
@@ -28,6 +26,8 @@ from swarmcache.protocol.local import (
     Locations,
     LocationsOf,
 )
+from swarmcache.errors import SourceUnreadable
+from swarmcache.locating.handler import THREADS_PER_USER_MAX, LocateHandler
 from tests.support.daemon_context import a_context
 from tests.support.descriptors import open_descriptors, opened_since
 

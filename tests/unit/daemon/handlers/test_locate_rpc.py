@@ -12,16 +12,12 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from swarmcache.base.path_expansion import user_name
-from swarmcache.base.units import HostPort
-from swarmcache.core.node.queries.holder_survey import HolderSurvey
-from swarmcache.daemon.handlers.locate import LocateHandler, run_survey
 from swarmcache.disk import Cache
-from swarmcache.errors import AuthenticationFailed, BadMessage, PeerUnavailable
-from swarmcache.net.http import serving_http
-from swarmcache.net.link import Link, connect, serve
-from swarmcache.protocol.auth import ClusterKey, Keyring
-from swarmcache.protocol.control import (
+from swarmcache.engine.net.http import serving_http
+from swarmcache.engine.net.link import Link, connect, serve
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.wire.auth import ClusterKey, Keyring
+from swarmcache.engine.wire.control import (
     FIND_MAX,
     FindReplicas,
     Have,
@@ -32,7 +28,11 @@ from swarmcache.protocol.control import (
     ReplicasFound,
     encode,
 )
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.errors import AuthenticationFailed, BadMessage, PeerUnavailable
+from swarmcache.locating.handler import LocateHandler, run_survey
+from swarmcache.locating.logic.holder_survey import HolderSurvey
+from swarmcache.values.path_expansion import user_name
+from swarmcache.values.units import HostPort
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, publish
 
@@ -206,7 +206,7 @@ async def test_an_invalid_user_name_finds_nothing(
     publish(cache, version, data)
     assert await asker.own_places("../etc", [version.version_id]) == [None]
     monkeypatch.setattr("os.geteuid", lambda: ME.uid + 1)
-    monkeypatch.setattr("swarmcache.daemon.handlers.locate.user_name", lambda uid: "own")
+    monkeypatch.setattr("swarmcache.locating.handler.user_name", lambda uid: "own")
     [place] = await asker.own_places("ann", [version.version_id])
     assert place is not None
     assert place.directory.endswith(b"/own"), "its only user"

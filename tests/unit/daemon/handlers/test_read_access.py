@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.daemon.credentials import Credentials
-from swarmcache.daemon.handlers import read_access
-from swarmcache.daemon.handlers.read_access import ReadAccess
-from swarmcache.runtime.executor import BulkheadPool
+from swarmcache.engine.daemon.credentials import Credentials
+from swarmcache.engine.daemon.handlers import read_access
+from swarmcache.engine.daemon.handlers.read_access import ReadAccess
+from swarmcache.system.service.executor import BulkheadPool
 from tests.support.users import ANN
 
 

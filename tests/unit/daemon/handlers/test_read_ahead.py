@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.daemon.handlers.read_ahead import ReadAhead
+from swarmcache.engine.daemon.handlers.read_ahead import ReadAhead
+from swarmcache.engine.wire.local import Get
+from swarmcache.engine.wire.relay import bucket_path
 from swarmcache.errors import ReasonCode
-from swarmcache.protocol.local import Get
-from swarmcache.protocol.relay import bucket_path
 
 OBJECT = bucket_path("store", b"data", b"a")
 EARLY = Get(OBJECT, hold=1, stream=True)

@@ -10,16 +10,12 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
-from swarmcache.client.connection import reply_stream
-from swarmcache.client.cp.copy import copy_files
-from swarmcache.client.cp.replica import WaitingOffers
-from swarmcache.client.daemon_client import Client
-from swarmcache.core.node.batches import TINY_FILE_MAX_BYTES
-from swarmcache.daemon.handlers import replica_batch
-from swarmcache.daemon.handlers.replica_batch import ReplicaBatches, _File
 from swarmcache.disk import Cache
-from swarmcache.errors import NoSpace
-from swarmcache.protocol.local import (
+from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES
+from swarmcache.engine.store.space import UserLimits
+from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     OFFERS_MAX,
     OFFERS_MAX_BYTES,
@@ -28,7 +24,11 @@ from swarmcache.protocol.local import (
     decode_request,
     encode_request,
 )
-from swarmcache.storage.space import UserLimits
+from swarmcache.errors import NoSpace
+from swarmcache.writeback.copy import copy_files
+from swarmcache.writeback.daemon import replica_batch
+from swarmcache.writeback.daemon.replica_batch import ReplicaBatches, _File
+from swarmcache.writeback.replica import WaitingOffers
 from tests.support.disk_helpers import ME, a_file
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap

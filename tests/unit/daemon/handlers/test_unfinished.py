@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.core.node.state import NodeState
-from swarmcache.daemon.stored.unfinished import UnfinishedFiles
-from swarmcache.daemon.transfers.files import FileTransfers
 from swarmcache.disk import Cache
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.tools.cache.unfinished import UnfinishedFiles
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import open_cache
 

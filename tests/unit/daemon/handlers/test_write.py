@@ -18,15 +18,20 @@ from typing import Any, ClassVar
 import pytest
 from blake3 import blake3
 
-from swarmcache.base.clock import now_s
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.client.connection import slot as write_slot
-from swarmcache.client.connection.local_socket import Connection, parse_answer
-from swarmcache.client.connection.slot import Slot
-from swarmcache.client.cp.copy import CopyProgress, copy_files
-from swarmcache.client.daemon_client import Client
-from swarmcache.config import load
-from swarmcache.core.node.events import (
+from swarmcache.disk import Cache
+from swarmcache.engine.client.connection import slot as write_slot
+from swarmcache.engine.client.connection.local_socket import Connection, parse_answer
+from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.credentials import ClientFile
+from swarmcache.engine.daemon.local.dispatch import Dispatcher
+from swarmcache.engine.daemon.local.ipc import LocalServer
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.node.events import (
     AddReplica,
     AnswerNoSlot,
     AnswerSlot,
@@ -36,24 +41,12 @@ from swarmcache.core.node.events import (
     RequestGone,
     WriteWanted,
 )
-from swarmcache.core.node.writes import WRITE_OVERRUN_S
-from swarmcache.daemon.credentials import ClientFile
-from swarmcache.daemon.handlers.write import WriteHandler
-from swarmcache.daemon.local.dispatch import Dispatcher
-from swarmcache.daemon.local.ipc import LocalServer
-from swarmcache.daemon.sources.examiner import SourceExaminer
-from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.disk import Cache
-from swarmcache.fs.user_tree import User
-from swarmcache.protocol import local as protocol
-from swarmcache.protocol.local import (
-    Answer,
-    End,
-    Failed,
-    OfferReplica,
-    Working,
-    encode_request,
-)
+from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
+from swarmcache.engine.wire import local as protocol
+from swarmcache.engine.wire.local import Answer, End, Failed, OfferReplica, Working, encode_request
+from swarmcache.system.clock import now_s
+from swarmcache.writeback.copy import CopyProgress, copy_files
+from swarmcache.writeback.daemon.write import WriteHandler
 from testbed.box import wait_until
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
@@ -413,7 +406,7 @@ async def test_hung_copies_block_only_their_user(
         def lookup(self, version: FileVersion, user: User) -> str:
             return "/cached"
 
-    monkeypatch.setattr("swarmcache.daemon.handlers.write.is_replica", compare)
+    monkeypatch.setattr("swarmcache.writeback.daemon.write.is_replica", compare)
     examiner = SourceExaminer(load({}, {}, Path("/dev/null")))
     _, dispatch = made(examiner, None, Full())
 
@@ -440,8 +433,8 @@ async def test_hung_copies_block_only_their_user(
 
 async def test_a_hung_copy_is_abandoned(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Other requests wait for the replica, and the user's next offer waits for the thread."""
-    monkeypatch.setattr("swarmcache.daemon.handlers.write.READ_MAX_S", 0.05)
-    monkeypatch.setattr("swarmcache.daemon.handlers.write.HANG_CHECK_S", 0.02)
+    monkeypatch.setattr("swarmcache.writeback.daemon.write.READ_MAX_S", 0.05)
+    monkeypatch.setattr("swarmcache.writeback.daemon.write.HANG_CHECK_S", 0.02)
     paths = [root.parent / "hangs", root.parent / "waits"]
     for path in paths:
         path.write_bytes(b"12345")

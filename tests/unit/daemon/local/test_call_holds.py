@@ -2,9 +2,9 @@
 
 import pytest
 
-from swarmcache.daemon.local import call_holds
-from swarmcache.daemon.local.call_holds import CallHolds
 from swarmcache.disk import Cache
+from swarmcache.engine.daemon.local import call_holds
+from swarmcache.engine.daemon.local.call_holds import CallHolds
 from tests.support.engine.daemon.call_holds import CALL, FIRST, SECOND, THIRD, Connection
 
 

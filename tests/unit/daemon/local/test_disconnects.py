@@ -5,11 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.client.connection.local_socket import Connection
-from swarmcache.client.files.messages import get_line
-from swarmcache.daemon.local.dispatch import Dispatcher
-from swarmcache.daemon.local.ipc import LocalServer
-from swarmcache.protocol.local import Get, Working
+from swarmcache.engine.client.connection.local_socket import Connection
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.daemon.local.dispatch import Dispatcher
+from swarmcache.engine.daemon.local.ipc import LocalServer
+from swarmcache.engine.wire.local import Get, Working
 
 
 @pytest.mark.parametrize(

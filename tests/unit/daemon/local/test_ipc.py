@@ -18,15 +18,14 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.local import ipc as local_server
-from swarmcache.daemon.local.ipc import (
+from swarmcache.engine.daemon.local import ipc as local_server
+from swarmcache.engine.daemon.local.ipc import (
     CLIENTS_PER_USER_MAX,
     DESCRIPTORS_MAX,
     LocalConnection,
     LocalServer,
 )
-from swarmcache.errors import LocalError
-from swarmcache.protocol.local import (
+from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     NESTING_MAX,
     AnyRequest,
@@ -35,6 +34,7 @@ from swarmcache.protocol.local import (
     Get,
     Progress,
 )
+from swarmcache.errors import LocalError
 from testbed.box import wait_until
 from tests.support.descriptors import open_descriptors
 from tests.support.scripted_daemon import HELLO

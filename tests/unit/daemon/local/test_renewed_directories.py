@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.daemon.local.call_holds import CallHolds
+from swarmcache.engine.daemon.local.call_holds import CallHolds
 from tests.support.directories.cached_trees import Tree, open_cache
 from tests.support.engine.daemon.call_holds import CALL, FIRST, Connection
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from swarmcache.daemon.local import user_names
-from swarmcache.daemon.local.user_names import UserNames
+from swarmcache.engine.daemon.local import user_names
+from swarmcache.engine.daemon.local.user_names import UserNames
 
 DEADLINE_S = 10.0
 

@@ -8,7 +8,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES as CHUNK_BYTES
 from swarmcache.chunks import ChunkLayout
-from swarmcache.daemon.sources.chunk_hashes import ChunkHashes
+from swarmcache.engine.daemon.sources.chunk_hashes import ChunkHashes
 
 DATA = Random(0).randbytes(4 * CHUNK_BYTES + 99)
 

@@ -17,14 +17,14 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from swarmcache.base import procfs
-from swarmcache.client.calls.names import _unescaped
-from swarmcache.config import load
-from swarmcache.daemon.sources import path_check, volumes
-from swarmcache.daemon.sources.examiner import SourceExaminer, SourceFile
-from swarmcache.daemon.sources.reader import Source
+from swarmcache.engine.client.calls.names import _unescaped
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.sources import path_check, volumes
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer, SourceFile
+from swarmcache.engine.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
-from swarmcache.fs.mount_table import Mount, MountTable, find_mount
+from swarmcache.system import procfs
+from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
 from testbed.box import REPOSITORY
 from tests.support.disk_helpers import as_stranger, needs_root
 from tests.support.users import ANN
@@ -389,7 +389,7 @@ def test_a_new_mount_with_an_unusual_name_is_seen(tmp_path: Path) -> None:
     point.mkdir()
     script = (
         "import os, subprocess, sys\n"
-        "from swarmcache.fs.mount_table import MountTable, find_mount\n"
+        "from swarmcache.system.files.mount_table import MountTable, find_mount\n"
         "point = sys.argv[1]\n"
         "table = MountTable()\n"
         "before = find_mount(table.current(), os.fsencode(point) + b'/x')\n"
@@ -409,9 +409,9 @@ def test_any_mount_source_gives_a_valid_file_server_name(tmp_path: Path) -> None
     script = (
         "import os, subprocess, sys\n"
         "from pathlib import Path\n"
-        "from swarmcache.config import load\n"
-        "from swarmcache.daemon.sources.examiner import SourceExaminer\n"
-        "from swarmcache.protocol.control import WantWrite, decode_to_tracker, encode\n"
+        "from swarmcache.engine.config import load\n"
+        "from swarmcache.engine.daemon.sources.examiner import SourceExaminer\n"
+        "from swarmcache.engine.wire.control import WantWrite, decode_to_tracker, encode\n"
         "examiner = SourceExaminer(load({}, {}, Path(os.devnull)))\n"
         "for name in (b'M\\xfcller', b'x' * 3000):\n"
         "    subprocess.run(['mount', '-t', 'tmpfs', name, sys.argv[1]], check=True)\n"
@@ -529,7 +529,7 @@ def test_a_stale_handle_is_a_change_and_no_failure(examiner, file, monkeypatch, 
         raise OSError(number, os.strerror(number))
 
     version = examine(examiner, file).version
-    monkeypatch.setattr("swarmcache.daemon.sources.reader.server_stat", fail)
+    monkeypatch.setattr("swarmcache.engine.daemon.sources.reader.server_stat", fail)
 
     with pytest.raises(error):
         Source(-1, version, None).is_current()

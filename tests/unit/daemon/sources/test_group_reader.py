@@ -7,16 +7,17 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.further_requests import FurtherRequests
-from swarmcache.core.read_sizes import PIECE_MIN_BYTES, BucketWindow, ReadWindow, ServerReads
-from swarmcache.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
-from swarmcache.daemon.sources.reader import (
-    Source,
-    SourceAccess,
-    stream_threads,
+from swarmcache.engine.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
+from swarmcache.engine.daemon.sources.reader import Source, SourceAccess, stream_threads
+from swarmcache.engine.logic.further_requests import FurtherRequests
+from swarmcache.engine.logic.read_sizes import (
+    PIECE_MIN_BYTES,
+    BucketWindow,
+    ReadWindow,
+    ServerReads,
 )
+from swarmcache.engine.net.buffer_pool import BufferPool
 from swarmcache.errors import LeaseExpired, SourceChanged
-from swarmcache.net.buffer_pool import BufferPool
 
 
 def test_only_the_chunk_with_a_changed_file_is_not_stored(tmp_path):

@@ -9,17 +9,11 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion, origin_of
-from swarmcache.config import load
-from swarmcache.core.directories.snapshot import (
-    DirectorySource,
-    Entry,
-    Kind,
-    Snapshot,
-    encode_snapshot,
-)
-from swarmcache.daemon.sources.identity import Identities
-from swarmcache.fs.mount_table import Mount
-from swarmcache.runtime.server_stat import server_stat
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.sources.identity import Identities
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
+from swarmcache.system.files.mount_table import Mount
+from swarmcache.system.files.server_stat import server_stat
 
 PATH = b"/scratch/file"
 SECOND_NS = 1_700_000_000 * 10**9

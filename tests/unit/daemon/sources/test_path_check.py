@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.config import load
-from swarmcache.daemon.credentials import Credentials
-from swarmcache.daemon.sources.examiner import SourceExaminer
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.credentials import Credentials
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer
 from swarmcache.errors import SourceFailed, SourceUnreadable
 from tests.support.fuse_server import FuseServer
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.daemon.sources.piece_buffers import (
+from swarmcache.engine.daemon.sources.piece_buffers import (
     IDLE_MAX_BYTES,
     drop_idle_buffers,
     give_back_buffer,

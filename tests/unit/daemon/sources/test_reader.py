@@ -17,16 +17,16 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
-from swarmcache.core import read_sizes
-from swarmcache.core.read_sizes import (
+from swarmcache.engine.daemon.sources import range_reader, reader
+from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.engine.logic import read_sizes
+from swarmcache.engine.logic.read_sizes import (
     PIECE_MIN_BYTES,
     SHORT_PIECE_MAX_BYTES,
     ReadWindow,
     ServerReads,
     SpareMemory,
 )
-from swarmcache.daemon.sources import range_reader, reader
-from swarmcache.daemon.sources.range_reader import RangeSink, read_range
 from swarmcache.errors import LeaseExpired, NoSpace, SourceChanged, SourceFailed
 from tests.support.engine.daemon.streams import streams_in_turn
 from tests.support.fuse_server import FuseServer

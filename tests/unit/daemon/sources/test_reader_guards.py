@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.core.read_sizes import ReadWindow
-from swarmcache.daemon.credentials import Credentials, is_acting_as
-from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.range_reader import RangeSink, read_range
-from swarmcache.daemon.sources.reader import stream_threads
+from swarmcache.engine.daemon.credentials import Credentials, is_acting_as
+from swarmcache.engine.daemon.sources import reader
+from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.engine.daemon.sources.reader import stream_threads
+from swarmcache.engine.logic.read_sizes import ReadWindow
 from swarmcache.errors import LeaseExpired, NoSpace
 from tests.support.users import ANN
 

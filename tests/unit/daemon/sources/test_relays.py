@@ -9,16 +9,22 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from swarmcache.client.buckets.relays import open_relay
-from swarmcache.config import load
-from swarmcache.daemon.credentials import Credentials
-from swarmcache.daemon.sources import relayed
-from swarmcache.daemon.sources.claims import claimed_object, claimed_prefix
-from swarmcache.daemon.sources.examiner import SourceExaminer
-from swarmcache.daemon.sources.reader import SourceAccess
-from swarmcache.daemon.sources.relayed import source_for
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.credentials import Credentials
+from swarmcache.engine.daemon.sources import relayed
+from swarmcache.engine.daemon.sources.claims import claimed_object, claimed_prefix
+from swarmcache.engine.daemon.sources.examiner import SourceExaminer
+from swarmcache.engine.daemon.sources.reader import SourceAccess
+from swarmcache.engine.daemon.sources.relayed import source_for
+from swarmcache.engine.wire.relay import (
+    QUESTION,
+    REASON_MAX_BYTES,
+    Claim,
+    ObjectVersion,
+    bucket_path,
+)
 from swarmcache.errors import LeaseExpired, SourceChanged, SourceFailed, SourceUnreadable
-from swarmcache.protocol.relay import QUESTION, REASON_MAX_BYTES, Claim, ObjectVersion, bucket_path
+from swarmcache.inputs.buckets.relays import open_relay
 
 DATA = os.urandom(10_000)
 PATH = bucket_path("store:9000", b"data", b"set/a")

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import ChunkLayout, FileVersion
-from swarmcache.config import load
-from swarmcache.daemon.credentials import Credentials, is_acting_as
-from swarmcache.daemon.sources import reader
-from swarmcache.daemon.sources.range_reader import RangeSink, read_range
-from swarmcache.fs.mount_table import Mount
-from swarmcache.protocol.relay import bucket_path
+from swarmcache.engine.config import load
+from swarmcache.engine.daemon.credentials import Credentials, is_acting_as
+from swarmcache.engine.daemon.sources import reader
+from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.engine.wire.relay import bucket_path
+from swarmcache.system.files.mount_table import Mount
 from tests.support.users import ANN
 
 DATA = os.urandom(300_000)

@@ -7,18 +7,23 @@ from types import SimpleNamespace
 import pytest
 from blake3 import blake3
 
-from swarmcache.client.answers import Progress
-from swarmcache.client.directories.large_progress import LargeProgress
-from swarmcache.core.node.events import ChunksRecovered, DiskProgressed, DiskWork, ReserveSpace
-from swarmcache.daemon.handlers.status import progress_of
-from swarmcache.daemon.transfers import disk_progress, files
-from swarmcache.daemon.transfers.disk_progress import DiskProgress
-from swarmcache.daemon.transfers.replica_copy import ReplicaCopy, Waits
-from swarmcache.protocol.local import encode_answer
+from swarmcache.directories.client.large_progress import LargeProgress
+from swarmcache.engine.client.answers import Progress
+from swarmcache.engine.daemon.transfers import disk_progress, files
+from swarmcache.engine.daemon.transfers.disk_progress import DiskProgress
+from swarmcache.engine.logic.node.events import (
+    ChunksRecovered,
+    DiskProgressed,
+    DiskWork,
+    ReserveSpace,
+)
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.terminal.tally import GetTally
+from swarmcache.engine.wire.local import encode_answer
 from swarmcache.run.fetcher.progress import NodeProgress
-from swarmcache.runtime.executor import ThreadPool
-from swarmcache.storage.downloads.partial import Partial
-from swarmcache.terminal.tally import GetTally
+from swarmcache.system.service.executor import ThreadPool
+from swarmcache.tools.status.handler import progress_of
+from swarmcache.writeback.daemon.replica_copy import ReplicaCopy, Waits
 from tests.support.disk_helpers import CHUNK_BYTES, a_file
 from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting
 from tests.support.engine.daemon.node_bench import FILE, waiting_for

@@ -7,14 +7,14 @@ import time
 import pytest
 from blake3 import blake3
 
-from swarmcache.base.clock import now_s
 from swarmcache.chunks import FileVersion, chunk_digests
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES, Group
-from swarmcache.core.node import events
-from swarmcache.core.read_sizes import ReadWindow
-from swarmcache.daemon.sources.reader import SourceAccess
-from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.daemon.transfers.groups import GroupTransfers, LentFiles
+from swarmcache.engine.daemon.sources.reader import SourceAccess
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.daemon.transfers.groups import GroupTransfers, LentFiles
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.logic.read_sizes import ReadWindow
+from swarmcache.system.clock import now_s
 from testbed.box import wait_until
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import CLIENT
@@ -186,7 +186,7 @@ async def test_a_failed_read_counts_its_chunks_and_blames_its_descriptor(bench, 
 
     monkeypatch.setattr(os, "preadv", fail_at_the_end)
     monkeypatch.setattr(ReadWindow, "piece_bytes", download.layout.chunk_size_bytes)
-    monkeypatch.setattr("swarmcache.core.read_sizes.commit_interval_s", lambda _: 0.0)
+    monkeypatch.setattr("swarmcache.engine.logic.read_sizes.commit_interval_s", lambda _: 0.0)
 
     await download.read(0, 1)
     assert isinstance(await download.read(1, 3), events.RangeReadFailed)

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from swarmcache.base.clock import now_s
-from swarmcache.core.node import events as ev
-from swarmcache.daemon.transfers import files
+from swarmcache.engine.daemon.transfers import files
+from swarmcache.engine.logic.node import events as ev
+from swarmcache.system.clock import now_s
 from tests.support.disk_helpers import CHUNK_BYTES
 from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting
 from tests.support.engine.daemon.node_bench import of

@@ -11,19 +11,19 @@ from typing import Any
 
 import pytest
 
-from swarmcache.core.node.events import (
+from swarmcache.disk import Cache
+from swarmcache.engine.daemon.transfers import files as transfers_module
+from swarmcache.engine.daemon.transfers.files import FileTransfer, FileTransfers
+from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.logic.node.events import (
     ChunksRecovered,
     DiskMeasured,
     ManifestLoaded,
     NodeEvent,
     ReserveSpace,
 )
-from swarmcache.daemon.transfers import files as transfers_module
-from swarmcache.daemon.transfers.files import FileTransfer, FileTransfers
-from swarmcache.daemon.upkeep.maintenance import Maintenance
-from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
-from swarmcache.runtime.background import BackgroundTasks
+from swarmcache.system.service.background import BackgroundTasks
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache
 from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting, context_of
 

@@ -8,11 +8,11 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.core.group_layout import GroupLayout
-from swarmcache.core.groups import PackGroup
-from swarmcache.core.node import events
-from swarmcache.daemon.transfers.packs import FragmentsRead, PackTransfers, Received
-from swarmcache.storage.directories.packs import Pack
+from swarmcache.directories.daemon.packs import FragmentsRead, PackTransfers, Received
+from swarmcache.directories.store.packs import Pack
+from swarmcache.engine.logic.group_layout import GroupLayout
+from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.node import events
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DEADLINE_S
 from tests.support.engine.daemon.driven_downloads import bench

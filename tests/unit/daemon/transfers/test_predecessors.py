@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 from blake3 import blake3
 
-from swarmcache.core.node.events import FetchChunk
-from swarmcache.daemon.transfers.predecessors import Predecessors
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.daemon.transfers.predecessors import Predecessors
+from swarmcache.engine.logic.node.events import FetchChunk
+from swarmcache.engine.wire.control import NodeAddress
 from tests.support.directories.cached_trees import open_cache
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, publish, write
 

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from swarmcache.core.node import events
-from swarmcache.daemon.sources import reader
-from swarmcache.fs.mount_table import Mount
+from swarmcache.engine.daemon.sources import reader
+from swarmcache.engine.logic.node import events
+from swarmcache.system.files.mount_table import Mount
 from tests.support.engine.daemon.driven_downloads import OfFile, bench
 
 __all__ = ["bench"]  # fixture

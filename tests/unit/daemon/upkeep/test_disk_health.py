@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.upkeep import disk_health as disk_watch
-from swarmcache.daemon.upkeep.disk_health import DiskWatch
 from swarmcache.disk import Cache
+from swarmcache.engine.daemon.upkeep import disk_health as disk_watch
+from swarmcache.engine.daemon.upkeep.disk_health import DiskWatch
+from swarmcache.engine.store.cache_root import CacheRoot
 from swarmcache.errors import DiskFailed
-from swarmcache.storage.layout.cache_root import CacheRoot
 from tests.support.disk_helpers import open_cache
 
 DEADLINE_S = 10.0

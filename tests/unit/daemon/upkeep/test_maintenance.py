@@ -5,13 +5,13 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from random import Random
 
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.core.node.state import NodeState
-from swarmcache.daemon.transfers.files import FileTransfers
-from swarmcache.daemon.upkeep.maintenance import Maintenance
 from swarmcache.disk import Cache
-from swarmcache.protocol.control import NodeAddress
-from swarmcache.runtime.background import BackgroundTasks
+from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.logic.node.state import NodeState
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.system.service.background import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
 

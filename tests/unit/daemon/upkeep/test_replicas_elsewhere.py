@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from swarmcache.core.node.events import AnswerHolders, HoldersWanted, NodeEvent, RequestGone
-from swarmcache.daemon.pending import PendingRequests
-from swarmcache.daemon.upkeep import replicas_elsewhere
-from swarmcache.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
-from swarmcache.protocol.control import LOCATE_MAX, Holders
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.daemon.pending import PendingRequests
+from swarmcache.engine.daemon.upkeep import replicas_elsewhere
+from swarmcache.engine.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
+from swarmcache.engine.logic.node.events import AnswerHolders, HoldersWanted, NodeEvent, RequestGone
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.control import LOCATE_MAX, Holders
 from tests.support.local_daemons import LocalDaemons
 
 FIRST, SECOND, THIRD = (bytes([number]) * 32 for number in range(3))

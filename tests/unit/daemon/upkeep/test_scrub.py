@@ -18,13 +18,13 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
-from swarmcache.core.node.events import NodeEvent, ReplicasRecovered
-from swarmcache.daemon.upkeep import scrub as scrubbing
-from swarmcache.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.disk import Cache
-from swarmcache.fs import quiet_read
-from swarmcache.fs.quiet_read import PIECE_BYTES, digest_quietly, open_quietly
-from swarmcache.storage.cache_dir import CacheDir
+from swarmcache.engine.daemon.upkeep import scrub as scrubbing
+from swarmcache.engine.daemon.upkeep.scrub import Scrubber, Stopped
+from swarmcache.engine.logic.node.events import NodeEvent, ReplicasRecovered
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.system.files import quiet_read
+from swarmcache.system.files.quiet_read import PIECE_BYTES, digest_quietly, open_quietly
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

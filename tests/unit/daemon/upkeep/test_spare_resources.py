@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES
-from swarmcache.daemon.upkeep import spare_resources
-from swarmcache.net.buffer_pool import BufferPool
+from swarmcache.engine.daemon.upkeep import spare_resources
+from swarmcache.engine.net.buffer_pool import BufferPool
 from tests.support.daemon_context import a_context
 
 DEADLINE_S = 10.0

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from swarmcache.core.run.handover import NodeInputs, caches_to_bind
 from swarmcache.run.coordinator.containers import bind_variables
+from swarmcache.run.logic.handover import NodeInputs, caches_to_bind
 from swarmcache.run.task.wrappers import wrapper_variables
 
 BINDS = [(b"/var/tmp/links", b"/var/tmp/links"), (b"/raid/c", b"/raid/c")]

@@ -1,8 +1,8 @@
 """How the fetcher words the failures that it catches."""
 
-from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.reporter import Reporter
+from swarmcache.run.logic.protocol import Input, Kind
 
 
 def test_a_mount_that_is_nested_too_deeply_falls_back_with_the_limit():

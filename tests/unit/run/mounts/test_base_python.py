@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.directories.root import FileSystemTypes
-from swarmcache.protocol.directories import UNNEEDED_MAX
+from swarmcache.directories.client.root import FileSystemTypes
+from swarmcache.engine.wire.directories import UNNEEDED_MAX
 from swarmcache.run.mounts.base_python import left_out_of, parts_to_copy
 
 

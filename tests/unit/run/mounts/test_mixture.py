@@ -6,14 +6,14 @@ import subprocess
 
 import pytest
 
-from swarmcache.base.globs import Globs
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run.mount_policy import Project
-from swarmcache.core.run.mounts import choose
-from swarmcache.protocol.run import Options
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.logic.mount_policy import Project
+from swarmcache.run.logic.mounts import choose
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.tree import Job, Tree
+from swarmcache.values.globs import Globs
 
 LEFT_OUT = Globs([b"*.log"])
 SET = """mkdir few many empty; for n in 1 2 3 4 5 6; do echo $n >many/$n; done

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.base.procfs import read_mountinfo
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter
+from swarmcache.system.procfs import read_mountinfo
 
 
 @pytest.mark.usefixtures("user_namespaces")

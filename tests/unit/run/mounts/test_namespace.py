@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.commands.doctor.job_checks import check_namespaces
 from swarmcache.run import system_calls
 from swarmcache.run.mounts import namespace, nvidia
+from swarmcache.tools.doctor.job_checks import check_namespaces
 
 
 @pytest.fixture

@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run import mounts
-from swarmcache.core.run.mount_policy import Project
-from swarmcache.protocol.run import Options
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.logic import mounts
+from swarmcache.run.logic.mount_policy import Project
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts import table as table_module
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree

@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from swarmcache.core.directories import snapshot
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.core.run.mount_policy import Project
-from swarmcache.core.run.mounts import choose
-from swarmcache.protocol.run import Options
+from swarmcache.engine.wire import snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.run.exclusions import Exclusions
+from swarmcache.run.logic.mount_policy import Project
+from swarmcache.run.logic.mounts import choose
+from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts.tree import Job, Tree
 
 ROOT = b"/nfs/project"

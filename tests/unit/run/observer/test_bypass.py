@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.protocol.run import Mount
 from swarmcache.run.inotify_events import heads_of
+from swarmcache.run.logic.protocol import Mount
 from swarmcache.run.observer import inotify
 from swarmcache.run.observer.bypass import DIRECTORIES_MAX, Bypass
 

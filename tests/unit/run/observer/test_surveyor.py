@@ -3,7 +3,7 @@
 import os
 from types import SimpleNamespace
 
-from swarmcache.core.run.observations import BLOCK_BYTES, Extent
+from swarmcache.run.logic.observations import BLOCK_BYTES, Extent
 from swarmcache.run.observer.surveyor import Surveyor
 from tests.support.trees import age
 

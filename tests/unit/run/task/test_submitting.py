@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 
-from swarmcache.core.run.changed_variables import callers_variables
-from swarmcache.protocol.run import Input, Kind
 from swarmcache.run.coordinator.containers import bind_variables
 from swarmcache.run.coordinator.invocation import activated_here, invocation
 from swarmcache.run.inputs import ENVIRONMENT
 from swarmcache.run.job import Context
+from swarmcache.run.logic.changed_variables import callers_variables
+from swarmcache.run.logic.protocol import Input, Kind
 from testbed import no_cloud
 
 INPUTS = [

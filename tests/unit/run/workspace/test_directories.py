@@ -6,11 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmcache.base.locations import swarm_prefix
-from swarmcache.client.cp.tree.own_cache import is_cache
-from swarmcache.protocol.run import Input, Kind, Options, Plan
+from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
 from swarmcache.run.workspace.directories import make_directories
 from swarmcache.run.workspace.places import Place
+from swarmcache.values.locations import swarm_prefix
+from swarmcache.writeback.tree.own_cache import is_cache
 
 SWARM = f"{swarm_prefix(os.geteuid())}47-ab"
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.locations import swarm_prefix
-from swarmcache.protocol import run as messages
 from swarmcache.run import reports
+from swarmcache.run.logic import protocol as messages
 from swarmcache.run.workspace import leftovers
 from swarmcache.run.workspace.directories import stable_directory
+from swarmcache.values.locations import swarm_prefix
 from testbed.box import wait_until
 from tests.support.run.workspaces import PREFIX, left_in
 from tests.support.users import ANN

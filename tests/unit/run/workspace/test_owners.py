@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base import slurm_queries
 from swarmcache.run.job_processes import SWARM_VARIABLE
 from swarmcache.run.workspace import directories, leftovers, owners, places
+from swarmcache.system import slurm_queries
 from tests.support.programs import stand_in
 from tests.support.run.workspaces import PREFIX, left_in
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.locations import NO_JOB
 from swarmcache.run.workspace import places
 from swarmcache.run.workspace.places import is_temporary
+from swarmcache.values.locations import NO_JOB
 
 
 @pytest.mark.parametrize(

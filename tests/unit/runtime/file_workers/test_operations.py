@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from swarmcache.runtime.file_workers import operations
+from swarmcache.directories.workers import operations
 from tests.support.directories.snapshots import entry_of
 
 

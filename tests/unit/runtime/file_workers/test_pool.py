@@ -14,18 +14,18 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.clock import now_s
-from swarmcache.runtime import worker_count
-from swarmcache.runtime.buffers import own_buffer, private_buffer
-from swarmcache.runtime.file_workers import operations, pool, worker
-from swarmcache.runtime.file_workers.operations import (
+from swarmcache.directories.workers import operations, pool, worker
+from swarmcache.directories.workers.operations import (
     CHANGED,
     create,
     examine,
     read_copies,
     read_sources,
 )
-from swarmcache.runtime.file_workers.pool import START_FILES, FileWorkers, file_workers
+from swarmcache.directories.workers.pool import START_FILES, FileWorkers, file_workers
+from swarmcache.system.clock import now_s
+from swarmcache.system.service import worker_count
+from swarmcache.system.service.buffers import own_buffer, private_buffer
 from testbed.box import wait_until
 from tests.support.file_workers import is_running, workers_of
 
@@ -272,9 +272,9 @@ def test_a_process_with_other_rights_gets_another_pool(monkeypatch):
 PARENT = """
 import os, sys, time
 os.sched_getaffinity = lambda _: {0, 1}
-from swarmcache.runtime import worker_count
+from swarmcache.system.service import worker_count
 worker_count._quota_cores = lambda: 2
-from swarmcache.runtime.file_workers import pool
+from swarmcache.directories.workers import pool
 pool.IDLE_S = float(sys.argv[1])
 workers = pool.file_workers()
 workers.expect(pool.START_FILES)

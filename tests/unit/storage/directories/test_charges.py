@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmcache.directories.store import additions
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NoSpace
-from swarmcache.storage.directories import additions
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
 from tests.support.directories.costs import CallsOnFiles
 from tests.support.watched_disk import watched

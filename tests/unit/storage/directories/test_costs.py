@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from swarmcache.base import procfs
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.directories.lifetime import open_paths
+from swarmcache.directories.store import open_paths
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.system import procfs
 from testbed.box import wait_until
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, job_in, open_cache, store
 from tests.support.directories.costs import FILES, CallsOnFiles

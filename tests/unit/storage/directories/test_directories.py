@@ -14,19 +14,16 @@ from unittest.mock import Mock
 import pytest
 from blake3 import blake3
 
-from swarmcache.base import clock, confined
 from swarmcache.chunks import choose_chunk_size
-from swarmcache.core.directories.snapshot import (
-    Entry,
-    Kind,
-)
-from swarmcache.core.directories.subpacks import donor_key
+from swarmcache.directories.logic.subpacks import donor_key
+from swarmcache.directories.store.editor import TreeEditor
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.directories.workers import operations
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import LocalError, NoSpace, SourceChanged
-from swarmcache.fs import disk_calls
-from swarmcache.fs.user_tree import User
-from swarmcache.runtime.file_workers import operations
-from swarmcache.storage.directories.editor import TreeEditor
-from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.system import clock, confined
+from swarmcache.system.files import disk_calls
 from tests.support.directories.cached_trees import (
     ME,
     MIB,
@@ -169,7 +166,7 @@ def test_read_only_lock_file_of_an_earlier_release_is_replaced_by_an_update(
     cache, tree = open_cache(), Tree("/data", {"a.lock": b"", "rows": b"1"})
     with monkeypatch.context() as patch:
         patch.setattr(
-            "swarmcache.storage.directories.building.planning.is_lock_file", lambda _: False
+            "swarmcache.directories.store.building.planning.is_lock_file", lambda _: False
         )
         copy = tree.get(cache)
     assert tree.is_hit(cache, exact=True) and not writable_in(copy)

@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from swarmcache.storage.directories.extraction import Extractions
+from swarmcache.directories.store.extraction import Extractions
 from tests.support.directories.cached_trees import ME, open_cache, user_of
 
 __all__ = ["open_cache"]  # fixture

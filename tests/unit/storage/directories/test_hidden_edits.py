@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base import clock
-from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.directories.editor import rescued_path
-from swarmcache.storage.downloads.partial import EditedByJob
+from swarmcache.directories.store.editor import rescued_path
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.downloads.partial import EditedByJob
+from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.system import clock
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, open_cache, publish
 
 VERSION, DATA = a_file(CHUNK_BYTES)

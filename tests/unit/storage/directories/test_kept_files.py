@@ -8,15 +8,15 @@ import pytest
 from blake3 import blake3
 from msgspec import structs
 
-from swarmcache.core.claims import Job
-from swarmcache.core.directories.snapshot import Segment
-from swarmcache.core.directories.subpacks import offered_pack
-from swarmcache.records.record import UNHASHED
-from swarmcache.records.record_files import DIRECTORY
-from swarmcache.storage.directories.claimed.remains import DirectoryRemains
-from swarmcache.storage.directories.donations import offer
-from swarmcache.storage.directories.scrub import Verdict, verify_segment
-from swarmcache.storage.directories.user_files import UserFiles
+from swarmcache.directories.logic.subpacks import offered_pack
+from swarmcache.directories.records.record import UNHASHED
+from swarmcache.directories.records.record_files import DIRECTORY
+from swarmcache.directories.store.donations import offer
+from swarmcache.directories.store.remains import DirectoryRemains
+from swarmcache.directories.store.scrub import Verdict, verify_segment
+from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.engine.logic.claims import Job
+from swarmcache.engine.wire.snapshot import Segment
 from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.local_files import FILES, ROOT, only

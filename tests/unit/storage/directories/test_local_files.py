@@ -7,12 +7,12 @@ import pytest
 from msgspec import structs
 
 from swarmcache.chunks import MOUNTED_BY, FileVersion
-from swarmcache.core.directories.reuse import may_be_other_name
-from swarmcache.core.directories.snapshot import Segment
-from swarmcache.fs.mount_table import Mount
-from swarmcache.fs.user_tree import User
-from swarmcache.protocol.relay import bucket_path
-from swarmcache.storage.directories.building.local_files import LocalFiles
+from swarmcache.directories.logic.reuse import may_be_other_name
+from swarmcache.directories.store.building.local_files import LocalFiles
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.relay import bucket_path
+from swarmcache.engine.wire.snapshot import Segment
+from swarmcache.system.files.mount_table import Mount
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
 from tests.support.directories.local_files import FILES, ROOT, edit, only
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 import pytest
 
+from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.errors import CacheDirUnusable, SourceChanged
-from swarmcache.storage.directories.scrub import Verdict, verify_segment
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.local_files import FILES

@@ -6,9 +6,9 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
-from swarmcache.core.directories.snapshot import SYNTHETIC_PREFIX
-from swarmcache.storage import cache_dir
-from swarmcache.storage.directories.packs import pack_layout
+from swarmcache.directories.store.packs import pack_layout
+from swarmcache.engine.store import cache_dir
+from swarmcache.engine.wire.snapshot import SYNTHETIC_PREFIX
 from tests.support.directories.cached_trees import MIB, Tree, open_cache, store
 
 __all__ = ["open_cache"]  # fixture

@@ -4,9 +4,9 @@ import math
 
 import pytest
 
-from swarmcache.fs.user_tree import User
-from swarmcache.records.record import directory_id
-from swarmcache.storage.directories.lifetime import protection
+from swarmcache.directories.records.record import directory_id
+from swarmcache.directories.store import protection
+from swarmcache.engine.layout.user_tree import User
 from tests.support.directories.cached_trees import ME, MIB, Tree, job_in, open_cache
 
 __all__ = ["open_cache"]  # fixture

@@ -5,9 +5,9 @@ import time
 
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind
-from swarmcache.protocol.local import ViewNews
-from swarmcache.storage.directories import checks
+from swarmcache.directories.store import checks
+from swarmcache.engine.wire.local import ViewNews
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from tests.support.directories.cached_trees import MTIME_NS, Tree, content, open_cache, store
 from tests.support.directories.costs import FILES, CallsOnFiles
 from tests.support.directories.shared_trees import FIRST, ROOT, SharedTree

@@ -9,15 +9,9 @@ import time
 import pytest
 from blake3 import blake3
 
+from swarmcache.directories.store.checks import CopyCheck
 from swarmcache.errors import NoSpace
-from swarmcache.storage.directories.checks import CopyCheck
-from tests.support.directories.cached_trees import (
-    MIB,
-    Tree,
-    content,
-    open_cache,
-    version_of,
-)
+from tests.support.directories.cached_trees import MIB, Tree, content, open_cache, version_of
 from tests.support.directories.shared_trees import FIRST, ROOT, SECOND, SharedTree
 
 __all__ = ["open_cache"]  # fixture

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
+from swarmcache.engine.store.space import Demand, Earmark
 from swarmcache.errors import NoSpace
-from swarmcache.storage.space import Demand, Earmark
 from tests.support.directories.cached_trees import (
     MIB,
     begin_shard,

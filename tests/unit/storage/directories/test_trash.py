@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.directories.records.record_files import RecordFiles
+from swarmcache.directories.store import trash
+from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache
+from swarmcache.engine.store.space import UserLimits
 from swarmcache.errors import NoSpace
-from swarmcache.records.record_files import RecordFiles
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.directories.lifetime import trash
-from swarmcache.storage.space import UserLimits
 from tests.support.directories.cached_trees import (
     ME,
     MIB,

@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.core.directories.snapshot import Entry, Kind
+from swarmcache.directories.records.reader import RecordReader
 from swarmcache.disk import Cache
-from swarmcache.records.reader import RecordReader
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from tests.support.directories.cached_trees import ME, MIB, Tree, store, version_of
 
 FILES = {"a": bytes(2 * MIB)}

@@ -9,12 +9,12 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import SmallFile
+from swarmcache.directories.store.building import unfinished
 from swarmcache.disk import Cache
+from swarmcache.engine.layout.object_files import ObjectFiles
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.space import Demand
 from swarmcache.errors import NoSpace
-from swarmcache.fs.user_tree import User
-from swarmcache.records.object_files import ObjectFiles
-from swarmcache.storage.directories.building import unfinished
-from swarmcache.storage.space import Demand
 from tests.support.directories.cached_trees import (
     ME,
     MIB,

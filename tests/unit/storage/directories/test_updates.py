@@ -13,16 +13,16 @@ import pytest
 from blake3 import blake3
 from msgspec import structs
 
-from swarmcache.base.locations import ASIDE_PREFIX
 from swarmcache.chunks import choose_chunk_size
-from swarmcache.client.files.link_names import replace_link
-from swarmcache.core.directories.snapshot import Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.daemon.upkeep import scrub
+from swarmcache.directories.store import asides
+from swarmcache.directories.store.building.writer import Writer
+from swarmcache.directories.store.scrub import scrub_stalest
+from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.daemon.upkeep import scrub
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.errors import CacheDirUnusable, NoSpace, SourceChanged
-from swarmcache.fs import disk_calls
-from swarmcache.storage.directories import asides
-from swarmcache.storage.directories.building.writer import Writer
-from swarmcache.storage.directories.scrub import scrub_stalest
+from swarmcache.system.files import disk_calls
+from swarmcache.values.locations import ASIDE_PREFIX
 from testbed.box import wait_until
 from tests.support.directories.cached_trees import (
     ME,

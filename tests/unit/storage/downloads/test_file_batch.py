@@ -10,13 +10,13 @@ import pytest
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion, SmallFile
 from swarmcache.disk import Cache
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.downloads.file_batch import SLICE_FILES
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import CacheDirUnusable, DiskHangs, LocalError, NoSpace
-from swarmcache.fs.user_tree import User
-from swarmcache.runtime.executor import ThreadPool, current_call
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.downloads.file_batch import SLICE_FILES
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.system.service.executor import ThreadPool, current_call
 from tests.support.cache_checks import assert_right, assert_sound
 from tests.support.disk_helpers import (
     CHUNK_BYTES,

@@ -6,9 +6,9 @@ from random import Random
 from types import SimpleNamespace
 
 from swarmcache.chunks import SmallFile, chunk_digests
-from swarmcache.core.group_layout import GroupLayout
-from swarmcache.core.groups import MEMBER_CHUNK_BYTES
-from swarmcache.storage.downloads.group_files import GroupFiles, GroupWriter, HashedFragment
+from swarmcache.engine.logic.group_layout import GroupLayout
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES
+from swarmcache.engine.store.downloads.group_files import GroupFiles, GroupWriter, HashedFragment
 from tests.support.disk_helpers import ME
 
 DEADLINE_S = 10.0

@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.storage.downloads import partial_files
+from swarmcache.engine.store.downloads import partial_files
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.client.files import link_names
-from swarmcache.storage.eviction import aliases
-from swarmcache.storage.ledgers.claims import Remains
+from swarmcache.directories.records.claims import Remains
+from swarmcache.engine.client.files import link_names
+from swarmcache.engine.store.eviction import aliases
 from tests.support.directories.cached_trees import Link, Tree, reopening
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
 

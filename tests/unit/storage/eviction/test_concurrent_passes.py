@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache, publish
 
 

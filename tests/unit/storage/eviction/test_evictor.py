@@ -15,17 +15,17 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.locations import BUCKETS_ROOT
-from swarmcache.base.units import rounded_size
 from swarmcache.chunks import FileVersion
-from swarmcache.core.claims import Asker, Job
+from swarmcache.engine.logic.claims import Asker, Job
+from swarmcache.engine.store import partial_store
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.index.cache_index import PAGE_ROWS, CacheIndex
+from swarmcache.engine.store.index.rows import Trust
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.fs import disk_calls
-from swarmcache.storage import partial_store
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.eviction.victims import Search
-from swarmcache.storage.index.cache_index import PAGE_ROWS, CacheIndex
-from swarmcache.storage.index.rows import Trust
+from swarmcache.system.files import disk_calls
+from swarmcache.values.locations import BUCKETS_ROOT
+from swarmcache.values.units import rounded_size
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.base.clock import now_s
+from swarmcache.engine.store.eviction.idle_partials import IdlePartials
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.eviction.idle_partials import IdlePartials
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
+from swarmcache.system.clock import now_s
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

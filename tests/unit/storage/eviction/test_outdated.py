@@ -8,23 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.base.locations import VIEW_PREFIX
 from swarmcache.chunks import origin_with_identity
-from swarmcache.core.claims import Job
-from swarmcache.fs.process_scan import Mount
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.eviction import outdated
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.logic.claims import Job
+from swarmcache.engine.store.eviction import outdated
+from swarmcache.system.files.process_scan import Mount
+from swarmcache.values.locations import VIEW_PREFIX
 from tests.support import disk_helpers
 from tests.support.directories.cached_trees import open_cache, user_of
-from tests.support.disk_helpers import (
-    CHUNK_BYTES,
-    ME,
-    User,
-    a_file,
-    fill,
-    make_old,
-    publish,
-)
+from tests.support.disk_helpers import CHUNK_BYTES, ME, User, a_file, fill, make_old, publish
 from tests.support.engine.store.eviction import SIZE_BYTES, begin, here, numbered, small_cache
 
 __all__ = ["open_cache"]  # fixture

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.eviction import retention
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.eviction import retention
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, make_old, object_of, publish
 from tests.support.engine.store.eviction import here
 

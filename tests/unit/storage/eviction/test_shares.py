@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.eviction.victims import CHOICE_PER_USER_MIN
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.errors import NoSpace, ReasonCode
-from swarmcache.fs.disk_calls import Stamp
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.eviction.victims import CHOICE_PER_USER_MIN
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.index.rows import Replica, Trust
+from swarmcache.system.files.disk_calls import Stamp
 from tests.support.directories.cached_trees import MIB, Tree
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, fill, make_old
 from tests.support.engine.store.shares import ANN, BEN, CY, FILE_BYTES, SIZE_BYTES, Node, file

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.storage.index.steady_clock import (
+from swarmcache.engine.store.index.steady_clock import (
     STEP_MAX_S,
     ClockReading,
     read_clock,

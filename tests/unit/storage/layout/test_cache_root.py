@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.store.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
-from swarmcache.storage.layout.cache_root import INDEX_NAME, CacheRoot
 from tests.support.disk_helpers import needs_root, open_cache
 from tests.support.tools import installed
 

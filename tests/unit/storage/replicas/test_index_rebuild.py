@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.database import LOG_SIZE_MAX_BYTES
+from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.index.database import LOG_SIZE_MAX_BYTES
-from swarmcache.storage.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

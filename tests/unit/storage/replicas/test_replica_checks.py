@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.rows import Trust
 from swarmcache.errors import LocalError
-from swarmcache.fs import durability
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.index.rows import Trust
+from swarmcache.system.files import durability
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.rows import Replica
 from swarmcache.errors import LocalError
-from swarmcache.fs.user_tree import User
-from swarmcache.storage.cache_dir import CacheDir
-from swarmcache.storage.cache_listing import Removal
-from swarmcache.storage.index.cache_index import CacheIndex
-from swarmcache.storage.index.rows import Replica
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
+from swarmcache.engine.store.replicas.uses import PATHS_MAX, PathUses, Uses
 from swarmcache.errors import NoSpace, SourceChanged
-from swarmcache.storage.replicas.uses import PATHS_MAX, PathUses, Uses
 
 ONE, OTHER = b"one", b"other"
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.directories.store.checks import CopyCheck
+from swarmcache.directories.store.extraction import Extractions
+from swarmcache.directories.views import store
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.local import ViewNews
 from swarmcache.errors import LocalError, NoSpace
-from swarmcache.fs.user_tree import User
-from swarmcache.protocol.local import ViewNews
-from swarmcache.storage.directories.checks import CopyCheck
-from swarmcache.storage.directories.extraction import Extractions
-from swarmcache.storage.views import store
 from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content, open_cache
 from tests.support.run.views import Job
 from tests.support.users import ANN

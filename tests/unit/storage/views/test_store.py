@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.daemon.handlers.views import change_view
+from swarmcache.directories.views.handler import change_view
+from swarmcache.engine.wire.local import LinkIntoView, ResetView
 from swarmcache.errors import CacheDirUnusable
-from swarmcache.protocol.local import LinkIntoView, ResetView
 from tests.support.directories.cached_trees import ME, open_cache
 
 __all__ = ["open_cache"]  # fixture

@@ -8,8 +8,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.events import TimePassed
-from swarmcache.core.node.queries.holder_survey import (
+from swarmcache.engine.logic.node.events import TimePassed
+from swarmcache.engine.wire.control import Holders, NodeAddress, ReplicaPlace
+from swarmcache.locating.logic.holder_survey import (
     ANSWER_S,
     CONCURRENT_QUERIES_MAX,
     SURVEY_S,
@@ -23,7 +24,6 @@ from swarmcache.core.node.queries.holder_survey import (
     SurveyEvent,
     SurveyWanted,
 )
-from swarmcache.protocol.control import Holders, NodeAddress, ReplicaPlace
 
 HELD = ReplicaPlace(b"/cache/ann", True)
 

@@ -6,11 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from swarmcache.core.gossip.members import Member
-from swarmcache.core.gossip.records import DiskHealth, MemberState, NodeProfile, NodeStatus
-from swarmcache.core.node.queries.members import known_nodes, member_fields
-from swarmcache.core.node.queries.placement import KnownNode
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.membership.logic.gossip.members import Member
+from swarmcache.membership.logic.gossip.records import (
+    DiskHealth,
+    MemberState,
+    NodeProfile,
+    NodeStatus,
+)
+from swarmcache.tools.logic.members import known_nodes, member_fields
+from swarmcache.tools.logic.placement import KnownNode
 
 PROFILE = NodeProfile(NodeAddress("b:7381", 7382, "b"), "rack 1", "1.2", 900)
 STATUS = NodeStatus(500, 300, 20, 3, 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.queries.placement import KnownNode, Placement, nodes_of_status, rank
+from swarmcache.tools.logic.placement import KnownNode, Placement, nodes_of_status, rank
 
 
 def node(name: str, free_bytes: int | None = 100, cached_bytes: int = 0) -> KnownNode:

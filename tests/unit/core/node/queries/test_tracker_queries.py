@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.events import (
+from swarmcache.engine.logic.node.events import (
     AnswerHolders,
     AnswerStatus,
     HoldersWanted,
@@ -15,9 +15,9 @@ from swarmcache.core.node.events import (
     StatusWanted,
     TrackerConnected,
 )
-from swarmcache.core.node.queries.tracker_queries import TrackerQueries
-from swarmcache.core.node.session import Session
-from swarmcache.protocol.control import Holders, Located, NodeAddress, Status
+from swarmcache.engine.logic.node.session import Session
+from swarmcache.engine.logic.node.tracker_queries import TrackerQueries
+from swarmcache.engine.wire.control import Holders, Located, NodeAddress, Status
 
 ACTIONS = ("status", "holders", "gone", "status reply", "holders reply", "connected", "lost")
 

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.node.torrenting.announcer import DELAY_MAX_S, FANOUT, Announcer
-from swarmcache.core.node.torrenting.peer_view import PeerView
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.node.torrenting.announcer import DELAY_MAX_S, FANOUT, Announcer
+from swarmcache.engine.logic.node.torrenting.peer_view import PeerView
+from swarmcache.engine.wire.control import NodeAddress
 
 
 def with_partners(count):

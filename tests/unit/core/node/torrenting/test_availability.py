@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from swarmcache.core.node.torrenting.availability import Availability
-from swarmcache.core.node.torrenting.chunk_states import ChunkStates
-from swarmcache.core.node.torrenting.peer_view import PeerView
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.node.torrenting.availability import Availability
+from swarmcache.engine.logic.node.torrenting.chunk_states import ChunkStates
+from swarmcache.engine.logic.node.torrenting.peer_view import PeerView
+from swarmcache.engine.wire.control import NodeAddress
 
 CHUNKS = 12
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.chunks import chunks_in, full_mask, mask_of
-from swarmcache.core.node.torrenting.chunk_picker import ChunkPicker
+from swarmcache.engine.logic.node.torrenting.chunk_picker import ChunkPicker
 
 CHUNKS = 9
 masks = st.integers(0, full_mask(CHUNKS))

@@ -12,14 +12,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from swarmcache.chunks import chunks_in, full_mask
-from swarmcache.core.node.events import FetchChunk, SendToPeer
-from swarmcache.core.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, STAGGER_S
-from swarmcache.core.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
-from swarmcache.core.node.torrenting.download import (
-    Download,
-)
-from swarmcache.core.node.torrenting.rack_view import COMING_S
-from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Have
+from swarmcache.engine.logic.node.events import FetchChunk, SendToPeer
+from swarmcache.engine.logic.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, STAGGER_S
+from swarmcache.engine.logic.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
+from swarmcache.engine.logic.node.torrenting.download import Download
+from swarmcache.engine.logic.node.torrenting.rack_view import COMING_S
+from swarmcache.engine.wire.control import HAVE_CHUNKS_MAX, Have
 from tests.support.engine.daemon.downloads import (
     CHUNK_BYTES,
     WINDOW,

@@ -8,9 +8,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.events import DialPeer, HangUp, NodeEffect
-from swarmcache.core.node.torrenting.partners import AWAITED_S, REDIAL_MAX_S, Partners
-from swarmcache.protocol.control import NodeAddress
+from swarmcache.engine.logic.node.events import DialPeer, HangUp, NodeEffect
+from swarmcache.engine.logic.node.torrenting.partners import AWAITED_S, REDIAL_MAX_S, Partners
+from swarmcache.engine.wire.control import NodeAddress
 
 ME = "m:1"
 LOWER = NodeAddress("a:1", 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.torrenting.rack_view import COMING_S, RackView
+from swarmcache.engine.logic.node.torrenting.rack_view import COMING_S, RackView
 
 
 def test_only_nodes_with_the_same_non_empty_label_are_near() -> None:

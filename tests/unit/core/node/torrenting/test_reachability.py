@@ -3,9 +3,9 @@
 import pytest
 
 from swarmcache.chunks import mask_of
-from swarmcache.core.node.events import ChunkArrived, FetchChunk, PeerUnreachable
-from swarmcache.core.node.fetching_parts.reports import UNREACHABLE_AFTER_MAX_S
-from swarmcache.protocol.control import Missing
+from swarmcache.engine.logic.node.events import ChunkArrived, FetchChunk, PeerUnreachable
+from swarmcache.engine.logic.node.reports import UNREACHABLE_AFTER_MAX_S
+from swarmcache.engine.wire.control import Missing
 from tests.support.engine.daemon import torrent_bench
 from tests.support.engine.daemon.node_bench import HIGHER, LOWER, ME, Bench, have, of, sent, version
 

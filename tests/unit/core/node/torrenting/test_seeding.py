@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.events import LoadManifest, NodeEffect, SendToPeer
-from swarmcache.core.node.torrenting.seeding import Seeds
-from swarmcache.protocol.control import HAVE_CHUNKS_MAX, Gone, Have
+from swarmcache.engine.logic.node.events import LoadManifest, NodeEffect, SendToPeer
+from swarmcache.engine.logic.node.torrenting.seeding import Seeds
+from swarmcache.engine.wire.control import HAVE_CHUNKS_MAX, Gone, Have
 
 FILE = b"a" * 32
 CUT = 1000

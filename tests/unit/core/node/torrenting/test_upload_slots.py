@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.core.node.torrenting.upload_slots import (
+from swarmcache.engine.logic.node.torrenting.upload_slots import (
     DELAYED_MAX_S,
     DELAYED_S,
     LAG_CHUNKS,

@@ -1,4 +1,0 @@
-"""Cluster membership and failure detection: SWIM with Lifeguard, as a state machine without I/O.
-
-Start with ``state.py``. ``daemon/cluster/gossip.py`` is its I/O driver.
-"""

@@ -1,1 +1,0 @@
-"""Questions about other nodes: who holds a file, and who should."""

@@ -1,1 +1,0 @@
-"""The daemon's side of caching a directory: see ``protocol/directories.py``."""

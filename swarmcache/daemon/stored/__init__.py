@@ -1,1 +1,0 @@
-"""What ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify`` act on: files and directories alike."""

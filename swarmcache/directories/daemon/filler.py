@@ -1,0 +1,185 @@
+"""Gets the packs of one build, and unpacks them.
+
+A pack whose files are all on this node is assembled locally. Any other is downloaded in a torrent,
+and the node that gets its lease reads only the files that it lacks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from swarmcache.chunks import FileVersion
+from swarmcache.directories.daemon.channel import Channel
+from swarmcache.directories.daemon.division import WantedPack
+from swarmcache.directories.daemon.pack_memory import PackMemory
+from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTransfers, Received
+from swarmcache.directories.logic.events import FillGroup, GroupEnded, GroupsFound, SegmentFilled
+from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
+from swarmcache.directories.store.building.local_files import Assembly, LocalFiles
+from swarmcache.directories.store.building.written_files import PackAt
+from swarmcache.directories.store.store import Build
+from swarmcache.directories.workers.pool import file_workers
+from swarmcache.engine.logic.group_layout import Fragment
+from swarmcache.engine.wire.snapshot import Segment
+from swarmcache.system.service.buffers import ReadData
+from swarmcache.values.ids import VersionId
+
+# Without file workers, a request unpacks one pack at a time if its files are smaller than this on
+# average. Their system calls are so short that a second thread mostly contends for the GIL.
+PARALLEL_FILE_MIN_BYTES = 32 << 10
+
+
+@dataclass
+class Filler:
+    """Fills the segments of one build.
+
+    ``wanted``: its packs, by number. ``channel``: the client, which reads from
+    the file server; None for a prefetch. ``downloading``: the caller's set, in which this keeps the
+    ids of the running downloads. ``is_counted``: as in ``FileWanted``.
+    """
+
+    packs: PackTransfers
+    memory: PackMemory
+    build: Build
+    local: LocalFiles
+    wanted: Mapping[int, WantedPack]
+    file_server: str
+    user: str
+    channel: Channel | None
+    in_thread: Callable[..., Awaitable[Any]]
+    downloading: set[VersionId]
+    is_counted: bool
+
+    def __post_init__(self) -> None:
+        self._unpacking = asyncio.Lock()
+        file_workers().expect(sum(pack.files.pack_files for pack in self.wanted.values()))
+
+    def remote(self) -> list[int]:
+        """The numbers of the packs that this node cannot make by itself."""
+        return [
+            number
+            for number, pack in self.wanted.items()
+            if not (pack.is_local or self.memory.is_on_this_node(pack.version.version_id))
+        ]
+
+    async def find_groups(self, numbers: Sequence[int]) -> GroupsFound:
+        """Divide these packs into groups that are downloaded together."""
+        answer = await self.packs.divide([self.wanted[each].version.version_id for each in numbers])
+        return GroupsFound(answer.groups, answer.later)
+
+    async def fill_group(
+        self, effect: FillGroup, on_filled: Callable[[SegmentFilled], None]
+    ) -> GroupEnded:
+        """Get and unpack a group of packs. Raises SourceChanged, NotCached, LocalError."""
+        members = [self.wanted[number] for number in effect.segments]
+        segments = [member.files for member in members]
+        versions = [member.version for member in members]
+        group = await self.in_thread(partial(pack_group, versions, segments, split=effect.split))
+        await self._get(group, effect.segments, members, on_filled)
+        return GroupEnded()
+
+    async def fill(self, number: int) -> SegmentFilled:
+        """Get and unpack a single pack. Raises SourceChanged, NotCached, LocalError."""
+        wanted = self.wanted[number]
+        if wanted.is_local:
+            async with self._unpacking_lock(wanted.files):
+                served = await self.in_thread(self._assemble, wanted)
+            if served is not None:
+                self.memory.announce(served)
+                return SegmentFilled(number, reused_bytes=wanted.files.pack_bytes)
+            wanted = wanted.widened()  # a file was damaged, or evicted since the plan
+
+        filled: list[SegmentFilled] = []
+        while not filled:  # a download that an earlier request has left delivers nothing
+            await self._get(wanted.version, [number], [wanted], filled.append)
+        return filled[0]
+
+    async def _get(
+        self,
+        version: FileVersion,
+        numbers: Sequence[int],
+        members: Sequence[WantedPack],
+        on_filled: Callable[[SegmentFilled], None],
+    ) -> None:
+        """Get and unpack these packs, which travel as ``version``."""
+        segments = [member.files for member in members]
+
+        def is_all_new(fragment: Fragment) -> bool:
+            return members[fragment.member].is_all_new
+
+        async def read(fragments: list[Fragment], lease_id: int) -> AsyncIterator[FragmentsRead]:
+            for all_new, adjacent in groupby(fragments, is_all_new):
+                run = list(adjacent)
+                # The files that this node has already are found pack by pack.
+                for each in reads_of(segments, run) if all_new else [[each] for each in run]:
+                    files = segment_of_read(segments, each)
+                    data, read_bytes = await self._read(members[each[0].member], files, lease_id)
+                    yield FragmentsRead(each, data, read_bytes)
+
+        async def unpack(delivery: Delivery) -> list[VersionId]:
+            packs = [
+                _pack_at(members[member], offset, delivery.received[member])
+                for member, offset in delivery.offsets.items()
+            ]
+            async with self._unpacking_lock(packs[0].files):
+                served: list[VersionId] = await self.in_thread(
+                    self.build.unpack_all, delivery.data, packs
+                )
+            for member, received in delivery.received.items():
+                on_filled(_filled(numbers[member], received))
+            return served
+
+        reader = None if self.channel is None else read
+        self.downloading.add(version.version_id)
+        try:
+            await self.packs.get(
+                version, self.file_server, self.user, reader, unpack, is_counted=self.is_counted
+            )
+        finally:
+            self.downloading.discard(version.version_id)
+
+    def _unpacking_lock(self, segment: Segment) -> AbstractAsyncContextManager[None]:
+        """The lock to hold while a segment is unpacked; none if others may be as well."""
+        has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
+        return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
+
+    def _assemble(self, wanted: WantedPack) -> list[VersionId] | None:
+        """Write a pack from files that this node has already. Blocks.
+
+        Returns the ids under which packs can now be served, or None if files are missing.
+        """
+        assembly = self.local.assemble(wanted.whole, wanted.files)
+        if assembly.missing:
+            return None
+        return self.build.unpack(wanted.segment, assembly.data, wanted.files)
+
+    async def _read(
+        self, wanted: WantedPack, files: Segment, lease_id: int
+    ) -> tuple[ReadData, int]:
+        """Make a pack from local files and the client's reads; return it and the bytes read."""
+        assert self.channel is not None, "a prefetch reads nothing"
+        if wanted.is_all_new:
+            return await self.channel.read_pack(files, lease_id), files.pack_bytes
+
+        assembly: Assembly = await self.in_thread(self.local.assemble, wanted.whole, files)
+        rest = Segment.of([entry for _, entry in assembly.missing.values()])
+        if assembly.missing:
+            read_rest = await self.channel.read_pack(rest, lease_id)
+            await self.in_thread(lambda: assembly.complete(read_rest()))
+        return lambda: assembly.data, rest.pack_bytes
+
+
+def _pack_at(wanted: WantedPack, offset: int, received: Received) -> PackAt:
+    return PackAt(wanted.segment, wanted.files, offset, received.pack.digest)
+
+
+def _filled(index: int, received: Received) -> SegmentFilled:
+    return SegmentFilled(
+        index, received.from_peers_bytes, received.from_file_server_bytes, received.reused_bytes
+    )

@@ -1,0 +1,252 @@
+"""Answers ``get_tree``: runs the session of a directory until it has an answer.
+
+Invariant: both descriptors of the request are closed when the session ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from contextlib import suppress
+
+from swarmcache.directories.daemon.channel import Channel
+from swarmcache.directories.daemon.driver import Directories
+from swarmcache.directories.daemon.get import DirectoryGet
+from swarmcache.directories.daemon.unneeded import Unneeded
+from swarmcache.directories.records.record import CachedDirectory, Record, Scope
+from swarmcache.directories.store.registry import Registry
+from swarmcache.disk import Cache
+from swarmcache.engine.daemon.local.call_holds import CallHold
+from swarmcache.engine.daemon.local.ipc import LocalConnection
+from swarmcache.engine.daemon.local.source_waits import examine_limit
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.directories import Done, Fallback, Open
+from swarmcache.engine.wire.local import End, Failed, GetTree
+from swarmcache.engine.wire.relay import is_bucket_path
+from swarmcache.errors import BadMessage, ReasonCode, SourceUnreadable, SwarmcacheError
+from swarmcache.system.clock import now_s
+from swarmcache.system.files.disk_calls import SharedFile
+from swarmcache.system.service.buffers import drop_tracebacks
+from swarmcache.values.paths import is_within, with_ancestors
+from swarmcache.values.views import behind_view
+
+log = logging.getLogger(__name__)
+
+
+class DirectoryHandler:
+    """The directory sessions of one daemon."""
+
+    def __init__(self, shared: Directories) -> None:
+        self._context = shared.context
+        self._shared = shared
+        self._unneeded = Unneeded(shared.context)
+
+    def handle(self, connection: LocalConnection, _: GetTree, fds: list[int]) -> None:
+        """Begin a session; owns ``fds``."""
+        directory_fd, session_fd = fds
+        sock = _session_socket(session_fd)
+        if sock is None:
+            connection.close_files(fds)
+            connection.finish(Failed("the second descriptor must be a UNIX stream socket"))
+            return
+        connection.finish(End())
+        channel = Channel(sock, self._context.state)
+        self._context.spawn(self._serve(connection, channel, directory_fd, session_fd))
+
+    async def _serve(
+        self, connection: LocalConnection, channel: Channel, directory_fd: int, session_fd: int
+    ) -> None:
+        """Run a session from the client's opening message to the answer, and close it."""
+        directory = connection.share(directory_fd)
+        answer: Done | Fallback | None = None
+        try:
+            opened = await channel.open()
+            began_s = now_s()
+            async with asyncio.TaskGroup() as group:
+                serving = group.create_task(channel.serve())
+                with self._context.jobs.requesting_directory(connection):
+                    answer, payload = await self._answer(connection, channel, opened, directory)
+                if connection.is_counted:
+                    self._context.outcomes.answered_directory(opened, answer, now_s() - began_s)
+                await channel.send_last(answer, payload)
+                serving.cancel()
+        except* (OSError, BadMessage) as errors:
+            if answer is None:  # a client that has its answer leaves at once
+                cause: BaseException = errors
+                while isinstance(cause, BaseExceptionGroup):
+                    cause = cause.exceptions[0]
+                log.info("a directory request of %s ended: %r", connection.user.name, cause)
+                drop_tracebacks(cause)
+        finally:
+            directory.release()
+            channel.close()
+            connection.close_files([session_fd])  # the last reference, whose close may block
+
+    async def _answer(
+        self,
+        connection: LocalConnection,
+        channel: Channel,
+        opened: Open,
+        file: SharedFile,
+    ) -> tuple[Done | Fallback, bytes]:
+        """Identify and cache the directory; return the answer and its payload.
+
+        Every error becomes a ``Fallback``.
+        """
+        user = connection.user
+        call = self._context.call_holds.join(connection, opened.call)
+        try:
+            file.retain()
+            examining = self._context.threads.examine.submit(
+                user.uid,
+                self._context.examiner.mount_of(file.fd),
+                self._context.examiner.examine_directory,
+                file.fd,
+                user.uid,
+                connection.credentials,
+                then=lambda _: file.release(),
+            )
+            limit_s, failure = examine_limit(opened.wait_s)
+            try:
+                # Not ``wait_for``: in Python 3.11 it can swallow the end of the session.
+                async with asyncio.timeout(limit_s):
+                    directory = await asyncio.wrap_future(examining)
+            except TimeoutError:
+                raise failure() from None
+
+            root = directory.source.root
+            if self._context.cache.contains(root + b"/"):
+                return await self._answer_in_cache(opened, root, connection, call), b""
+            caches = self._context.cache.disks.all
+            if any(os.fsencode(each.path).startswith(os.path.join(root, b"")) for each in caches):
+                raise SourceUnreadable("it contains the cache directory")
+
+            connection.has_no_fallback = is_bucket_path(root)
+            async with self._unneeded.left_out(opened, user, directory) as needed:
+                ration = await self._unneeded.ration_of(opened, user, root)
+                get = DirectoryGet(self._shared, channel, opened, connection, needed, ration, call)
+                answer, payload = await get.run()
+                if isinstance(answer, Done) and opened.copy:
+                    await self._give(connection, opened, answer.path)
+                return answer, payload
+        except SwarmcacheError as error:
+            return Fallback(str(error), reason_code=error.reason_code), b""
+        except Exception as error:
+            log.exception("cannot cache a directory")
+            return Fallback(f"internal error: {error}", reason_code=ReasonCode.DAEMON_FAILED), b""
+
+    async def _give(self, connection: LocalConnection, opened: Open, path: bytes) -> None:
+        """Record the path of a copy as the job's.
+
+        Links may replace a directory only if the user cannot write its original. Otherwise
+        ``rsync -a`` back to that would destroy it, and an edit of a ``cp -r`` would change it.
+        """
+        found = self._context.cache.trees.cached_at(path, connection.user)
+        is_read_only = opened.is_read_only and found and found[1].record.has_read_only_entries
+        wants_links = is_read_only and not connection.is_for_run
+        keeps = not (opened.selection or wants_links)
+        await self._context.give_directory(connection, path, keeps=keeps)
+
+    async def _give_again(
+        self, connection: LocalConnection, disk: Registry, record: Record
+    ) -> None:
+        """``_give`` for a request by a path of the copy, which tells nothing of the original."""
+        keeps = not disk.claims.covers(record.user, record.root)
+        await self._context.give_directory(connection, disk.copy_path(record), keeps=keeps)
+
+    async def _answer_in_cache(
+        self, opened: Open, path: bytes, connection: LocalConnection, call: CallHold | None
+    ) -> Done | Fallback:
+        """Answer for a directory of the cache itself. Unless unfinished, it is its own copy."""
+        cache, user = self._context.cache, connection.user
+        own = [os.fsencode(f"{disk.path}/{user.name}") for disk in cache.disks.all]
+        if not any(is_within(path, directory) for directory in own):
+            reason = "it is inside the cache directory but is not among your copies"
+            return Fallback(reason, reason_code=ReasonCode.UNCACHEABLE)
+
+        if redirect := await self._redirect_if_unfinished(path, user):
+            return redirect
+
+        found = directory_around(cache, path, user)
+        if found is None:  # it may have the links that stand for an evicted copy
+            await self._context.give_directory(connection, path)
+        else:
+            if call is not None:
+                call.add([found[1].record.directory_id])
+            found[0].note_used(found[1])
+            if opened.copy:
+                await self._give_again(connection, found[0], found[1].record)
+        # Without ``per_file``, a client would expect a snapshot, or one hold for all files.
+        if found is None or opened.listing or opened.selection:
+            return Fallback("it is in the cache", per_file=True)
+
+        disk, record = found[0], found[1].record
+        done = Done(path, 0, 0, [])
+        if path == disk.copy_path(record):
+            done.files, done.size_bytes = record.files, record.size_bytes
+        self._context.count_hits(connection, opened, 1, done.size_bytes)
+        return done
+
+    async def _redirect_if_unfinished(self, path: bytes, user: User) -> Fallback | None:
+        """The reply that names the original of a directory, if only unfinished copies have it.
+
+        A directory that a job has made in a copy has no original.
+        """
+        found = (self._context.cache.trees.cached_at(each, user) for each in with_ancestors(path))
+        copies = list(filter(None, found))
+        if not copies or any(cached.record.complete for _, cached in copies):
+            return None
+
+        disk, innermost = copies[0]
+        if innermost.record.scope is not Scope.DIRECTORY:
+            return None
+        if disk.replicas.objects.modes.editable:
+            return None  # a request would reset the job's edits, which may be why it is unfinished
+
+        original = path.removeprefix(disk.replicas.tree.directory(user))
+        writable = innermost.record.writable
+        if writable and original != innermost.record.root:
+            return None  # the globs hold for the root, so a request would reset the job's edits
+        if not await self._context.on_disk(innermost.owns, original):
+            return None
+
+        reason = "this copy is unfinished: get its original"
+        code = ReasonCode.COPY_UNUSABLE
+        return Fallback(reason, reason_code=code, original=original, writable=writable)
+
+
+def directory_around(
+    cache: Cache, path: bytes, user: User
+) -> tuple[Registry, CachedDirectory] | None:
+    """The user's innermost cached directory at or above a path of the cache. Does not block."""
+    found = (cache.trees.cached_at(each, user) for each in with_ancestors(behind_view(path)))
+    return next(filter(None, found), None)
+
+
+def _session_socket(fd: int) -> socket.socket | None:
+    """A non-blocking socket on a duplicate of the descriptor; None for another kind of file."""
+    with suppress(OSError):
+        probe = socket.socket(fileno=fd)
+        try:
+            if (probe.family, probe.type) == (socket.AF_UNIX, socket.SOCK_STREAM):
+                sock = _NeverBlocks(fileno=os.dup(fd))
+                sock.setblocking(False)
+                return sock
+        finally:
+            probe.detach()
+    return None
+
+
+class _NeverBlocks(socket.socket):
+    """A socket that passes ``MSG_DONTWAIT`` when it sends or receives.
+
+    The client shares the ``O_NONBLOCK`` flag, and could clear it to block the event loop.
+    """
+
+    def recv_into(self, buffer: memoryview) -> int:  # type: ignore[override]
+        return super().recv_into(buffer, 0, socket.MSG_DONTWAIT)
+
+    def send(self, data: bytes, flags: int = 0) -> int:  # type: ignore[override]
+        return super().send(data, flags | socket.MSG_DONTWAIT)

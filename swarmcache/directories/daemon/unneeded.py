@@ -1,0 +1,122 @@
+"""Decides which entries of a directory a request leaves out of its copy.
+
+A request leaves out the entries that it excludes, and the entries that exceed its quota.
+Such an entry becomes a link to the original. All of a user's jobs share the copy, and in a
+directory that another job has mounted, that link would lead to itself.
+
+Invariant: a request excludes no entry that another request has cached.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+
+from swarmcache.directories.logic.revision import Ration
+from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.local.source_waits import late
+from swarmcache.engine.daemon.sources.examiner import SourceDirectory
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.directories import Open
+from swarmcache.system.clock import now_s
+from swarmcache.values.paths import is_within
+
+
+@dataclass(eq=False)
+class _Request:
+    """A running or waiting request for the copy of a directory."""
+
+    uid: int
+    root: bytes
+    excluded: list[bytes]
+    may_be_portion: bool
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def conflicts_with(self, other: _Request) -> bool:
+        """Whether one of the two may exclude what the other caches."""
+        if self.uid != other.uid:
+            return False
+
+        is_nested = is_within(self.root, other.root) or is_within(other.root, self.root)
+        if self.may_be_portion or other.may_be_portion:
+            return is_nested
+        if self.root == other.root:
+            return self.excluded != other.excluded
+        return is_nested and bool(self.excluded or other.excluded)
+
+
+class Unneeded:
+    """Runs conflicting requests one by one, so that each sees what the others have cached."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._requests: list[_Request] = []
+
+    @asynccontextmanager
+    async def left_out(
+        self, opened: Open, user: User, directory: SourceDirectory
+    ) -> AsyncIterator[SourceDirectory]:
+        """Yield the directory with the globs that its scan may skip. Raises SwarmcacheError."""
+        if opened.selection or not opened.copy:
+            yield directory
+            return
+
+        request = _Request(
+            user.uid, directory.source.root, opened.excluded, _may_be_portion(opened)
+        )
+        earlier = list(filter(request.conflicts_with, self._requests))
+        self._requests.append(request)
+        try:
+            if earlier:
+                await _wait_for(earlier, opened)
+
+            globs = sorted({*opened.unneeded, *opened.excluded})
+            if globs:
+                uncached = self._context.cache.trees.globs_without_copy
+                arguments = (request.root, globs, user)
+                globs = await self._context.on_directory(
+                    user.uid, request.root, uncached, *arguments
+                )
+            yield replace(directory, source=replace(directory.source, unneeded=tuple(globs)))
+        finally:
+            self._requests.remove(request)
+            request.ended.set()
+
+    async def ration_of(self, opened: Open, user: User, root: bytes) -> Ration | None:
+        """A request's quota, with the cached names that its copy must keep; None without a quota.
+
+        Call it inside ``left_out``. Raises LocalError.
+        """
+        if opened.quota is None or opened.selection:
+            return None
+
+        block_bytes = self._context.cache.trees.block_bytes()
+        if not _may_be_portion(opened):
+            return Ration(opened.quota, root, block_bytes)
+
+        cached_names = self._context.cache.trees.cached_names
+        cached = await self._context.on_directory(user.uid, root, cached_names, root, user)
+        return Ration(opened.quota, root, block_bytes, cached)
+
+
+def _may_be_portion(opened: Open) -> bool:
+    """Whether a request accepts a copy of just a part of a directory that does not fit."""
+    return opened.quota is not None and opened.quota.portion_bytes > 0
+
+
+async def _wait_for(earlier: list[_Request], opened: Open) -> None:
+    """Wait until these requests have ended, and charge that time to ``opened``."""
+    began_s = now_s()
+    try:
+        async with asyncio.timeout(opened.wait_s):
+            for request in earlier:
+                await request.ended.wait()
+    except TimeoutError:
+        raise late(opened.wait_s or 0.0, "another request for this directory") from None
+
+    waited_s = now_s() - began_s
+    opened.elapsed_s += waited_s
+    if opened.wait_s is not None:
+        opened.wait_s = max(0.0, opened.wait_s - waited_s)

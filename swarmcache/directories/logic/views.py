@@ -1,0 +1,77 @@
+"""Decides what a request does to one name in a job's view (``values/views.py``).
+
+It is a three-way merge of what the job was *given*, what is *found* there now, and what the shared
+copy has.
+
+Invariant: what the job has written is never replaced or removed.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class State(NamedTuple):
+    """One state of a file or symbolic link."""
+
+    inode: int
+    size_bytes: int
+    mtime_ns: int
+
+
+class Given(NamedTuple):
+    """An entry as the daemon has put it into a view.
+
+    ``source`` tells what it was made from: the inode of the shared file, or a checksum of a link's
+    text. The size and mtime are those of that source too.
+    """
+
+    inode: int
+    size_bytes: int
+    mtime_ns: int
+    source: int
+
+    @property
+    def in_view(self) -> State:
+        return State(self.inode, self.size_bytes, self.mtime_ns)
+
+    @property
+    def shared(self) -> State:
+        return State(self.source, self.size_bytes, self.mtime_ns)
+
+    @property
+    def is_hard_link(self) -> bool:
+        return self.inode == self.source
+
+
+# Stands for every directory, whose size and times say nothing about its origin.
+DIRECTORY = State(0, -1, 0)
+GIVEN_DIRECTORY = Given(*DIRECTORY, source=0)
+
+
+class Step(Enum):
+    """What becomes of a name."""
+
+    KEEP = auto()
+    FOLLOW = auto()  # make it like the shared copy, which may mean to remove it
+    CONFLICT = auto()  # keep the job's change, although it hides a newer original, or removes one
+
+
+def step_for(given: Given | None, found: State | None, shared: State | None) -> Step:
+    """The step for one name. None stands for an entry that does not exist."""
+    was_in_view = given.in_view if given else None
+    was_shared = given.shared if given else None
+    if found == was_in_view:
+        return Step.KEEP if shared == was_shared else Step.FOLLOW
+
+    # The daemon also gives a shared file a new inode if this job has edited it in place.
+    if _version(shared) == _version(was_shared):
+        return Step.CONFLICT if found is None else Step.KEEP
+    if found is None:
+        return Step.FOLLOW
+    return Step.KEEP if found == shared == DIRECTORY else Step.CONFLICT
+
+
+def _version(state: State | None) -> tuple[int, int] | None:
+    return state and (state.size_bytes, state.mtime_ns)

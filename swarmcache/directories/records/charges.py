@@ -1,0 +1,296 @@
+"""What the copies of one cache directory are charged, without their large files.
+
+A record counts all its entries, and what jobs have added (``additions.py``). An entry that several
+copies list at one path with one size is on the disk once, so all but one of them get a discount.
+The discounts follow from the snapshots. They are not stored; ``settle`` restores them. Files that
+users share with a site copy get their discount from ``logic/loans.py`` instead.
+
+Invariant: whatever a copy has written is charged at least once.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from swarmcache.directories.logic.loans import Ledger
+from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Size
+from swarmcache.directories.records.record import Listing, Record, Scope
+from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.values.ids import DirectoryId
+from swarmcache.values.paths import is_within
+
+INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
+
+
+def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool) -> int:
+    """What a record counts for an entry. ``replica``: the entry is stored as one."""
+    if entry.kind is Kind.FILE:
+        own = not replica or record.is_writable(entry.name)
+        return -(-entry.size_bytes // block_bytes) * block_bytes if own else 0
+    has_block = entry.kind is Kind.DIRECTORY or len(entry.target) > INLINE_LINK_MAX_BYTES
+    return block_bytes if has_block else 0
+
+
+@dataclass(eq=False)
+class Sharer:
+    """One snapshot of a copy, which may share entries with other copies.
+
+    ``replicas``: the names of the entries that are stored as replicas.
+
+    ``reserved``: a build has reserved the room for what is not written yet.
+    """
+
+    record: Record
+    listing: Listing
+    replicas: Set[bytes]
+    reserved: bool = False
+    directory_id: DirectoryId = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.directory_id = self.record.directory_id
+
+    def may_borrow(self, entry: Entry) -> bool:
+        """Whether an entry may be part of a loan, and so must get no second discount."""
+        loans = self.record.loans
+        return bool(loans) and entry.packed and self.listing.index_of(entry.name) in loans
+
+
+@dataclass(frozen=True)
+class Common:
+    """What one snapshot has in common with the overlapping copies, ``others``.
+
+    ``sizes`` maps a set of those copies to the size of the entries that exactly they have too.
+    """
+
+    others: Sequence[Sharer]
+    sizes: dict[frozenset[Sharer], Size]
+
+    @property
+    def total(self) -> Size:
+        return sum(self.sizes.values(), NOTHING)
+
+    def with_any(self, directory_ids: Set[DirectoryId]) -> Size:
+        """What it has in common with any of these copies."""
+        sizes = self.sizes.items()
+        found = (
+            size for sharers, size in sizes if any(o.directory_id in directory_ids for o in sharers)
+        )
+        return sum(found, NOTHING)
+
+
+class Charges:
+    """Computes the charge of each copy on one disk.
+
+    Thread-safe. The methods that compare snapshots are slow and raise LocalError.
+    """
+
+    def __init__(self, block_bytes: int) -> None:
+        self.block_bytes = block_bytes
+        self._joining = threading.Lock()  # held during I/O, and taken before ``_lock``
+        self._lock = threading.Lock()
+        self._sharers: dict[DirectoryId, Sharer] = {}
+        self._waiting: dict[DirectoryId, Sharer] = {}  # for ``settle``
+        self._overlaps: Overlaps[DirectoryId] = Overlaps()
+        self._discounts: dict[DirectoryId, Size] = {}
+        self._ledger = Ledger()
+
+    # --- reading --------------------------------------------------------------------------------
+
+    def of(
+        self, records: Iterable[Record], rank: Callable[[DirectoryId], float] | None = None
+    ) -> list[Size]:
+        """The charge of each record's copy.
+
+        ``rank`` maps a directory id to a number; the highest copy then pays for what is shared.
+        """
+        with self._lock:
+            if rank is None:
+                overlapping, lent = self._discounts, self._ledger.standing_discounts()
+            else:
+                overlapping, lent = self._overlaps.discounts(rank), self._ledger.discounts(rank)
+            if not (overlapping or lent):
+                return [_counted(record) for record in records]
+
+            def charge_of(record: Record) -> Size:
+                key = record.directory_id
+                discount = overlapping.get(key, NOTHING) + lent.get(key, NOTHING)
+                return self._whole(record, key) - discount
+
+            return list(map(charge_of, records))
+
+    def exclusive(self, record: Record) -> Size:
+        """The part of a copy that no other has."""
+        key, on_loan = record.directory_id, self.on_loan(record)
+        with self._lock:
+            return self._whole(record, key) - self._overlaps.shared(key) - on_loan
+
+    def shared(self, record: Record) -> Size:
+        """The part of a copy that other copies of its user have too."""
+        return self._overlaps.shared(record.directory_id)
+
+    def on_loan(self, record: Record) -> Size:
+        """The part of a copy, present or planned, that copies of other users have too."""
+        with self._lock:
+            return self._ledger.paid_by_others(record.directory_id, record.all_loans)
+
+    def lenders_of(self, directory_id: DirectoryId) -> Set[DirectoryId]:
+        """The ids of the site copies whose files a copy has links to."""
+        with self._lock:
+            return self._ledger.lenders_of(directory_id)
+
+    def borrowers_of(self, directory_ids: Iterable[DirectoryId]) -> list[DirectoryId]:
+        """The ids of the copies that have links to files of these."""
+        with self._lock:
+            return self._ledger.borrowers_of(directory_ids)
+
+    def _whole(self, record: Record, key: DirectoryId) -> Size:
+        """The size of a copy before discounts.
+
+        An unfinished copy gets a discount for shared entries that it may not have counted yet, so
+        those are added here.
+        """
+        sharer = self._sharers.get(key)
+        if sharer is None or sharer.reserved or record.planned is None:
+            return _counted(record)
+        unwritten = Size(*record.planned) - Size(record.stored_bytes, record.inodes)
+        return _counted(record) + unwritten.at_most(self._overlaps.shared(key))
+
+    # --- changing -------------------------------------------------------------------------------
+
+    def inherit(self, record: Record) -> None:
+        """Let an unfinished copy count the shared entries itself, since another copy leaves.
+
+        That one may have written them, and they stay on the disk.
+        """
+        with self._lock:
+            inherited = self._whole(record, record.directory_id) - _counted(record)
+        record.stored_bytes += inherited.size_bytes
+        record.inodes += inherited.inodes
+
+    def expect(self, record: Record, listing: Listing) -> None:
+        """Register a copy from an earlier run. Its overlaps are charged fully until ``settle``."""
+        self.update_loans(record)
+        if record.scope is not Scope.EXTRACTION and (record.complete or record.planned):
+            self._waiting[record.directory_id] = Sharer(record, listing, set(record.large_files))
+
+    def update_loans(self, record: Record) -> None:
+        """Enter the changed lots or loans of a copy's current record in the ledger."""
+        with self._lock:
+            self._ledger.enter(record.directory_id, record.all_loans)
+
+    def settle(self) -> None:
+        """After a restart, stop charging twice for the files that nested copies share.
+
+        It compares the copies that ``expect`` has registered, the outermost first.
+        """
+        if not self._waiting:
+            return
+        with self._joining:
+            for sharer in sorted(self._waiting.copy().values(), key=lambda copy: copy.record.root):
+                common = self.compare(sharer)
+                with self._lock:
+                    if self._waiting.pop(sharer.directory_id, None) is sharer:
+                        self._add(sharer, common)
+
+    @contextmanager
+    def joining(self, sharer: Sharer, common: Common) -> Iterator[Callable[[], None]]:
+        """Yield a function that replaces the former snapshot of a busy copy, and does no I/O.
+
+        ``common`` is from ``compare``, which is repeated if another copy has joined since.
+        """
+
+        def join() -> None:
+            with self._lock:
+                self._waiting.pop(sharer.directory_id, None)
+                self._add(sharer, common)
+                self._ledger.enter(sharer.directory_id, sharer.record.all_loans)
+
+        with self._joining:
+            if not set(self._overlapping(sharer)) <= set(common.others):
+                common = self.compare(sharer)
+            yield join
+
+    def leave(self, directory_id: DirectoryId) -> None:
+        """Forget a removed copy, so that the remaining copies pay for what it shared."""
+        with self._lock:
+            self._waiting.pop(directory_id, None)
+            self._sharers.pop(directory_id, None)
+            self._ledger.enter(directory_id, [])
+            self._set(self._overlaps.without(directory_id))
+
+    def _add(self, sharer: Sharer, common: Common) -> None:
+        """Enter a snapshot and its overlaps, in place of the copy's former one. Needs ``_lock``."""
+        key, overlaps = sharer.directory_id, self._overlaps.without(sharer.directory_id)
+        present = {copy for copy in common.others if self._sharers.get(copy.directory_id) is copy}
+        sizes: defaultdict[frozenset[DirectoryId], Size] = defaultdict(Size)
+        for others, size in common.sizes.items():
+            sizes[frozenset(copy.directory_id for copy in others & present)] += size
+        self._sharers[key] = sharer
+        self._set(overlaps.adding(key, sizes) if sizes else overlaps)
+
+    def _set(self, overlaps: Overlaps[DirectoryId]) -> None:
+        """Adopt new overlaps and recompute the discounts: the copy that joined first pays."""
+        if overlaps is not self._overlaps:
+            ages = {key: -number for number, key in enumerate(self._sharers)}
+            self._overlaps, self._discounts = overlaps, overlaps.discounts(ages.__getitem__)
+
+    # --- comparing snapshots --------------------------------------------------------------------
+
+    def compare(self, sharer: Sharer) -> Common:
+        """Find the entries that a snapshot shares with the user's other copies.
+
+        Reads only the segments below the roots of the copies that overlap this one.
+        """
+        others, root, listing = self._overlapping(sharer), sharer.record.root, sharer.listing
+        by_segment: defaultdict[int, list[Sharer]] = defaultdict(list)
+        for other in others:
+            for index in listing.indexes_below(sharer.record.name_of(other.record.root) or b""):
+                by_segment[index].append(other)
+        sizes: defaultdict[frozenset[Sharer], Size] = defaultdict(Size)
+
+        for index in sorted(by_segment):
+            entries = (own for own in listing.segment(index).values() if not sharer.may_borrow(own))
+            costs = {root + b"/" + entry.name: self._cost(sharer, entry) for entry in entries}
+            listed_by: defaultdict[bytes, list[Sharer]] = defaultdict(list)
+            for other in by_segment[index]:
+                prefix = other.record.root + b"/"
+                for path, cost in costs.items():
+                    entry = path.startswith(prefix) and other.listing.get(path[len(prefix) :])
+                    if entry and not other.may_borrow(entry) and self._cost(other, entry) == cost:
+                        listed_by[path].append(other)
+
+            counts = Counter(
+                (frozenset(sharers), costs[path]) for path, sharers in listed_by.items()
+            )
+            for (sharers, (size_bytes, small)), count in counts.items():
+                sizes[sharers] += Size(count * size_bytes, count, count * small)
+        return Common(others, dict(sizes))
+
+    def _cost(self, sharer: Sharer, entry: Entry) -> tuple[int, bool]:
+        """The bytes that an entry counts for, and whether it is a small file."""
+        replica = entry.name in sharer.replicas
+        size_bytes = entry_bytes(entry, sharer.record, self.block_bytes, replica=replica)
+        return size_bytes, entry.kind is Kind.FILE and not replica
+
+    def _overlapping(self, sharer: Sharer) -> list[Sharer]:
+        user, root = sharer.record.user, sharer.record.root
+        return [
+            other
+            for key, other in self._sharers.copy().items()
+            if key != sharer.directory_id
+            and other.record.user == user
+            and (is_within(other.record.root, root) or is_within(root, other.record.root))
+        ]
+
+
+def _counted(record: Record) -> Size:
+    """The bytes, inodes and small files that a record counts, with what jobs have added."""
+    return Size(
+        record.stored_bytes + record.added_bytes,
+        record.inodes + record.added_inodes,
+        record.files - len(record.large_files) - record.unlinked_files,
+    )

@@ -1,0 +1,397 @@
+"""What is stored about a copy, and random access to the entries of its snapshot."""
+
+from __future__ import annotations
+
+import os
+import threading
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum
+from functools import lru_cache
+from itertools import chain, groupby
+
+from blake3 import blake3
+from msgspec import Struct, structs
+from msgspec import field as stored_as
+
+from swarmcache.directories.logic.loans import Loan, Lot
+from swarmcache.directories.logic.lock_files import LMDB_LOCK, is_library_lock
+from swarmcache.directories.logic.recency import PassedCheck
+from swarmcache.engine.layout.object_files import INODES_PER_COPY
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import Entry, Kind, decode_segment, packed_among
+from swarmcache.errors import BadMessage
+from swarmcache.system.logic.copy_modes import Account
+from swarmcache.values.globs import Globs
+from swarmcache.values.ids import NO_DIGEST, NO_VERSION, Digest, DirectoryId, VersionId
+from swarmcache.values.paths import is_within, with_ancestors
+
+DECODED_SEGMENTS_MAX = 16
+UNHASHED = Digest(b"?")  # stands for the digest of a pack that was never assembled whole
+_COMPILED_GLOBS_MAX = 256  # one set for each copy that is being built or checked
+
+
+@lru_cache(_COMPILED_GLOBS_MAX)
+def _compiled(globs: tuple[bytes, ...]) -> Globs:
+    return Globs(globs)
+
+
+def is_lock_file(entry: Entry) -> bool:
+    """Whether an entry is a library's lock, which must be writable in the copy."""
+    return entry.kind is Kind.FILE and is_library_lock(entry.name, is_empty=not entry.size_bytes)
+
+
+class Scope(IntEnum):
+    """What a copy owns below its root."""
+
+    DIRECTORY = 0  # everything
+    SELECTION = 1  # only its entries
+    EXTRACTION = 2  # everything; the user wrote it, and there is no snapshot
+
+
+class LargeFile(Struct, array_like=True, frozen=True, gc=False):
+    """A file that is stored as a replica. ``copy``: the path of the user's link, on any disk."""
+
+    version_id: VersionId
+    copy: bytes
+    size_bytes: int
+
+
+class PostponedRemoval(Struct):
+    """What goes once no job uses a copy any more; see ``eviction/postponed.py``."""
+
+    requested_s: float = 0.0
+    parts: set[bytes] = set()  # names; ``b""`` is the whole copy
+    replicas: set[VersionId] = set()  # the version ids of large files
+
+
+class Record(Struct, omit_defaults=True):
+    """The persistent state of a copy. Times are seconds since the epoch."""
+
+    user: User
+    root: bytes
+    scope: Scope
+    selection: bytes = b""  # identifies the list of files, if the scope is SELECTION
+    source: bytes = b""  # of an extraction: the real path of the file that it was made from
+    archive: bytes = b""  # of an extraction: the client's name for that version of the file
+    source_changed_ns: int = 0  # of an extraction: ``FileVersion.changed_ns`` of that version
+    outdated: bool = False  # of an extraction: a later version of its source has been seen
+    superseded: bool = False  # of an extraction: a job has changed it
+    passes_pins_on: bool = False  # of an extraction: to the next one of its source
+    evicted: bool = False  # it is a bin, see ``trash``
+    # Its root holds nothing from before its creation that it does not list, so all of it may go.
+    disposable: bool = False
+    created_s: float = 0.0
+    used_s: float = 0.0  # 0 until the first commit
+    verified_s: float = 0.0  # by the scrubber
+    pinned_by: list[int] = []
+    postponed: PostponedRemoval | None = None
+    complete: bool = False
+    staged: bool = False  # a prefetch has written all of it but the large files and the links
+
+    key: bytes = b""  # ``DirectorySource.key``
+    home: str = ""  # the only machine or user that sees the source; empty if it is shared
+    identity: str | None = None  # these two as in ``DirectorySource``
+    volume: str = ""
+    digest: Digest = NO_DIGEST  # of the snapshot
+    scanned_s: float = 0.0  # when the scan began
+    files: int = 0
+    size_bytes: int = 0
+    originals: list[tuple[bytes, str]] = []  # the names that link to the source, with the reasons
+    writable: list[bytes] = []  # the globs of ``--writable``
+    lock_files: set[bytes] = set()  # the names of the entries for which ``is_lock_file`` holds
+    groups: tuple[int, ...] = ()  # of the user, at the last build
+    needed_groups: tuple[int, ...] = ()  # those of them that a file may have
+    has_read_only_entries: bool = False  # ``Snapshot.is_read_only_for`` those groups
+    has_users_files: bool = False  # root's daemon has had to give files to the user
+    snapshot_id: VersionId = NO_VERSION  # the replica from which peers get the snapshot
+    permit_id: VersionId = NO_VERSION  # the same for the permit of its last build
+
+    # By segment: its first name, its place in the snapshot, and the version id of its pack.
+    firsts: list[bytes] = []
+    extents: list[tuple[int, int]] = []
+    packs: list[VersionId] = []
+    # Also by segment: the place of its digests behind the snapshot, and ``Segment.ctime_range_ns``.
+    digest_extents: list[tuple[int, int]] = []
+    ctime_ranges: list[tuple[int, int]] = []
+    aliases: dict[int, VersionId] = {}  # see ``DirectorySource.pack_alias``
+    # The sizes of the packs that can be assembled from the copy, see ``packs``.
+    pack_sizes: dict[int, int] = {}
+    # The checksum of each segment that is completely written; see ``file_digests.py``.
+    checksums: dict[int, Digest] = {}
+    # When the files of each segment were last known to have that checksum, as a ctime.
+    written_ns: dict[int, int] = {}
+    # The names that other requests have replaced or removed since its last build, each
+    # with the latest ctime that this can have given it. ``b""`` is the whole copy.
+    replaced: dict[bytes, int] = {}
+    replaced_more: bool = False  # a crash may have lost some of those names
+    # The digest of each written pack, or ``UNHASHED``. Without one, the checksum is the digest. It
+    # is empty for a pack that an earlier release has assembled unverified, which is not served.
+    pack_digests: dict[int, Digest] = {}
+    # By segment: the files that a site copy has lent, and those that a user's copy has borrowed.
+    lots: dict[int, Lot] = {}
+    loans: dict[int, list[Loan]] = {}
+    unlinked_files: int = 0  # the large files of a staged copy that are not in ``large_files``
+    large_files: dict[bytes, LargeFile] = stored_as(default_factory=dict, name="members")  # by name
+    twins: dict[bytes, VersionId] = {}  # by name: the further hard links of large files
+    # The version ids of replicas that requests for single files have put into the copy, or that a
+    # prefetch has brought for it.
+    guests: list[VersionId] = []
+    leftovers: list[bytes] = []  # sorted names of earlier snapshots that are not yet removed
+    stamps: dict[bytes, int] = {}  # by directory name; see ``CopyCheck.stamps``
+    # Likewise, and for leftovers too: ``birth_of`` each, or 0 until a build has recorded that.
+    births: dict[bytes, int] = {}
+    # Of an extraction, by directory: a 32-bit checksum of the name and status of each entry.
+    marks: dict[bytes, bytes] = {}
+
+    stored_bytes: int = 0  # without the large files
+    inodes: int = 0
+    large_bytes: int = stored_as(default=0, name="member_bytes")
+    planned: tuple[int, int] | None = None  # ``stored_bytes`` and ``inodes`` once all is written
+    added_bytes: int = 0  # by jobs, as last counted
+    added_inodes: int = 0
+
+    @property
+    def directory_id(self) -> DirectoryId:
+        return directory_id(self.user, self.root, self.selection)
+
+    @property
+    def reader(self) -> Account:
+        return Account(self.user.uid, self.groups)
+
+    @property
+    def snapshot_name(self) -> str:
+        return f"{self.directory_id.hex()}.{self.digest.hex()}"
+
+    @property
+    def pack_ids(self) -> list[VersionId]:
+        """The version ids of all packs, with their aliases."""
+        return [*self.packs, *self.aliases.values()]
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether its last build has written all that it was meant to."""
+        return self.complete or self.staged
+
+    @property
+    def all_loans(self) -> list[Loan]:
+        """The loans that it has made or taken, as ``loans.Ledger`` wants them."""
+        borrowed = [loan for loans in list(self.loans.values()) for loan in loans]
+        return [*map(Loan.whole, list(self.lots.values())), *borrowed]
+
+    def has_lost_group(self, groups: tuple[int, ...]) -> bool:
+        """Whether the user, who now has these groups if they are known, may be unable to read."""
+        return bool(groups) and not set(self.needed_groups) <= set(groups)
+
+    def ids_of_pack(self, index: int) -> list[VersionId]:
+        alias = self.aliases.get(index)
+        return [self.packs[index], alias] if alias else [self.packs[index]]
+
+    def pack_digest(self, index: int) -> Digest | None:
+        """The digest of a pack that has been unpacked; empty if it is not served."""
+        checksum = self.checksums.get(index)
+        return self.pack_digests.get(index, checksum) if checksum else None
+
+    def without_written_files(self) -> Record:
+        """A copy of the record that does not claim that any file is written.
+
+        It stays true after a crash, whichever files have reached the disk.
+        """
+        record = structs.replace(self, checksums={}, stamps={})
+        record.complete = record.staged = False
+        record.stored_bytes, record.inodes = self.planned or (self.stored_bytes, self.inodes)
+        return record
+
+    def path_of(self, name: bytes) -> bytes:
+        """The path of an entry below the user's directory; ``b""`` names the root."""
+        return self.root + b"/" + name if name else self.root
+
+    def name_of(self, path: bytes) -> bytes | None:
+        """The inverse of ``path_of``; None for a path outside the root."""
+        return path[len(self.root) + 1 :] if is_within(path, self.root) else None
+
+    def replaced_ns(self, name: bytes) -> int:
+        """When another request last replaced or removed an entry, or a directory above; or 0."""
+        return max(self.replaced.get(each, 0) for each in [*with_ancestors(name), b""])
+
+    def is_writable(self, name: bytes) -> bool:
+        """Whether a file is a private copy: a lock file, or a match of ``--writable``."""
+        if name.rpartition(b"/")[2] == LMDB_LOCK or name in self.lock_files:
+            return True
+        if not self.writable:
+            return False
+        return _compiled(tuple(self.writable)).match_name(name)
+
+    def is_plain(self, entry: Entry) -> bool:
+        """Whether it is a read-only small file that is no replica."""
+        return entry.packed and not (self.is_writable(entry.name) or entry.name in self.large_files)
+
+    def plain_among(self, entries: Iterable[Entry]) -> set[bytes]:
+        """The names of the entries for which ``is_plain`` holds, quickly."""
+        names = [entry.name for entry in packed_among(entries)]
+        plain = set(names) - self.writable_among(names)
+        return (
+            {name for name in plain if name not in self.large_files} if self.large_files else plain
+        )
+
+    def writable_among(self, names: list[bytes]) -> set[bytes]:
+        """``is_writable`` for many names, which is quick if none is."""
+        if not self.writable and LMDB_LOCK not in b"/".join(names):
+            return self.lock_files.intersection(names)
+        return set(filter(self.is_writable, names))
+
+
+class Listing:
+    """The entries of a snapshot, decoded one segment at a time. Thread-safe.
+
+    ``lost`` becomes true when a segment cannot be read; such a segment has no entries.
+    """
+
+    def __init__(
+        self,
+        firsts: list[bytes],
+        read: Callable[[int], bytes],
+        read_digests: Callable[[int], bytes] = lambda _: b"",
+    ) -> None:
+        """``read`` returns the compressed segment with an index, or nothing.
+
+        ``read_digests`` likewise returns the digests of its small files, unverified.
+        """
+        self.firsts = firsts
+        self.read = read
+        self.read_digests = read_digests
+        self.lost = False
+
+    @classmethod
+    def stored(cls, record: Record, read: Callable[[int, int], bytes]) -> Listing:
+        """The listing of a record. ``read`` returns a range of its file, by offset and size."""
+        extents, digest_extents = record.extents, record.digest_extents
+
+        def read_digests(index: int) -> bytes:
+            return read(*digest_extents[index]) if digest_extents else b""
+
+        return cls(record.firsts, lambda index: read(*extents[index]), read_digests)
+
+    def segment(self, index: int) -> dict[bytes, Entry]:
+        """The entries by name, in order. The result is shared and must not be changed."""
+        return _decoded(self, index)
+
+    def index_of(self, name: bytes) -> int:
+        """The segment that would contain a name; -1 if it sorts before all."""
+        return bisect_right(self.firsts, name) - 1
+
+    def get(self, name: bytes) -> Entry | None:
+        index = self.index_of(name)
+        return self.segment(index).get(name) if index >= 0 else None
+
+    def get_all(self, names: list[bytes]) -> Iterator[Entry]:
+        """The entries that exist of these sorted names. Fetches each segment only once."""
+        for index, segment_names in groupby(names, self.index_of):
+            if index >= 0:
+                yield from filter(None, map(self.segment(index).get, segment_names))
+
+    def absent_among(self, names: list[bytes]) -> list[bytes]:
+        """Those of these sorted names that have no entry."""
+        absent = []
+        while names:
+            index = self.index_of(names[0])
+            is_last = index + 1 == len(self.firsts)
+            end = len(names) if is_last else bisect_left(names, self.firsts[index + 1])
+            entries = self.segment(index) if index >= 0 else {}
+            absent += [name for name in names[:end] if name not in entries]
+            names = names[end:]
+        return absent
+
+    def indexes_below(self, directory: bytes) -> range:
+        """The segments that may contain a directory or anything below it."""
+        end = bisect_left(self.firsts, directory + b"0") if directory else len(self.firsts)
+        return range(max(0, self.index_of(directory)), end)  # "0" follows "/"
+
+    def __iter__(self) -> Iterator[Entry]:
+        segments = map(self.segment, range(len(self.firsts)))
+        return chain.from_iterable(segment.values() for segment in segments)
+
+
+@lru_cache(maxsize=DECODED_SEGMENTS_MAX)
+def _decoded(listing: Listing, index: int) -> dict[bytes, Entry]:
+    try:
+        return {entry.name: entry for entry in decode_segment(listing.read(index))}
+    except BadMessage:
+        listing.lost = True
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class ExactCheck:
+    """What a passed exact check has found; see ``store/checks.py``.
+
+    It holds while the copy has this record and these stamps. It is never stored, so the first
+    check after a crash examines every file.
+    """
+
+    record: Record
+    stamps: dict[bytes, int] | None  # None if a directory had only just changed
+    unsealed: list[int]  # the indexes of the segments that the user can change
+    unlisted: list[bytes]  # see ``Census.unlisted``
+
+
+@dataclass(eq=False)
+class CachedDirectory:
+    """A record and its state in memory. Changed under the lock of its ``Registry``."""
+
+    record: Record
+    listing: Listing
+    busy: bool = False  # it is being built or removed
+    synced: bool = True  # the files of the copy have reached the disk
+    saved: bool = True  # the record on the disk is current
+    saved_as_replaced: bool = False  # the record on the disk has ``replaced_more``
+    generation: int = 0  # counts the changes to its files
+    aborted_s: float = 0.0
+    overwritten_ns: int = 0  # when the build of an overlapping copy may last have replaced a file
+    # Earlier snapshots, whose files the copy may still have because no build has finished since.
+    superseded: list[tuple[Record, Listing]] = field(default_factory=list)
+    kept: set[VersionId] = field(default_factory=set)  # the replicas that it holds
+    # The large files that a prefetch has yet to bring to a site copy, by real path.
+    awaited: dict[bytes, Entry] = field(default_factory=dict)
+    held_files: dict[VersionId, bytes] = field(
+        default_factory=dict
+    )  # small files: path by version id
+    checking: threading.Lock = field(default_factory=threading.Lock)  # held during I/O
+    last_check: PassedCheck | None = None  # unless its files have changed since
+    last_exact_check: ExactCheck | None = None  # unless it is in doubt
+
+    @property
+    def ready(self) -> bool:
+        """Whether the copy can be handed out."""
+        return self.record.complete and not self.busy
+
+    def cancel_removal(self) -> None:
+        if self.record.postponed is not None:
+            self.record.postponed = None
+            self.saved = False
+
+    def entry_at(self, path: bytes) -> Entry | None:
+        name = self.record.name_of(path)
+        return self.listing.get(name) if name else None
+
+    def owns(self, path: bytes) -> bool:
+        """Whether swarmcache has put, or is about to put, something at a path for this copy."""
+        record = self.record
+        name = record.name_of(path)
+        if not name or record.scope is Scope.EXTRACTION:
+            return name is not None
+        leftovers = record.leftovers
+        index = bisect_left(leftovers, name)
+        return leftovers[index : index + 1] == [name] or self.listing.get(name) is not None
+
+
+def copies_for(inodes: int) -> int:
+    """The number of single copies that count as much as these inodes."""
+    return -(-inodes // INODES_PER_COPY)
+
+
+def directory_id(user: User, root: bytes, selection: bytes = b"") -> DirectoryId:
+    """The id of a user's copy of a directory, or of a selection from it."""
+    parts = (b"unit", b"%d" % user.uid, os.fsencode(user.name), root, selection)
+    return DirectoryId(blake3(b"\0".join(parts)).digest())

@@ -1,0 +1,674 @@
+"""Makes a copy equal to a snapshot.
+
+The copy is updated in place, because jobs may be using it: unchanged files keep their inodes, and
+a changed file is replaced atomically. The steps are
+
+1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
+2. admit: reserve the room, or raise NoSpace;
+3. start: record the sighting (``records/owners.py``), and mark the copy incomplete;
+4. unpack the files that cannot be kept, while the client gets the large files as replicas
+   (``writer.py``). A file that a site copy has becomes a link to that (``site_files.py``);
+5. commit: make the links, remove what the source has lost (``surplus.py``), and count the names.
+
+Invariant: whatever a build has written is listed by the record on the disk, as an entry or as a
+leftover, until it is removed.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from enum import Enum
+from itertools import chain
+
+from blake3 import blake3
+
+from swarmcache.chunks import FileVersion
+from swarmcache.directories.logic.loans import total_of
+from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.logic.site import SITE_UID
+from swarmcache.directories.records.charges import Sharer
+from swarmcache.directories.records.record import CachedDirectory, LargeFile, Listing, Record, Scope
+from swarmcache.directories.store.building.admission import Allowance, NoRoom, demand_for
+from swarmcache.directories.store.building.planning import Plan, is_replica_of, new_record
+from swarmcache.directories.store.building.site_files import SiteFiles
+from swarmcache.directories.store.building.unfinished import mark_ungiven, release_after_abort
+from swarmcache.directories.store.building.writer import Writer
+from swarmcache.directories.store.building.written_files import PackAt, WrittenFiles
+from swarmcache.directories.store.checks import CopyCheck, missing_large_files
+from swarmcache.directories.store.dependents import redirect_links
+from swarmcache.directories.store.disk import Disk
+from swarmcache.directories.store.editor import rescued_path
+from swarmcache.directories.store.file_digests import digests_in
+from swarmcache.directories.store.registry import Registry, held_replicas
+from swarmcache.directories.store.single_files import is_in_use, sees
+from swarmcache.directories.store.surplus import Surveyor
+from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.engine.layout.object_files import INODES_PER_COPY
+from swarmcache.engine.store.index.rows import Replica
+from swarmcache.engine.store.space import Demand, Earmark
+from swarmcache.engine.wire.directories import Need
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, PackedFile, Segment, Snapshot
+from swarmcache.errors import LocalError, NoSpace, SourceChanged
+from swarmcache.system.files.disk_calls import clone
+from swarmcache.values.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, VersionId
+
+# The earlier snapshots that an unfinished copy remembers: one for each attempt of a request.
+SUPERSEDED_MAX = 5
+
+
+@dataclass(frozen=True)
+class FinishedCopy:
+    """A complete copy. ``originals``: the entries that link to the source, with the reasons.
+
+    ``DiskSet.hold(unit_id)`` keeps it from being evicted.
+    """
+
+    path: bytes
+    files: int
+    size_bytes: int
+    originals: list[tuple[bytes, str]]
+    directory_id: DirectoryId = NO_DIRECTORY
+    scanned_s: float = 0.0  # when its scan began, by the wall clock
+
+    @classmethod
+    def of(cls, disk: Registry, record: Record) -> FinishedCopy:
+        path = disk.copy_path(record)
+        figures = (record.files, record.size_bytes)
+        return cls(path, *figures, record.originals, record.directory_id, record.scanned_s)
+
+
+class RoomSource(Enum):
+    """The ways in which a build can get its disk space, in order of preference."""
+
+    FREE = "without eviction"
+    EVICTED = "by evicting copies that it shares no file with"
+    UNSHARED = "by evicting any other copies, so it needs room for the shared files too"
+    REUSED = "also from the former versions of its large files, unless the copy is in use"
+    RECLAIMED = "also by evicting other users' copies that have links to its former small files"
+    ON_ALL_DISKS = "the large files find their own, on several disks"
+
+
+class Build:
+    """One attempt to create or update a copy on one disk.
+
+    ``segments``: the indexes of the segments that have changed.
+
+    Methods raise LocalError; SourceChanged means that a new scan may succeed.
+    """
+
+    def __init__(
+        self,
+        directory: Disk,
+        disks: Callable[[], Sequence[Registry]],
+        cached: CachedDirectory,
+        source: DirectorySource,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+        site: SiteFiles | None = None,
+    ) -> None:
+        """Plan the build of a copy that the caller has made busy (``Registry.acquire``).
+
+        ``scanned_s``: when the scan began. ``writable``: the globs of ``--writable``. ``site``: the
+        site copies on the same disk.
+        """
+        self.directory = directory
+        self._disk = disk = directory.registry
+        self._disks = disks
+        self._cached = cached
+        self._snapshot = snapshot
+        self._site = site
+        self._old = cached.record
+        self._record = record = new_record(cached.record, source, snapshot, scanned_s, writable)
+        segments = snapshot.segments
+        self._listing = Listing(record.firsts, lambda index: segments[index].data)
+        self._view = disk.owners.view(record, self._listing, scanned_s, source.root_entry)
+        self._allowance: Allowance | None = None
+        self._lock = threading.Lock()
+        self.ended = False
+        self._doing = f"copy {os.fsdecode(source.root)!r}"
+
+        with disk.visiting(record.user, self._doing) as files:
+            self._plan = Plan(
+                disk,
+                disks(),
+                cached,
+                record,
+                source,
+                snapshot,
+                self._listing,
+                self._view,
+                files,
+                site,
+            )
+            # None if it is lost.
+            self._old_listing = (
+                disk.records.listing_in_memory(self._old) if self._old.digest else cached.listing
+            )
+            replicas = {*record.large_files, *self._plan.fetched}
+            self._sharer = Sharer(record, self._listing, replicas, reserved=True)
+            disk.charges.settle()
+            # The entries that overlapping copies have too, which are on the disk only once.
+            self._common = disk.charges.compare(self._sharer)
+
+        self._others_held = ExitStack()  # the copies whose files the admission counts on
+        self._own = NOTHING  # the reserved room, without that of the large files
+        self._earmarks: dict[bytes, Earmark] = {}  # the room of each download, by real path
+        self._reuses_room = False
+        self._unlinked: set[bytes] = set()  # the files that were to be borrowed, but are written
+        self.segments = [i for i in range(len(segments)) if i not in record.checksums]
+        self._total = (record.stored_bytes, record.inodes)
+        self.written = WrittenFiles(disk, cached, record, source, snapshot, self._plan, self._spend)
+
+    @contextmanager
+    def _writing(self) -> Iterator[tuple[UserFiles, Writer]]:
+        """Access to the copy for one thread that changes it."""
+        disk, record = self._disk, self._record
+        replaced: list[bytes] = []
+        try:
+            with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
+                writer = Writer(disk, record, self._listing, self._view, files)
+                replaced = writer.replaced
+                yield files, writer
+        finally:
+            for other in disk.overlapping(self._cached):
+                other.overwritten_ns = time.time_ns()
+                disk.note_replaced(other, replaced)
+
+    @property
+    def borrows(self) -> bool:
+        """Whether the copy gets links to files of a site copy."""
+        return bool(self._record.loans)
+
+    # --- admit and start ----------------------------------------------------------------------
+
+    @property
+    def download_bytes(self) -> int:
+        """The room that the large files need, beyond that of their former versions."""
+        return sum(size_bytes - former for size_bytes, former in self._plan.downloads.values())
+
+    @property
+    def own_bytes(self) -> int:
+        """The room for all but the large files, if the copies that share files with it stay."""
+        return self._needed(self._common.total).size_bytes
+
+    @property
+    def demand(self) -> Demand:
+        """The room for the whole copy, if the copies that share files with it stay."""
+        own = self._needed(self._common.total)
+        inodes = own.inodes + INODES_PER_COPY * len(self._plan.downloads)
+        return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
+
+    def refused(self, refusal: NoSpace) -> NoRoom:
+        """Turn a ``NoSpace`` into a ``NoRoom``, which says how much space this copy needs."""
+        record = self._record
+        pinned = self._disk.protection.pins().keys() - {record.directory_id}
+        whole = Size(*self._total) - self._common.with_any(pinned)
+        whole -= self._disk.charges.on_loan(record)
+        for size_bytes, _ in self._plan.downloads.values():
+            whole += Size(size_bytes, INODES_PER_COPY)
+        whole += Size(sum(self._plan.resumed.values()), 0)
+
+        replicas = {*held_replicas(record), *self._plan.present}
+        pinned_copies = (disk.get(key) for disk in self._disks() for key in pinned)
+        unpinned = replicas.difference(*(other.kept for other in pinned_copies if other))
+        for disk in self._disks():
+            with disk.gate.visit():
+                for replica in filter(None, map(disk.replicas.index.find, unpinned)):
+                    whole += Size(replica.stored_bytes, INODES_PER_COPY)
+
+        total = demand_for(record, whole.size_bytes, whole.inodes)
+        growth = (self.demand.size_bytes, self.demand.inodes) if self._old.pinned_by else None
+        return NoRoom(refusal, Need((total.size_bytes, total.inodes), growth), replicas)
+
+    def _needed(self, shared: Size) -> Size:
+        """The room to reserve, given the part that is ``shared`` with copies that stay.
+
+        This is what is missing on the disk or what the charges grow by, whichever is more.
+        """
+        plan, record = self._plan, self._record
+        whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
+        charges = self._disk.charges
+        growth = whole - shared - charges.on_loan(record) - charges.exclusive(self._old)
+        if record.scope is Scope.DIRECTORY:
+            growth -= self._disk.claims.size_of_remains(record.user, record.root)
+        missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
+        return missing + (growth - missing)  # the maximum: subtracting sizes stops at zero
+
+    def _hold_others(self) -> Size:
+        """Protect the copies that share entries with this one from eviction, until ``start``.
+
+        Returns the size of the entries that those copies provide.
+        """
+        disk, held = self._disk, set()
+        for key in {sharer.directory_id for sharers in self._common.sizes for sharer in sharers}:
+            disk.replicas.uses.hold(key)
+            self._others_held.callback(disk.replicas.uses.release, key)
+            with disk.lock:
+                if (other := disk.get(key)) is not None and not other.busy:
+                    held.add(key)
+        return self._common.with_any(held)
+
+    def admit(self, room: RoomSource) -> bool:
+        """Reserve the room in the way that ``room`` names. Raises NoSpace.
+
+        Returns False if this way offers no more than the preceding one.
+        """
+        plan = self._plan
+        self._others_held.close()
+        if room is RoomSource.UNSHARED and not self._common.sizes:
+            return False
+        if room is RoomSource.REUSED:
+            has_former = any(former for _, former in plan.downloads.values())
+            self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
+            if not self._reuses_room:
+                return False
+        self._disk.holds.add(self._cached, [*plan.present, *plan.resumed])
+        if room is RoomSource.RECLAIMED and not self._reclaim():
+            return False
+
+        downloads = {
+            path: 0 if room is RoomSource.ON_ALL_DISKS else size_bytes - former * self._reuses_room
+            for path, (size_bytes, former) in plan.downloads.items()
+        }
+        if room is RoomSource.UNSHARED:  # what it has already stays if the others go
+            shared = self._common.total.at_most(self._disk.charges.shared(self._old))
+        else:
+            shared = self._hold_others()
+        self._own = self._needed(shared)
+        self._allowance = Allowance(
+            self.directory,
+            self._record,
+            self._own.size_bytes + sum(downloads.values()),
+            self._own.inodes + INODES_PER_COPY * len(plan.downloads),
+            may_evict=room is not RoomSource.FREE,
+        )
+        self._earmarks = {path: self._allowance.earmark(size) for path, size in downloads.items()}
+        return True
+
+    def _reclaim(self) -> bool:
+        """Evict the other users' copies that keep the files which this build replaces.
+
+        The evictor would not choose them: they free nothing while this copy has those files too.
+        Returns False if one has to stay, or if the room would still not suffice.
+        """
+        charges = self._disk.charges
+        freed = charges.on_loan(self._old) - charges.on_loan(self._record)
+        if freed == NOTHING:
+            return False
+        attainable_bytes = self.directory.estimates.attainable_bytes(self._record.user.name)
+        if self.own_bytes + self.download_bytes > attainable_bytes + freed.size_bytes:
+            return False
+
+        own_id = self._old.directory_id
+        site_copies = charges.lenders_of(own_id) or {own_id}
+        sharers = {*site_copies, *charges.borrowers_of(site_copies)} - {own_id}
+        existing = [key for key in sorted(sharers) if self._disk.get(key) is not None]
+        return self.directory.remover.take_all_or_none(existing, self._record.user.name)
+
+    def start(self) -> None:
+        """Give the copy its new record and snapshot, and clear what is in the entries' way.
+
+        Until the commit the copy keeps its former replicas, unless the build reuses their room.
+        """
+        disk, cached, record, old, plan = (
+            self._disk,
+            self._cached,
+            self._record,
+            self._old,
+            self._plan,
+        )
+        disk.records.save_snapshot(record, self._snapshot.data + self._unchanged_digests())
+        self._sharer.listing = disk.records.listing(record)
+        with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
+            join()
+            record.stored_bytes -= plan.missing_bytes.total()
+            record.inodes -= plan.missing_inodes.total()
+            record.pinned_by, record.used_s = old.pinned_by, old.used_s
+            if not self._reuses_room:
+                record.guests = self._former_replicas()
+            if old.digest not in (NO_DIGEST, record.digest) and self._old_listing is not None:
+                former = (old, self._old_listing)
+                cached.superseded = [former, *cached.superseded][:SUPERSEDED_MAX]
+            cached.record, cached.listing = record, self._sharer.listing
+            self._view.publish(cached.listing)
+            plan.forget_evicted_files()
+        if record.scope is Scope.DIRECTORY:
+            disk.claims.end_charge(record.user, record.root)
+
+        assert self._allowance is not None, "started before it was admitted"
+        self._allowance.spend(
+            self._own.size_bytes - plan.missing_bytes.total(),
+            self._own.inodes - plan.missing_inodes.total(),
+        )
+        self._others_held.close()
+
+        fetched = [index for index in self.segments if index not in record.loans]
+        packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
+        self.directory.registry.replicas.hooks.evictions.fetching(packs)
+        record.large_bytes = self._large_bytes()  # eviction goes by it after a crash
+        disk.invalidate(cached)
+        if old.snapshot_name != record.snapshot_name:
+            disk.records.remove(old.snapshot_name)
+        disk.holds.keep_only(cached, [*held_replicas(record), *plan.present, *plan.resumed])
+        mark_ungiven(disk, self._disks(), plan.present, plan.resumed)
+
+        with self._writing() as (_, writer):
+            writer.make_root()
+            # This creates the parents of a path, hence the dummy name.
+            disk.editor.make_directories(record.root + b"/x", record.user)
+            for entry, clearing in plan.cleared:
+                writer.clear(entry, clearing)
+
+    def _unchanged_digests(self) -> bytes:
+        """The digests of all small files, with zeros for the segments that have none yet."""
+        unchanged, old = self._plan.unchanged, self._cached.listing
+        return b"".join(
+            (old.read_digests(unchanged[index]) if index in unchanged else b"").ljust(size, b"\0")
+            for index, (_, size) in enumerate(self._record.digest_extents)
+        )
+
+    def _former_replicas(self) -> list[VersionId]:
+        """The replicas that the copy holds, and that its new record does not list.
+
+        A partial file is among them only if it is a file of the copy that is being checked. Any
+        other must give way to other requests when the build is aborted.
+        """
+        unfinished = set(self._plan.resumed).difference(held_replicas(self._old))
+        listed = {self._old.snapshot_id, *held_replicas(self._record)}
+        return list(self._cached.kept - listed - unfinished)
+
+    # --- fill ---------------------------------------------------------------------------------
+
+    def large_files(self) -> list[Entry]:
+        """The files that the client must get singly."""
+        return list(self._plan.fetched.values())
+
+    def earmark(self, version: FileVersion) -> Earmark | None:
+        """The room that is reserved for a download; None if that is not for this build.
+
+        The copy holds the file from now on. The caller releases the room once the download has
+        room of its own.
+        """
+        with self._lock:
+            if self.ended or version.path not in self._earmarks:
+                return None
+
+            self._disk.holds.add(self._cached, [version.version_id])
+            if version.path in self._plan.ungiven:
+                self._plan.ungiven.remove(version.path)  # by its next download, a job may have it
+                self._disk.holds.ungiven.add(version.version_id)
+            return self._earmarks[version.path]
+
+    def unpack(
+        self, index: int, data: bytes | memoryview, files: Segment | None = None
+    ) -> list[VersionId]:
+        """Write the small files of a segment, or only the subpack ``files``.
+
+        Returns the ids under which packs can now be served from the copy. Several threads may call
+        this.
+        """
+        files = files or self._snapshot.segments[index]
+        assert len(data) == files.pack_bytes, "the pack of other files"
+        pack = PackAt(index, files, 0, Digest(blake3(data).digest()))
+        return self.unpack_all(memoryview(data), [pack])
+
+    def unpack_all(self, data: memoryview, packs: Sequence[PackAt]) -> list[VersionId]:
+        """``unpack`` for several packs in one buffer, in the order of their offsets."""
+        files_of = {pack: pack.files.packed_files(pack.offset) for pack in packs}
+        to_write = {pack: self.written.to_write(pack, files) for pack, files in files_of.items()}
+        files = list(chain.from_iterable(to_write.values()))
+
+        with self._writing() as (_, writer), ExitStack() as borrowings:
+            linked: set[bytes] = set()
+            for pack in packs:
+                index = pack.segment
+                if self._site is not None and index in self._record.loans:
+                    borrowing = self._borrowing(self._site, index, writer, data, to_write[pack])
+                    linked |= borrowings.enter_context(borrowing)
+            adopted = writer.put_pack(data, files, linked, fresh=self._plan.fresh)
+
+            with self._lock:
+                self._plan.fetched.update((entry.name, entry) for entry in adopted)
+            served = [
+                self.written.note(pack, its_files, digests_in(data, its_files))
+                for pack, its_files in files_of.items()
+            ]
+        return list(chain.from_iterable(served))
+
+    def _spend(self, size_bytes: int, inodes: int) -> None:
+        """Turn reserved room into used room."""
+        if self._allowance is not None:
+            self._allowance.spend(size_bytes, inodes)
+
+    @contextmanager
+    def _borrowing(
+        self, site: SiteFiles, index: int, writer: Writer, data: memoryview, files: list[PackedFile]
+    ) -> Iterator[set[bytes]]:
+        """Link some files of a segment to those of site copies, and yield their names.
+
+        The block writes the others. If they are more than was planned, it gets the room for that.
+        """
+        record = self._record
+        offered = self._plan.site_files(self._snapshot.segments[index])
+        linked = writer.link_site_files(offered, data, files, fresh=self._plan.fresh)
+        linked_names = {file.ours.name for file in linked}
+
+        with self._lock:
+            self._unlinked.update(
+                entry.name for _, entry in files if entry.name not in linked_names
+            )
+            loans = site.loans_for([f for f in offered if f.ours.name not in self._unlinked])
+        shortfall = total_of(record.loans[index]) - total_of(loans)
+
+        with ExitStack() as stack:
+            if shortfall != NOTHING:
+                room = (shortfall.size_bytes, shortfall.inodes)
+                stack.enter_context(
+                    closing(Allowance(self.directory, record, *room, may_evict=True))
+                )
+            if loans != record.loans[index]:
+                record.loans[index] = loans
+                self._disk.charges.update_loans(record)
+            yield linked_names
+
+    # --- end ----------------------------------------------------------------------------------
+
+    def commit(self, hold: Callable[[DirectoryId], None] = lambda _: None) -> FinishedCopy:
+        """Make the links, remove the surplus, and mark the copy complete if nothing is missing.
+
+        ``hold`` is called for the complete copy, before it can be evicted.
+        """
+        disk, record = self._disk, self._record
+        with self._writing() as (files, writer):
+            self.written.confirm_kept(files)
+            for entry in self._plan.fetched.values():
+                self._add_large_file(writer, entry)
+            # New names come first, because a link that changes may lead to one.
+            for replacing in (False, True):
+                for index, names in self._plan.links.items():
+                    for name in names:
+                        if replacing or files.status(record.path_of(name)) is None:
+                            writer.put_link(index, self._listing.segment(index)[name])
+            whole = self._remove_surplus(files, writer)
+            self._erase_rescued(files)
+            self.directory.root.check_mounted()
+            guests = [guest for guest in set(record.guests) if self._is_in_place(files, guest)]
+
+        if not whole:
+            raise SourceChanged("a part of the copy was removed while it was written")
+        if missing_large_files(self._disks(), record.user, list(record.large_files.values())):
+            raise SourceChanged("the copy of a large file was removed or replaced")
+
+        record.guests, record.leftovers = guests, []
+        record.twins = writer.twins
+        record.births = {name: record.births.get(name, 0) for name in record.stamps}
+        disk.holds.keep_only(self._cached, held_replicas(record))
+        disk.holds.note_given(held_replicas(record))
+        large_bytes = self._large_bytes()
+        with disk.lock:
+            if len(record.checksums) < len(record.firsts):
+                raise SourceChanged("a part of the copy was changed while it was written")
+            record.stored_bytes, record.inodes = self._total
+            record.large_bytes, record.complete = large_bytes, True
+            self._cached.superseded = []
+            disk.set_used(self._cached)
+        disk.packs.add_donor(self._cached)
+        hold(record.directory_id)
+        self._end()
+        return FinishedCopy.of(disk, record)
+
+    def _remove_surplus(self, files: UserFiles, writer: Writer) -> bool:
+        """Remove what the source has lost, and return whether all names of the snapshot exist.
+
+        The directories' stamps are taken before the names are counted, so the next check notices
+        any change after the count.
+        """
+        disk, record, cached = self._disk, self._record, self._cached
+        check = CopyCheck(disk, record, self._listing, files)
+        surveyor = Surveyor(disk, cached, self._view, files)
+        stamps = check.stamps(self._view)
+        survey = surveyor.survey(lost=self._old_listing is None)
+        if survey.surplus:
+            if record.scope is Scope.DIRECTORY:
+                redirect_links(disk, files, record.user, survey.surplus, record.root)
+            for path in reversed(survey.surplus):
+                writer.remove(path)
+            stamps = check.stamps(self._view)
+            survey = surveyor.survey()
+        whole = len(stamps) == len(record.stamps) and survey.listed == self._snapshot.entry_count
+        record.stamps.update(stamps)
+        record.disposable |= survey.only_listed
+        return whole
+
+    def _erase_rescued(self, files: UserFiles) -> None:
+        """Remove the jobs' files that updates have replaced, unless a job may still save them."""
+        disk, root = self._disk, self._record.root
+        if files.status(rescued_path(root)) is not None:
+            copies = [self._cached, *disk.overlapping(self._cached)]
+            used_roots = [copy.record.root for copy in copies if is_in_use(disk, copy)]
+            disk.editor.erase_rescued(files, root, used_roots)
+
+    def _is_in_place(self, files: UserFiles, version_id: VersionId) -> bool:
+        """Whether a replica that is not a large file of the copy is linked in it."""
+        replica = self._disk.replicas.index.find(version_id)
+        if replica is None or not sees(self._cached, replica.path):
+            return False
+        if self._record.name_of(replica.path) in self._record.large_files:
+            return False
+        return self._disk.editor.replica_at(replica.path, files.status(replica.path)) == version_id
+
+    def _add_large_file(self, writer: Writer, entry: Entry) -> None:
+        """Record the replica that the client got for an entry, or copy it if it is writable.
+
+        The user's link to the replica proves that the user may read it.
+        """
+        user, path = self._record.user, entry.real_path(self._record.root)
+        found: list[tuple[float, Replica, Registry]] = []
+        for disk in self._disks():
+            index = disk.replicas.index
+            with disk.gate.visit():
+                linked = index.find_ready(list(index.versions_of(path)), user)
+                for row in index.find_all(list(linked)).values():
+                    used_s = max(row.last_used_s, disk.replicas.uses.used_s(row.version_id))
+                    found.append((used_s, row, disk))
+
+        latest = max(found, key=lambda match: match[0], default=None)
+        if latest is None or not is_replica_of(latest[1], entry):
+            raise SourceChanged(f"{os.fsdecode(path)!r} changed while it was copied")
+        _, replica, disk = latest
+        if self._record.is_writable(entry.name):
+            with disk.visiting(user, self._doing) as theirs, theirs.opened(path) as source_fd:
+                writer.put_file(entry, lambda fd: _copy(fd, source_fd), writable=True, current=True)
+        else:
+            self._disk.holds.add(self._cached, [replica.version_id])
+            copy = disk.replicas.tree.path(user, path)
+            large = LargeFile(replica.version_id, copy, entry.size_bytes)
+            self._record.large_files[entry.name] = large
+
+    def _large_bytes(self) -> int:
+        """The size of the replicas on this disk that the copy holds."""
+        found = map(self._disk.replicas.index.find, list(self._cached.kept))
+        return sum(replica.stored_bytes for replica in found if replica is not None)
+
+    def stage(self) -> None:
+        """End a prefetch's build, without the large files.
+
+        Requests are not answered with a staged copy, but it ages as if it had just been used.
+        """
+        record, cached = self._record, self._cached
+        with self._disk.visiting(record.user, self._doing) as files:
+            self.written.confirm_kept(files)
+        if record.user.uid == SITE_UID:  # no ``get`` by root may ever follow, and commit it
+            cached.awaited = {entry.real_path(record.root): entry for entry in self.large_files()}
+            if not is_in_use(self._disk, cached):
+                self._drop_outdated()
+
+        record.unlinked_files = len(self._plan.fetched)
+        record.used_s = time.time()
+        record.staged = True
+        cached.saved = False
+        self._disk.packs.add_donor(cached)
+        self.abort()
+
+    def _drop_outdated(self) -> None:
+        """Remove the names that the source has lost, and release former large files."""
+        record = self._record
+        with self._writing() as (files, writer):
+            self._remove_surplus(files, writer)
+
+        record.leftovers = []
+        record.guests = list(self._plan.present)
+        self._disk.holds.keep_only(self._cached, held_replicas(record))
+
+    def abort(self) -> None:
+        """Leave the copy incomplete. A later build reuses it, unless it is evicted before."""
+        if self.ended:
+            return
+        try:
+            if self._cached.record is self._record:
+                self._cached.aborted_s = time.time()
+                if not self._record.staged:
+                    release_after_abort(self._disk, self._disks(), self._cached)
+                with suppress(LocalError), self.directory.gate.visit():
+                    self._record.large_bytes = self._large_bytes()
+            else:
+                self._disk.holds.keep_only(self._cached, held_replicas(self._old))
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        """Release the reservation, the holds on other copies, and the busy copy itself."""
+        with self._lock:
+            self.ended = True
+        self._sharer.reserved = False
+        self._others_held.close()
+        if self._allowance is not None:
+            self._allowance.close()
+        self._disk.release(self._cached)
+
+
+def _copy(fd: int, source_fd: int) -> None:
+    """Fill ``fd`` from ``source_fd``, with a reflink if possible."""
+    if not clone(fd, source_fd):
+        while os.sendfile(fd, source_fd, None, 1 << 30):
+            pass
+
+
+class _RetryIfRemoved:
+    """Turns FileNotFoundError into SourceChanged, after which the request is retried.
+
+    A cleaner, or the eviction of a neighbour, may remove a directory while it is empty.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        if isinstance(error, FileNotFoundError):
+            raise SourceChanged("a part of the copy was removed while it was written") from error

@@ -1,0 +1,214 @@
+"""Fills a pack from the files that this node has elsewhere than in their place in the copy.
+
+``_locate`` finds each file: among the permitted files of site copies, at its path in the user's
+copies, among the user's replicas, and then under another name. ``assemble`` reads them from there.
+
+Invariant: a file is taken only if it matches a digest that was stored when it arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from blake3 import blake3
+
+from swarmcache.chunks import Manifest
+from swarmcache.directories.logic.reuse import is_version
+from swarmcache.directories.store.building.copy_states import (
+    CopyState,
+    Matches,
+    overlapping_copies,
+    states_of,
+    usable_copies,
+)
+from swarmcache.directories.store.building.other_names import OtherNames
+from swarmcache.directories.store.building.site_files import SiteFiles
+from swarmcache.directories.store.file_digests import by_name, read_and_hash
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import (
+    PACKED_FILE_MAX_BYTES,
+    SYNTHETIC_PREFIX,
+    DirectorySource,
+    Entry,
+    Segment,
+)
+from swarmcache.errors import LocalError
+from swarmcache.system.service.buffers import own_buffer
+
+_DOING = "read cached files"
+
+
+@dataclass
+class Assembly:
+    """A pack in the making. ``missing``: the files whose places in ``data`` are not filled."""
+
+    data: memoryview
+    missing: dict[bytes, tuple[int, Entry]]  # by name, in order, each after its offset
+
+    def put(self, name: bytes, content: bytes | memoryview) -> None:
+        """Fill in a missing file."""
+        offset, entry = self.missing.pop(name)
+        self.data[offset : offset + entry.size_bytes] = content
+
+    def complete(self, rest: memoryview) -> None:
+        """Fill in all missing files from ``rest``, in which they are concatenated."""
+        for name, (_, entry) in list(self.missing.items()):
+            self.put(name, rest[: entry.size_bytes])
+            rest = rest[entry.size_bytes :]
+
+
+@dataclass(frozen=True, slots=True)
+class _InCopy:
+    """A file of a copy that stands for the entry ``ours``."""
+
+    ours: Entry
+    theirs: Entry
+    digest: bytes
+
+
+@dataclass
+class _Places:
+    """Where some files are."""
+
+    not_found: dict[bytes, Entry]  # by name, in order
+    in_copies: list[tuple[CopyState, list[_InCopy]]] = field(default_factory=list)
+    in_replicas: list[tuple[Entry, Registry, Manifest]] = field(default_factory=list)
+
+    def add(self, state: CopyState, matches: Matches) -> None:
+        """Note those matches that are still wanted, and whose files seem to be on the disk."""
+        record = state.record
+        pairs = [pair for pair in matches.pairs if pair[0].name in self.not_found]
+        with state.disk.visiting(record.user, _DOING) as files:
+            digests = state.digests(files, matches.segment)
+            statuses = files.statuses(record.root, [theirs for _, theirs in pairs])
+            found = [
+                _InCopy(ours, theirs, digests[theirs.name])
+                for (ours, theirs), status in zip(pairs, statuses, strict=True)
+                if theirs.name in digests and (theirs.source or files.is_copy(status, theirs))
+                if self.not_found.pop(ours.name, None)
+            ]
+        if found:
+            self.in_copies.append((state, found))
+
+
+class LocalFiles:
+    """Assembles packs from local files for one build that has started. Thread-safe; calls block.
+
+    A file that a disk cannot read counts as missing.
+    """
+
+    def __init__(
+        self,
+        disks: Sequence[Registry],
+        source: DirectorySource,
+        user: User,
+        lacking: Iterable[Entry],
+        site: SiteFiles | None = None,
+    ) -> None:
+        """``lacking``: all small files that the build needs."""
+        self._source, self._user = source, user
+        self._site = site
+        self._overlapping: list[CopyState] = []
+        self._disks_with_replicas: list[Registry] = []
+        all_states: list[CopyState] = []
+
+        for disk in disks:
+            self._overlapping += states_of(disk, overlapping_copies(disk, source))
+            all_states += states_of(disk, usable_copies(disk, source))
+            with suppress(LocalError), disk.gate.visit():
+                index = disk.replicas.index
+                if index.has_small_below(source.root, PACKED_FILE_MAX_BYTES, SYNTHETIC_PREFIX):
+                    self._disks_with_replicas.append(disk)
+
+        all_states.sort(key=lambda state: state.record.used_s, reverse=True)
+        self._other_names = OtherNames(all_states, source, lacking)
+
+    @property
+    def may_exist(self) -> bool:
+        """Whether this node may have any of the directory's files. Does not block."""
+        return any((self._site, self._overlapping, self._disks_with_replicas, self._other_names))
+
+    def names_among(self, whole: Segment, entries: Iterable[Entry]) -> set[bytes]:
+        """Those files of a segment that ``assemble`` is expected to find."""
+        wanted = {entry.name: entry for entry in entries if entry.size_bytes}
+        return wanted.keys() - self._locate(whole, dict(wanted)).not_found.keys()
+
+    def assemble(self, whole: Segment, pack: Segment) -> Assembly:
+        """As much of a pack as this node has. It has files of the segment ``whole``."""
+        missing = {entry.name: (at, entry) for at, entry in pack.files_by_offset().items()}
+        places = self._locate(whole, {name: entry for name, (_, entry) in missing.items()})
+        assembly = Assembly(own_buffer(pack.pack_bytes), missing)
+
+        for state, found in places.in_copies:
+            with suppress(LocalError), state.disk.visiting(state.record.user, _DOING) as files:
+                _read_copies(files, state.record.root, found, assembly)
+        for entry, disk, manifest in places.in_replicas:
+            with suppress(LocalError):
+                self._read_replica(disk, manifest, entry, assembly)
+        return assembly
+
+    def _locate(self, whole: Segment, wanted: dict[bytes, Entry]) -> _Places:
+        """Find where some files of a segment are on this node, without reading them."""
+        places = _Places(wanted)
+        if self._site is not None:
+            with suppress(LocalError):
+                for state, matches in self._site.matches(whole):
+                    places.add(state, matches)
+
+        for state in self._overlapping:
+            with suppress(LocalError), state.disk.gate.visit():
+                for matches in state.matches(self._source, list(places.not_found.values())):
+                    places.add(state, matches)
+
+        for disk in self._disks_with_replicas:
+            with suppress(LocalError), disk.gate.visit():
+                self._locate_replicas(disk, places)
+
+        with suppress(LocalError):
+            for state, matches in self._other_names.matches(list(places.not_found.values())):
+                places.add(state, matches)
+        return places
+
+    def _locate_replicas(self, disk: Registry, places: _Places) -> None:
+        """Look for the files not yet found among the user's replicas on one disk.
+
+        The user's link to a replica proves that the user may read it.
+        """
+        index, source = disk.replicas.index, self._source
+        for entry in list(places.not_found.values()):
+            ids = list(index.versions_of(entry.real_path(source.root)))
+            linked = index.find_ready(ids, self._user) if ids else {}
+            for version, manifest in filter(None, map(disk.replicas.objects.manifest, linked)):
+                if version.home == source.home and is_version(entry, version):
+                    places.in_replicas.append((entry, disk, manifest))
+                    del places.not_found[entry.name]
+                    break
+
+    def _read_replica(
+        self, disk: Registry, manifest: Manifest, entry: Entry, assembly: Assembly
+    ) -> None:
+        """Put the content of a replica into a pack, if it matches its manifest."""
+        with disk.visiting(self._user, _DOING) as files:
+            content = files.read(entry.real_path(self._source.root), entry.size_bytes) or b""
+        step = manifest.layout.chunk_size_bytes
+        digests = (blake3(content[at : at + step]).digest() for at in range(0, len(content), step))
+        if tuple(digests) == manifest.digests:
+            assembly.put(entry.name, content)
+
+
+def _read_copies(files: UserFiles, root: bytes, found: list[_InCopy], assembly: Assembly) -> None:
+    """Put those files of a copy into a pack that still have their digests."""
+    entries = [file.theirs for file in found]
+    read = read_and_hash(files, root, entries)
+    if read is None:
+        return
+
+    data, digests, offset = read[0], by_name(entries, read[1]), 0
+    for file in found:
+        if digests[file.theirs.name] == file.digest:
+            assembly.put(file.ours.name, data[offset : offset + file.ours.size_bytes])
+        offset += file.ours.size_bytes

@@ -1,0 +1,585 @@
+"""Compares a new snapshot with the disk, changing nothing, and writes down what a build must do."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+from itertools import accumulate
+
+from blake3 import blake3
+from msgspec import structs
+
+from swarmcache.chunks import FileVersion
+from swarmcache.directories.logic.plan import Clearing, Found, Route, clearing_for, route_of
+from swarmcache.directories.logic.portion import DATA_PER_DIGEST_BYTE
+from swarmcache.directories.logic.provenance import is_stored_time
+from swarmcache.directories.logic.recency import Owner
+from swarmcache.directories.logic.reuse import is_version
+from swarmcache.directories.records.charges import entry_bytes
+from swarmcache.directories.records.owners import ScanView, outdated
+from swarmcache.directories.records.record import (
+    CachedDirectory,
+    LargeFile,
+    Listing,
+    Record,
+    Scope,
+    is_lock_file,
+)
+from swarmcache.directories.store.building.copy_states import overlapping_copies, states_of
+from swarmcache.directories.store.building.kept_files import KeptFiles, Unfinished
+from swarmcache.directories.store.building.site_files import SiteFile, SiteFiles
+from swarmcache.directories.store.building.unfinished import may_be_given
+from swarmcache.directories.store.checks import CopyCheck, Examined, missing_large_files
+from swarmcache.directories.store.file_digests import FILE_DIGEST_BYTES
+from swarmcache.directories.store.mounted import CacheMounts
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.surplus import owner_of
+from swarmcache.directories.store.user_files import UserFiles, is_writable
+from swarmcache.engine.store.index.rows import Replica
+from swarmcache.engine.wire.snapshot import (
+    MAGIC,
+    DirectorySource,
+    Entry,
+    Kind,
+    Segment,
+    Snapshot,
+    packed_among,
+    state_of,
+)
+from swarmcache.errors import CacheDirUnusable, LocalError
+from swarmcache.system.logic.copy_modes import NO_ID
+from swarmcache.values.ids import NO_DIGEST, Digest, VersionId
+
+
+class Plan:
+    """The work of one build. The constructor computes it, and fills in the new ``record``.
+
+    It raises OSError, LocalError, and SourceChanged if the snapshot is outdated. ``fresh`` means
+    that no job can have been given any name in the copy.
+    """
+
+    def __init__(
+        self,
+        disk: Registry,
+        disks: Sequence[Registry],
+        cached: CachedDirectory,
+        record: Record,
+        source: DirectorySource,
+        snapshot: Snapshot,
+        listing: Listing,
+        view: ScanView,
+        files: UserFiles,
+        site: SiteFiles | None = None,
+    ) -> None:
+        # The entries that the client gets singly, by name.
+        self.fetched: dict[bytes, Entry] = {}
+        # The entries that have something else in their way, and how that is cleared.
+        self.cleared: list[tuple[Entry, Clearing]] = []
+        # The names of the links and directories that the commit creates, by segment.
+        self.links: dict[int, list[bytes]] = {}
+        # By real path: the bytes that a download needs, and the bytes of its former version.
+        self.downloads: dict[bytes, tuple[int, int]] = {}
+        # The version ids of existing replicas that the client will get.
+        self.present: list[VersionId] = []
+        # The real paths of the downloads that no job relies on, not even for a former version.
+        self.ungiven: set[bytes] = set()
+        # The downloads that have begun already, with the bytes that they have reserved.
+        self.resumed: dict[VersionId, int] = {}
+        # By segment: what is not on the disk yet, not even in a site copy.
+        self.missing_bytes: Counter[int] = Counter()
+        self.missing_inodes: Counter[int] = Counter()
+        # The segments that stay as they are, each with its index in the old record.
+        self.unchanged: dict[int, int] = {}
+        # Those of the other segments of which the copy has some files.
+        self.unfinished: dict[int, Unfinished] = {}
+
+        self._disk, self._disks, self._cached = disk, disks, cached
+        self._old, self._record, self._listing = cached.record, record, listing
+        self._view, self._files, self._sparse = view, files, snapshot.sparse
+        self._site = site
+        self._block_bytes = disk.charges.block_bytes
+        self._check = CopyCheck(disk, record, listing, files)
+        self._mounts = CacheMounts(disk)
+        old = self._old
+        self._old_check = CopyCheck(disk, old, cached.listing, files)
+        states = states_of(disk, overlapping_copies(disk, source))
+        self._kept = KeptFiles(states, source, record, self._check, files)
+
+        if old.digest != record.digest and record.scanned_s < old.scanned_s <= time.time():
+            raise outdated(record.root)
+
+        self._exists = files.status(record.root) is not None
+        record.disposable |= record.scope is Scope.DIRECTORY and not self._exists
+        above = (copy.record for copy in disk.covering(record.user, record.root))
+        self.fresh = not self._exists and not any(
+            outer.created_s and outer.scope is Scope.DIRECTORY for outer in above
+        )
+        if not self._exists or b"" not in record.births:
+            record.births[b""] = 0
+        if self.fresh:
+            view.ignore_earlier_marks()
+
+        self._lost = missing_large_files(disks, old.user, list(old.large_files.values()))
+        self._count_overhead(snapshot)
+        self._plan_segments(snapshot.segments)
+        owners = (files.modes.owner_for(rights, record.reader) for rights in snapshot.rights)
+        record.has_users_files |= any(owner != NO_ID for owner in owners)
+        record.permit_id = old.permit_id if site is None else site.permit_id
+        record.leftovers = self._leftovers(snapshot)
+        record.planned = (record.stored_bytes, record.inodes)
+
+    def _count_overhead(self, snapshot: Snapshot) -> None:
+        """Count the snapshot with the digests, the record and the directories down to the root."""
+        record = self._record
+        digests_bytes = sum(size_bytes for _, size_bytes in record.digest_extents)
+        file_bytes = self._blocks(len(snapshot.data) + digests_bytes)
+        record.stored_bytes = file_bytes + 2 * self._block_bytes
+        record.inodes = 2 + record.root.count(b"/")
+
+    def _plan_segments(self, segments: Sequence[Segment]) -> None:
+        """Plan each segment, with the written one of the old record that has the same pack."""
+        record, old = self._record, self._old
+        written = {old.packs[index]: index for index in list(old.checksums)}
+        for index, segment in enumerate(segments):
+            if segment.pack_bytes:
+                record.pack_sizes[index] = segment.pack_bytes
+            former = written.get(record.packs[index])
+            self._plan_segment(index, segment, former)
+
+    def _plan_segment(self, index: int, segment: Segment, former: int | None) -> None:
+        """Plan a segment's entries. It gets a checksum in the record if its pack is not needed.
+
+        ``former``: the segment of the old record with the same pack, if that was written.
+        """
+        record, old = self._record, self._old
+        checksum = None if former is None else old.checksums.get(former)
+        examined = self._examine(index, former)
+        unpacked: list[Examined] = []
+        for entry, status in examined:
+            plain = entry.packed and (status is None or _is_plain(status))  # a shortcut
+            if plain or self._plan_entry(index, entry, status) is Route.PACK:
+                unpacked.append((entry, status))
+            if checksum is not None and entry.packed and not self._is_stored_as_before(entry):
+                checksum = None  # it covers other files
+            self._count(index, entry, status)
+
+        # The segment stays as it is if all files from its pack are intact.
+        if former is not None and checksum is not None:
+            self._take_over(index, former, checksum, unpacked)
+        elif not segment.pack_files:
+            record.checksums[index] = NO_DIGEST
+        if index in record.checksums:
+            return
+
+        # Files will be unpacked, so this scan must own the names that it changes.
+        for entry, status in unpacked:
+            shared = entry.source or self._view.contested
+            if shared and not (self._files.is_copy(status, entry) or self._is_kept(entry, status)):
+                self._require(entry, status)
+
+        borrowed = self.site_files(segment)
+        if self._exists:
+            self._plan_kept_files(index, former, examined, borrowed)
+        self._plan_loans(index, borrowed)
+
+    def _take_over(self, index: int, former: int, checksum: Digest, files: list[Examined]) -> None:
+        """Let a segment stay as it is if these files are intact, with its loans.
+
+        A site copy's *lot*, the files of a segment that it has lent, is kept likewise.
+        """
+        record, old = self._record, self._old
+        record.checksums[index] = checksum
+        record.written_ns[index] = self._old_check.written_ns(former)
+        if former in old.pack_digests:
+            record.pack_digests[index] = old.pack_digests[former]
+        if not all(self._check.is_intact(index, *file) for file in files):
+            del record.checksums[index]
+            return
+
+        self.unchanged[index] = former
+        if former in old.lots:
+            record.lots[index] = old.lots[former]
+        if former in old.loans:
+            record.loans[index] = old.loans[former]
+
+    def _plan_kept_files(
+        self, index: int, former: int | None, examined: list[Examined], borrowed: list[SiteFile]
+    ) -> None:
+        """Note the small files of a segment that need not be written."""
+        kept, entries = self._kept, self._listing.segment(index).values()
+        if former is not None:  # it was expected to stay whole
+            _, examined = kept.examine(index, entries)
+
+        for entry, status in examined:
+            if self.is_replica(entry) or self._is_kept(entry, status):
+                kept.keep_unwritten(entry)
+            else:
+                kept.keep_if_intact(entry, status)
+
+        if self._site is not None:
+            also_kept = [file for file in borrowed if file.ours.name in kept.digests]
+            for file in self._site.unlinked_among(also_kept, self._files):
+                del kept.digests[file.ours.name]
+        if kept.digests:
+            files = packed_among(entries)
+            self.unfinished[index] = Unfinished.of(files, kept.digests, kept.examined_ns)
+            self.unfinished[index].from_parts = kept.from_parts
+
+    def forget_evicted_files(self) -> None:
+        """Keep no file if a copy that had some was removed since, perhaps to make room.
+
+        Call it once the new record lists the files, which saves them from any later removal.
+        """
+        others = map(self._disk.get, self._kept.used - {self._record.directory_id})
+        if not all(other is not None and other.record.checksums for other in others):
+            self.unfinished.clear()
+
+    def _plan_loans(self, index: int, borrowed: list[SiteFile]) -> None:
+        """Borrow site files for a segment that is to be written."""
+        record = self._record
+        if self._site is None or not borrowed:
+            return
+        record.loans[index] = self._site.loans_for(borrowed)
+
+        entries = [file.ours for file in borrowed]
+        if self._exists:
+            statuses = zip(entries, self._files.statuses(record.root, entries), strict=True)
+            entries = [entry for entry, status in statuses if status is None]
+        absent_bytes = sum(self._blocks(entry.size_bytes) for entry in entries)
+        self.missing_bytes[index] = max(0, self.missing_bytes[index] - absent_bytes)
+        self.missing_inodes[index] = max(0, self.missing_inodes[index] - len(entries))
+
+    def site_files(self, segment: Segment) -> list[SiteFile]:
+        """The files of site copies that the copy gets links to, for a segment."""
+        found = [] if self._site is None else self._site.files_of(segment)
+        writable = self._record.writable_among([file.ours.name for file in found])
+        return [
+            file
+            for file in found
+            if file.ours.name not in writable and not self.is_replica(file.ours)
+            if self._check.attributes.of(file.ours).owner == NO_ID
+        ]
+
+    def _examine(self, index: int, former: int | None) -> list[Examined]:
+        """The entries of a segment, except the small files that need no decision.
+
+        Those are all new, or all as a pack has left them. They are counted here.
+        """
+        record, old, entries = self._record, self._old, self._listing.segment(index).values()
+        all_new = not (self._exists or old.checksums or self._view.contested)
+        locks = {entry.name for entry in entries if not entry.size_bytes and is_lock_file(entry)}
+        record.lock_files |= locks
+        has_same_rules = old.writable == record.writable and locks <= old.lock_files
+        has_same_rules &= not old.has_lost_group(record.groups)
+        rest: list[Examined]
+        if all_new:
+            usual = [entry for entry in packed_among(entries) if not entry.source]
+            mixed = entries if len(usual) < len(entries) else ()
+            rest = [(entry, None) for entry in mixed if entry.source or not entry.packed]
+        elif former is not None and has_same_rules:
+            usual, rest = self._old_check.sift(former, entries)
+        elif self._exists and former is None:
+            usual, rest = self._kept.examine(index, entries)
+        elif self._exists:
+            return list(zip(entries, self._files.statuses(record.root, entries), strict=True))
+        else:
+            return [(entry, None) for entry in entries]
+        block_bytes = self._block_bytes  # ``_blocks``, without a call for each file
+        size_bytes = block_bytes * sum([-(-entry.size_bytes // block_bytes) for entry in usual])
+        record.stored_bytes += size_bytes
+        record.inodes += len(usual)
+        if all_new:
+            self.missing_bytes[index] += size_bytes
+            self.missing_inodes[index] += len(usual)
+        return rest
+
+    def _plan_entry(self, index: int, entry: Entry, status: os.stat_result | None) -> Route:
+        """Note the download, link or clearing that an entry needs; return how it arrives."""
+        record = self._record
+        found = self._found(entry, status)
+        route = route_of(entry, found)
+        if entry.kind is Kind.DIRECTORY:
+            record.stamps[entry.name] = 0
+            if found is not Found.DIRECTORY or entry.name not in record.births:
+                record.births[entry.name] = 0
+        if entry.kind is Kind.ORIGINAL:
+            self._spare_mounts(entry, status)
+        if self._is_kept(entry, status):
+            return route
+        if route is Route.REPLICA:
+            self.links.setdefault(index, []).append(entry.name)
+            large = self._reusable_large_file(entry)
+            if large is not None:
+                record.large_files[entry.name] = large
+                if found is not Found.DIRECTORY:
+                    return route
+            else:
+                self.fetched[entry.name] = entry
+                self._plan_download(entry)
+        elif entry.kind is Kind.HARD_LINK:  # its target may be replaced
+            self.links.setdefault(index, []).append(entry.name)
+        elif route is Route.SNAPSHOT and not self._check.is_intact(index, entry, status):
+            self._require(entry, status)
+            self.links.setdefault(index, []).append(entry.name)
+        if (clearing := clearing_for(entry, found)) is not Clearing.NONE:
+            self._require(entry, status)
+            self.cleared.append((entry, clearing))
+        return route
+
+    def _spare_mounts(self, entry: Entry, status: os.stat_result | None) -> None:
+        """Refuse to replace mounted files by a link to the original, which the mount hides."""
+        if status is None or stat.S_ISLNK(status.st_mode):
+            return
+        source = entry.real_path(self._record.root)
+        copy = self._disk.copy_path(self._record) + b"/" + entry.name
+        if self._mounts.hide_source(copy, source):
+            raise CacheDirUnusable(
+                f"a job has mounted the copy of {os.fsdecode(source)!r}, which this request would"
+                f" replace by a link ({os.fsdecode(entry.target)})"
+            )
+
+    def _found(self, entry: Entry, status: os.stat_result | None) -> Found:
+        """Classify what is at an entry's path on the disk now."""
+        if status is None:
+            return Found.NOTHING
+        if stat.S_ISDIR(status.st_mode):
+            return Found.DIRECTORY
+
+        editor, path = self._disk.editor, self._record.path_of(entry.name)
+        if editor.is_work_file(self._files, path, status):
+            return Found.WRITABLE
+        if version_id := editor.replica_at(path, status):
+            return Found.REPLICA if self._stays_a_replica(entry, version_id) else Found.OTHER
+        declared = is_writable(status) and self._record.is_writable(entry.name)
+        return Found.WRITABLE if declared else Found.OTHER
+
+    def _stays_a_replica(self, entry: Entry, version_id: VersionId) -> bool:
+        """Whether a file that was got singly is requested singly again.
+
+        An outdated small one is not, or the server would send it twice: once more for its pack.
+        But a pin or a hold passes only to a replica.
+        """
+        disk = self._disk
+        if not entry.packed or is_replica_for(disk, version_id, entry):
+            return True
+        return disk.is_held_singly(version_id) or bool(disk.replicas.index.pinned_by(version_id))
+
+    def _require(self, entry: Entry, status: os.stat_result | None) -> None:
+        """Raise SourceChanged unless this scan owns an entry's name.
+
+        The build would find that out too, but only when it comes to the entry.
+        """
+        path = self._record.path_of(entry.name)
+        if owner_of(self._disk, self._view, path, status) is not Owner.THIS:
+            raise outdated(path)
+
+    def _is_unchanged(self, entry: Entry) -> bool:
+        """Whether the copy's previous snapshot has the entry in the same state."""
+        former = self._cached.listing.get(entry.name) if self._old.key == self._record.key else None
+        return former is not None and state_of(former) == state_of(entry)
+
+    def _reusable_large_file(self, entry: Entry) -> LargeFile | None:
+        """The replica that the copy has for an entry, unless it has to be requested again."""
+        large = self._old.large_files.get(entry.name)
+        if large is None or large in self._lost or self._record.is_writable(entry.name):
+            return None
+        if self._cached.listing.get(entry.name) != entry:
+            return None  # the request corrects its attributes
+        if self._old.has_lost_group(self._record.groups):
+            return None
+        return large if self._is_unchanged(entry) else None
+
+    def _is_kept(self, entry: Entry, status: os.stat_result | None) -> bool:
+        """Whether it is a writable file whose source has not changed."""
+        return (
+            is_writable(status)
+            and entry.kind is Kind.FILE
+            and all(record.is_writable(entry.name) for record in (self._record, self._old))
+            and self._is_unchanged(entry)
+        )
+
+    def _is_stored_as_before(self, entry: Entry) -> bool:
+        """Whether the old and the new record agree on a file being writable or a replica."""
+        old, record, name = self._old, self._record, entry.name
+        same_rules = old.writable == record.writable and name not in record.lock_files
+        same_mode = same_rules or old.is_writable(name) == record.is_writable(name)
+        return same_mode and self.is_replica(entry) == (name in old.large_files)
+
+    def is_replica(self, entry: Entry) -> bool:
+        return entry.name in self._record.large_files or entry.name in self.fetched
+
+    def _plan_download(self, entry: Entry) -> None:
+        """Add a large file to ``present`` if a disk has it, and otherwise to ``downloads``."""
+        path = entry.real_path(self._record.root)
+        former_bytes = 0
+        is_given = False
+        for disk in self._disks:
+            index = disk.replicas.index
+            with disk.gate.visit():
+                replicas = index.find_all(list(index.versions_of(path)))
+                for replica in replicas.values():
+                    if _is_current(disk, replica, entry):
+                        self.present.append(replica.version_id)
+                        return
+                    if disk is self._disk and replica.version_id in self._cached.kept:
+                        former_bytes = replica.stored_bytes
+            if any(may_be_given(disk, version_id, self._record.user) for version_id in replicas):
+                is_given = True
+
+        if not is_given:
+            self.ungiven.add(path)
+
+        data_bytes = min(entry.size_bytes, self._sparse.get(entry.name, entry.size_bytes))
+        manifest_bytes = entry.size_bytes // DATA_PER_DIGEST_BYTE
+        size_bytes = self._blocks(data_bytes) + self._blocks(manifest_bytes)
+
+        for version, reserved_bytes in self._begun.get(path, ()):
+            if is_version(entry, version):
+                self.resumed[version.version_id] = min(reserved_bytes, size_bytes)
+                size_bytes -= self.resumed[version.version_id]
+        self.downloads[path] = (size_bytes, min(size_bytes, former_bytes))
+
+    @cached_property
+    def _begun(self) -> dict[bytes, list[tuple[FileVersion, int]]]:
+        """The version and the reserved bytes of the downloads on all disks, by real path."""
+        found: dict[bytes, list[tuple[FileVersion, int]]] = {}
+        for disk in self._disks:
+            with disk.gate.visit():
+                reserved = disk.replicas.partials.reserved()
+
+            for version, reserved_bytes in reserved:
+                found.setdefault(version.path, []).append((version, reserved_bytes))
+        return found
+
+    def _count(self, index: int, entry: Entry, status: os.stat_result | None) -> None:
+        """Add an entry to the record's size, and its absent part to the ``missing`` counters."""
+        record = self._record
+        replica = self.is_replica(entry)
+        size_bytes = entry_bytes(entry, record, self._block_bytes, replica=replica)
+        record.stored_bytes += size_bytes
+        record.inodes += 1
+        if status is None:
+            self.missing_inodes[index] += 1
+        elif status.st_nlink == 1 or not replica:
+            size_bytes -= 512 * status.st_blocks
+        if size_bytes > 0:
+            self.missing_bytes[index] += size_bytes
+
+    def _blocks(self, size_bytes: int) -> int:
+        """Round a size up to whole blocks; the result is in bytes."""
+        return -(-size_bytes // self._block_bytes) * self._block_bytes
+
+    def _leftovers(self, snapshot: Snapshot) -> list[bytes]:
+        """The names that the copy has had and the new snapshot lacks.
+
+        In the copy of a whole directory, a lost subdirectory stands for all names below it.
+        """
+        old, listing = self._cached.listing, self._listing
+        names = list(self._old.leftovers)
+        same = (
+            {blake3(segment.data).digest() for segment in snapshot.segments} if old.firsts else ()
+        )
+        for index in range(len(old.firsts)):
+            if blake3(old.read(index)).digest() not in same:
+                names += listing.absent_among(list(old.segment(index)))
+        gone = set(listing.absent_among(sorted(names)))
+        whole = self._record.scope is Scope.DIRECTORY
+        return sorted(name for name in gone if not (whole and name.rpartition(b"/")[0] in gone))
+
+
+def _is_plain(status: os.stat_result) -> bool:
+    """Whether this is a read-only regular file with a single name."""
+    return stat.S_ISREG(mode := status.st_mode) and not mode & stat.S_IWUSR and status.st_nlink == 1
+
+
+def new_record(
+    old: Record,
+    source: DirectorySource,
+    snapshot: Snapshot,
+    scanned_s: float,
+    writable: Sequence[bytes],
+) -> Record:
+    """The record of a snapshot of which nothing is written yet."""
+    extents, offset = [], len(MAGIC) + len(snapshot.orders)
+    for segment in snapshot.segments:
+        if not segment.first_name:
+            raise LocalError("the snapshot has an empty segment")
+        offset = snapshot.data.index(segment.data, offset)
+        extents.append((offset, len(segment.data)))
+        offset += len(segment.data)
+    sizes_bytes = [FILE_DIGEST_BYTES * segment.pack_files for segment in snapshot.segments]
+    starts = accumulate(sizes_bytes, initial=len(snapshot.data))
+    aliases = enumerate(map(source.pack_alias, snapshot.segments))
+    groups = source.groups or old.groups
+    return structs.replace(
+        old,
+        created_s=old.created_s or time.time(),
+        postponed=None,
+        complete=False,
+        staged=False,
+        key=source.key,
+        home=source.home,
+        identity=source.identity,
+        volume=source.volume,
+        digest=snapshot.digest,
+        scanned_s=scanned_s,
+        files=snapshot.files,
+        size_bytes=snapshot.size_bytes,
+        originals=[(e.name, e.target.decode(errors="replace")) for e in snapshot.originals],
+        writable=sorted(set(writable)),
+        lock_files=set(),
+        groups=groups,
+        needed_groups=tuple(filter(snapshot.may_have_group, groups)),
+        has_read_only_entries=snapshot.is_read_only_for(groups),
+        twins=dict(old.twins),
+        births=dict(old.births),
+        snapshot_id=source.snapshot_version(snapshot.digest, len(snapshot.data)).version_id,
+        firsts=[segment.first_name for segment in snapshot.segments],
+        extents=extents,
+        digest_extents=list(zip(starts, sizes_bytes, strict=False)),
+        ctime_ranges=[segment.ctime_range_ns for segment in snapshot.segments],
+        packs=[source.pack_version(segment).version_id for segment in snapshot.segments],
+        aliases={index: alias.version_id for index, alias in aliases if alias is not None},
+        pack_sizes={},
+        checksums={},
+        written_ns={},
+        pack_digests={},
+        replaced={},
+        replaced_more=False,
+        lots={},
+        loans={},
+        unlinked_files=0,
+        large_files={},
+        guests=[],
+        stamps={b"": 0},
+    )
+
+
+def is_replica_for(disk: Registry, version_id: VersionId, entry: Entry) -> bool:
+    """Whether the request for an entry will get the replica with this id."""
+    replica = disk.replicas.index.find(version_id)
+    return replica is not None and _is_current(disk, replica, entry)
+
+
+def _is_current(disk: Registry, replica: Replica, entry: Entry) -> bool:
+    """Whether the request for an entry will get this replica.
+
+    A new mode or hard link makes a new version with the same size and mtime.
+    """
+    found = is_replica_of(replica, entry) and disk.replicas.objects.manifest(replica.version_id)
+    if not found:
+        return False
+
+    version, _ = found
+    may_be_adopted = version.ctime_ns is None
+    return may_be_adopted or is_version(entry, version)
+
+
+def is_replica_of(replica: Replica, entry: Entry) -> bool:
+    """Whether a replica has the size and mtime of an entry."""
+    stamp = replica.stamp
+    return stamp.size_bytes == entry.size_bytes and is_stored_time(stamp.mtime_ns, entry.mtime_ns)

@@ -1,0 +1,353 @@
+"""Cached directories for the commands that list, pin, verify and remove.
+
+A path selects the copies at or below it as a whole, and its own part of a copy above it. An
+extraction goes by the path of its archive.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from blake3 import blake3
+
+from swarmcache.directories.records.record import CachedDirectory, LargeFile, Record, Scope
+from swarmcache.directories.store.extraction import verify_extraction
+from swarmcache.directories.store.scrub import Verdict, verify_segment
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_dir import CacheDir
+from swarmcache.engine.store.cache_listing import Forgotten, forget_among
+from swarmcache.engine.store.index.rows import Surveyed
+from swarmcache.engine.wire.layers import LAYER_NAME
+from swarmcache.engine.wire.snapshot import Entry
+from swarmcache.errors import DiskFailed
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import CopyId, DirectoryId, VersionId
+from swarmcache.values.paths import is_within
+
+
+@dataclass(frozen=True, slots=True)
+class SmallFiles:
+    """The files of one segment that are not replicas: their source paths and sizes.
+
+    ``pack_id`` is the version id under which the tracker knows their holders.
+    """
+
+    segment: int
+    pack_id: VersionId
+    files: list[tuple[bytes, int]]
+
+    def file_id(self, path: bytes) -> VersionId:
+        """Takes the place of a version id in listings; it is the same on all nodes."""
+        return VersionId(blake3(self.pack_id + path).digest())
+
+
+@dataclass(frozen=True)
+class Selected:
+    """A copy, or its entries at or below the name ``part``. Methods raise LocalError."""
+
+    directory: CacheDir
+    cached: CachedDirectory
+    part: bytes = b""
+
+    @property
+    def record(self) -> Record:
+        return self.cached.record
+
+    @property
+    def path(self) -> bytes:
+        """The source path that listings show; for an extraction, the path of its archive."""
+        return self.record.source or self.record.path_of(self.part)
+
+    @property
+    def sources(self) -> list[bytes]:
+        """The real paths that a user must be able to read to get this."""
+        if self.record.scope is Scope.EXTRACTION:
+            return [self.record.source] if self.record.source else []
+        return list(dict.fromkeys([self.record.root, self.path]))
+
+    @property
+    def copy_path(self) -> bytes:
+        return self.directory.registry.copy_path(self.record)
+
+    def _selects(self, name: bytes) -> bool:
+        return not self.part or is_within(name, self.part)
+
+    def large_files(self) -> dict[bytes, LargeFile]:
+        """The selected large files by source path, which may lie outside the directory. Blocks."""
+        return self._prefetched_files() | self._linked_files()
+
+    def _prefetched_files(self) -> dict[bytes, LargeFile]:
+        """The large files of a staged copy, which it holds without a link."""
+        record, files = self.record, {}
+        if not record.staged:
+            return {}
+
+        for disk in self.directory.registry.holds.disks:
+            with suppress(DiskFailed), disk.gate.visit():
+                for replica in filter(None, map(disk.replicas.index.find, list(record.guests))):
+                    if self._selects(record.name_of(replica.path) or b""):
+                        copy = disk.replicas.tree.path(record.user, replica.path)
+                        size_bytes = replica.stamp.size_bytes
+                        files[replica.path] = LargeFile(replica.version_id, copy, size_bytes)
+        return files
+
+    def _linked_files(self) -> dict[bytes, LargeFile]:
+        # The source path follows <cache.dir>/<user> in the path of the copy.
+        user_bytes = len(os.fsencode(self.record.user.name)) + 1
+        roots = [disk.replicas.root.path for disk in self.directory.registry.holds.disks]
+        return {
+            large.copy[len(root) + user_bytes :]: large
+            for name, large in list(self.record.large_files.items())
+            for root in roots
+            if self._selects(name) and is_within(large.copy, root)
+        }
+
+    def pages(self, earlier: Sequence[Selected] = ()) -> Iterator[SmallFiles]:
+        """The small files that are written, except those that an ``earlier`` selection has."""
+        record, listing = self.record, self.cached.listing
+        others = [other for other in earlier if other._overlaps(self)]
+        if record.scope is Scope.EXTRACTION:
+            yield SmallFiles(0, VersionId(record.directory_id), [(record.root, record.size_bytes)])
+        for index in listing.indexes_below(self.part):
+            if index not in record.checksums:
+                continue
+            with self.directory.gate.visit():
+                files = [
+                    (path, entry.size_bytes)
+                    for entry in listing.segment(index).values()
+                    if self._is_small(entry) and (path := record.path_of(entry.name))
+                    if not any(other._has(path) for other in others)
+                ]
+            yield SmallFiles(index, record.packs[index], files)
+
+    def unlisted_bytes(self) -> int:
+        """The most that the small files of an unfinished copy take beyond those in ``pages``.
+
+        After a restart, its record does not say which files the build had written.
+        """
+        record = self.record
+        if record.is_finished or self.cached.busy:
+            return 0
+
+        sizes = record.pack_sizes
+        listed_bytes = sum(sizes[index] for index in sizes if index in record.checksums)
+        return min(sum(sizes.values()), record.stored_bytes) - listed_bytes
+
+    def _is_small(self, entry: Entry) -> bool:
+        """Whether an entry is a selected file that the copy stores itself, not as a replica."""
+        own = entry.packed or (entry.large and self.record.is_writable(entry.name))
+        return own and entry.name not in self.record.large_files and self._selects(entry.name)
+
+    def _has(self, path: bytes) -> bool:
+        entry = self.cached.entry_at(path)
+        return entry is not None and self._is_small(entry)
+
+    def _overlaps(self, other: Selected) -> bool:
+        ours, theirs = self.copy_path, other.copy_path
+        return is_within(ours, theirs) or is_within(theirs, ours)
+
+    def unpinned_bytes(self) -> int:
+        """The size of the whole copy and of those that it links to, unless they are pinned."""
+        protection = self.directory.registry.protection
+        pins = protection.pins()
+        records = [copy.record for copy in (self.cached, *protection.linked(self.cached))]
+        return sum(
+            record.stored_bytes + record.large_bytes
+            for record in records
+            if record.directory_id not in pins
+        )
+
+    def set_pins(self, change: Callable[[set[int]], set[int]]) -> bool:
+        """Change the uids that have pinned the whole copy; False if it is gone."""
+        disk = self.directory.registry
+        with disk.lock:
+            if disk.get(self.record.directory_id) is not self.cached:
+                return False
+            self.record.pinned_by = sorted(change(set(self.record.pinned_by)))
+            if self.record.pinned_by:
+                self.cached.cancel_removal()
+        with disk.gate.visit():
+            disk.save(self.cached)
+        return True
+
+    def verify(self, page: SmallFiles) -> dict[bytes, Verdict]:
+        """Hash the files of a page, and return those that are not intact, by path."""
+        disk, record = self.directory.registry, self.record
+        if record.scope is Scope.EXTRACTION:
+            return {} if verify_extraction(disk, self.cached) else {self.path: Verdict.CORRUPT}
+        return verify_segment(disk, self.cached, page.segment)
+
+    def remove(self) -> bool:
+        """Remove the small files; the large ones stay replicas. False if it is being built."""
+        disk, cached, record = self.directory.registry, self.cached, self.record
+        with disk.lock:
+            if cached.busy:
+                return False
+            if disk.get(record.directory_id) is not cached:
+                return True
+            cached.busy = True
+        try:
+            with disk.gate.visit():
+                if record.scope is Scope.DIRECTORY:
+                    disk.editor.rescue_all(record.user, self.path)
+                if self.part:
+                    ids = self.directory.remover.directories.remove_parts([cached], [self.path])
+                else:
+                    disk.remove(cached)
+                    ids = list(filter(None, [*record.pack_ids, record.snapshot_id]))
+                self.directory.remover.take_away(ids, math.inf, time.time())
+        finally:
+            disk.release(cached)
+        return True
+
+
+def select(directories: Sequence[CacheDir], path: bytes, user: User | None) -> list[Selected]:
+    """What a source path or the path of a copy stands for: innermost first, then newest first.
+
+    With ``user``, only that user's copies.
+    """
+    found: list[Selected] = []
+    for directory in directories:
+        for cached in directory.registry.all():
+            record = cached.record
+            if user not in (None, record.user) or not record.created_s:
+                continue
+            in_cache = is_within(path, directory.root.path)
+            top = directory.registry.copy_path(record) if in_cache else record.root
+            is_layer = in_cache and path == top + b"/" + LAYER_NAME  # as ``env`` prints it
+            if is_layer or is_within(top, path) or is_within(record.source, path):
+                found.append(Selected(directory, cached))
+            elif is_within(path, top):
+                with directory.gate.visit():
+                    if cached.listing.get(part := path[len(top) + 1 :]) is not None:
+                        found.append(Selected(directory, cached, part))
+    return sorted(found, key=lambda item: (item.record.root, item.record.scanned_s), reverse=True)
+
+
+def survey(
+    directories: Sequence[CacheDir], wanted: Callable[[bytes], bool]
+) -> Iterator[list[Surveyed]]:
+    """List the ``wanted`` small files of all copies, in pages, each file once."""
+    selected = select(directories, b"/", None)
+    for number, selection in enumerate(selected):
+        for page in selection.pages(selected[:number]):
+            yield [
+                _surveyed(selection.record, page, *file) for file in page.files if wanted(file[0])
+            ]
+
+
+def forget(
+    directories: Sequence[CacheDir],
+    wanted: Callable[[bytes], bool],
+    unused_s: float | None,
+    *,
+    force: bool,
+) -> Iterator[Forgotten]:
+    """Remove the unused copies that are ``wanted``, and then the wanted parts of other copies.
+
+    ``forget_among`` explains ``unused_s`` and ``force``.
+    """
+    for directory in directories:
+        directory.registry.trash.empty()
+        forgetting = _Forgetting(directory, wanted, force)
+        min_age_s = directory.account.limits.min_age_s
+        for pages, take_away in (
+            (forgetting.copies(), forgetting.take_copies_away),
+            (forgetting.parts(), forgetting.take_parts_away),
+        ):
+            yield from forget_among(pages, take_away, unused_s, min_age_s, force=force)
+
+
+class _Forgetting:
+    """Lists and evicts the directories of one disk, as ``forget_among`` needs it."""
+
+    def __init__(self, directory: CacheDir, wanted: Callable[[bytes], bool], force: bool) -> None:
+        self._directory = directory
+        self._remover = directory.remover
+        self._wanted = wanted
+        self._force = force
+        self._copies = {
+            found.record.directory_id: found.cached for found in select([directory], b"/", None)
+        }
+        with directory.gate.visit():
+            self._pins = directory.registry.protection.pins()
+        self._parts: dict[DirectoryId, tuple[list[bytes], int, int]] = {}  # paths, files and bytes
+
+    def _surveyed(self, key: DirectoryId, path: bytes, size_bytes: int) -> Surveyed:
+        return Surveyed(key, path, size_bytes, self._copies[key].record.used_s, key in self._pins)
+
+    def copies(self) -> Iterator[list[Surveyed]]:
+        """Pages of the copies that are wanted as a whole."""
+        records = [copy.record for copy in self._copies.values() if self._is_wanted(copy.record)]
+        surveyed = (
+            self._surveyed(record.directory_id, record.source or record.root, record.size_bytes)
+            for record in records
+        )
+        return batches(surveyed, FILES_MAX)
+
+    def _is_wanted(self, record: Record) -> bool:
+        return any(map(self._wanted, filter(None, [record.root, record.source])))
+
+    def take_copies_away(
+        self, ids: Iterable[CopyId], newest_s: float
+    ) -> dict[CopyId, tuple[int, int]]:
+        """Evict copies unused since ``newest_s``; return the file count and bytes of each."""
+        with self._directory.gate.visit():
+            directory_ids = list(map(DirectoryId, ids))
+            gone = self._remover.take_directories_away(
+                directory_ids, newest_s, even_pinned=self._force
+            )
+            records = [self._copies[key].record for key in gone]
+            packs = [pack_id for record in records for pack_id in record.pack_ids]
+            self._remover.take_away(packs, math.inf, time.time())
+        return {record.directory_id: (record.files, record.size_bytes) for record in records}
+
+    def parts(self) -> Iterator[list[Surveyed]]:
+        """A page for each other copy that has wanted entries, named after the first of them."""
+        for key, cached in self._copies.items():
+            if self._wanted(cached.record.root):
+                continue
+
+            paths, files, size_bytes = self._wanted_part(cached)
+            if paths:
+                self._parts[key] = (paths, files, size_bytes)
+                yield [self._surveyed(key, paths[0], size_bytes)]
+
+    def _wanted_part(self, cached: CachedDirectory) -> tuple[list[bytes], int, int]:
+        """The topmost wanted paths in a copy, and the number and size of the small files there."""
+        record, tops, sizes = cached.record, [], []
+        with self._directory.registry.visiting(record.user, "examine a copy") as files:
+            for entry in cached.listing:
+                path = record.path_of(entry.name)
+                if self._wanted(path) and files.status(path) is not None:
+                    if not self._wanted(os.path.dirname(path)):
+                        tops.append(path)
+                    if entry.packed:
+                        sizes.append(entry.size_bytes)
+        return tops, len(sizes), sum(sizes)
+
+    def take_parts_away(
+        self, ids: Iterable[CopyId], newest_s: float
+    ) -> dict[CopyId, tuple[int, int]]:
+        """Evict what ``parts`` found in these copies; return the file count and bytes of each."""
+        gone: dict[CopyId, tuple[int, int]] = {}
+        for key in map(DirectoryId, ids):
+            paths, files, size_bytes = self._parts.pop(key)
+            with self._directory.gate.visit():
+                packs = self._remover.directories.evict_parts(
+                    self._copies[key], paths, newest_s, even_pinned=self._force
+                )
+                if packs is not None:
+                    self._remover.take_away(packs, math.inf, time.time())
+                    gone[key] = files, size_bytes
+        return gone
+
+
+def _surveyed(record: Record, page: SmallFiles, path: bytes, size_bytes: int) -> Surveyed:
+    return Surveyed(page.file_id(path), path, size_bytes, record.used_s, bool(record.pinned_by))

@@ -1,0 +1,328 @@
+"""Compares a copy with its snapshot, to notice what cleaners, jobs and other requests changed.
+
+A *stamp* summarises a directory's status, so that an unchanged directory can be skipped. An *exact*
+check follows a new scan, whose ``ScanView`` it gets, and examines every entry. While no directory
+changes, the next one skips the *sealed* segments, whose files only root can change.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from swarmcache.directories.logic.provenance import has_mtime, is_stored_time
+from swarmcache.directories.records.owners import ScanView
+from swarmcache.directories.records.record import ExactCheck, LargeFile, Listing, Record, Scope
+from swarmcache.directories.store.attributes import CopyAttributes
+from swarmcache.directories.store.file_digests import changed_files
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.surplus import Census
+from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.values.paths import is_within, parent_of
+
+# The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
+TIME_STEP_NS = 2 * 10**9
+# The entries whose symbolic link has their mtime. A file's link leads to its replica.
+TIMED_LINKS = (Kind.SYMLINK, Kind.FILE)
+QUERIED_MAX = 500  # version ids per query of the index
+_UNKNOWN = 0  # the stamp of a directory that has to be examined in any case
+
+Examined = tuple[Entry, os.stat_result | None]  # with the status of its path
+Part = tuple[int, Collection[Entry]]  # the index of a segment, and entries of it
+
+
+class CopyCheck:
+    """Checks one copy. For one thread. Methods raise OSError and LocalError."""
+
+    def __init__(self, disk: Registry, record: Record, listing: Listing, files: UserFiles) -> None:
+        self._disk = disk
+        self._record = record
+        self._listing = listing
+        self._files = files
+        self._copy = disk.copy_path(record)
+        self.attributes = CopyAttributes(disk, record, files)
+        self._unsealed: set[int] = set()  # among the segments that were sifted
+        self._are_stamps_settled = True  # any further change of a directory changes its stamp
+
+    def link_text(self, entry: Entry) -> bytes | None:
+        """The text of the symbolic link that stands for an entry; None if it is not one.
+
+        A large file is one if its replica is on another disk or at another path, and so are its
+        further names.
+        """
+        if entry.kind is Kind.SYMLINK:
+            return entry.target
+        if entry.kind is Kind.ORIGINAL:
+            return entry.real_path(self._record.root)
+
+        name = entry.target if entry.kind is Kind.HARD_LINK else entry.name
+        large = self._record.large_files.get(name)
+        if large is None:
+            return None
+        if large.copy == self._copy + b"/" + name:
+            return None
+        return os.path.relpath(large.copy, os.path.dirname(self._copy + b"/" + entry.name))
+
+    def link_mtime_ns(self, entry: Entry) -> int:
+        """The mtime of the symbolic link that stands for an entry; 0 if any will do.
+
+        A link to another disk is known as the cache's only by its file's mtime
+        (``logic/provenance.py``), so the further name of such a file has that too.
+        """
+        if entry.kind is not Kind.HARD_LINK:
+            return entry.mtime_ns if entry.kind in TIMED_LINKS else 0
+
+        large, file = self._record.large_files.get(entry.target), self._listing.get(entry.target)
+        if large is None or file is None or large.copy == self._copy + b"/" + entry.target:
+            return 0
+        return file.mtime_ns
+
+    def is_intact(self, index: int, entry: Entry, status: os.stat_result | None) -> bool:
+        """Whether an entry of a segment is in place; ``status`` is that of its path.
+
+        The replicas of large files are checked by ``missing_large_files``. A small file gets the
+        attributes that it lacks.
+        """
+        record = self._record
+        files = self._files
+        if status is None or entry.kind is Kind.DIRECTORY:
+            return is_directory(status)
+
+        path = record.path_of(entry.name)
+        text = self.link_text(entry)
+        if text is not None:
+            if files.link_text(path) != text:
+                return False
+            mtime_ns = self.link_mtime_ns(entry)
+            return not mtime_ns or has_mtime(status.st_mtime_ns, mtime_ns)
+
+        if entry.kind is Kind.HARD_LINK:
+            target = files.status(record.path_of(entry.target))
+            return target is not None and target.st_ino == status.st_ino
+        if entry.name in record.large_files:
+            return True
+        if record.is_writable(entry.name):
+            return is_writable(status)
+        if not self.is_small_copy(path, entry, status):
+            return False
+
+        if not self.attributes.correct_file(index, entry, status):
+            return False
+        return self.is_untouched(index, status) or self._is_unchanged(index)
+
+    def is_small_copy(self, path: bytes, entry: Entry, status: os.stat_result) -> bool:
+        """Whether the file at a path looks as a pack would have left it, and is no replica."""
+        return self._files.is_copy(status, entry) and not self._disk.editor.replica_at(path, status)
+
+    def written_ns(self, index: int) -> int:
+        """The latest ctime that the files of a segment can have if nothing has touched them."""
+        return self._record.written_ns.get(index, self._disk.owners.started_ns)
+
+    def is_untouched(self, index: int, status: os.stat_result) -> bool:
+        """Whether the status of a segment's small file shows that its content is unchanged."""
+        written_ns = self.written_ns(index)
+        return status.st_ctime_ns <= written_ns or self._is_only_relinked(index, status, written_ns)
+
+    def is_borrowed(self, index: int, entry: Entry, status: os.stat_result) -> bool:
+        """Whether a small file may be that of a site copy, with attributes that will do."""
+        return index in self._record.loans and self.attributes.can_be_borrowed(status, entry)
+
+    def _is_only_relinked(self, index: int, status: os.stat_result, written_ns: int) -> bool:
+        """Whether the new ctime of a borrowed file stems from the links of other users.
+
+        The user cannot write the file. So only the build of an overlapping copy could have put
+        another version with the same size and mtime here.
+        """
+        is_roots = status.st_uid != self._record.user.uid
+        if status.st_nlink == 1 or not is_roots or index not in self._record.loans:
+            return False
+        cached = self._disk.get(self._record.directory_id)
+        return cached is not None and cached.overwritten_ns < written_ns
+
+    def sift(
+        self, index: int, entries: Collection[Entry], written_ns: int | None = None
+    ) -> tuple[list[Entry], list[Examined]]:
+        """Split entries into the small files that are as their pack left them, and the rest.
+
+        The rest may be intact too. This is the part of ``is_intact`` that nearly all entries take.
+        ``written_ns``: that of another record, which has written these files.
+        """
+        record = self._record
+        owners = (os.geteuid(), record.user.uid)
+        written_ns = self.written_ns(index) if written_ns is None else written_ns
+        attributes_of = self.attributes.by_rights
+
+        statuses = self._files.statuses(record.root, entries)
+        if not self._are_sealed(statuses):
+            self._unsealed.add(index)
+
+        untouched: list[Entry] = []
+        rest: list[Examined] = []
+        for entry, status in zip(entries, statuses, strict=True):
+            if (
+                status is not None
+                and status.st_ctime_ns <= written_ns
+                and status.st_mtime_ns == entry.mtime_ns
+                and status.st_size == entry.size_bytes
+                and stat.S_ISREG(status.st_mode)
+                and attributes_of(entry).are_those_of(status)
+                and status.st_uid in owners
+                and status.st_nlink == 1
+                and entry.packed
+                and entry.name not in record.large_files
+                and not record.is_writable(entry.name)
+            ):
+                untouched.append(entry)
+            else:
+                rest.append((entry, status))
+        return untouched, rest
+
+    def _are_sealed(self, statuses: Iterable[os.stat_result | None]) -> bool:
+        """Whether only root can change these entries, unless that changes a directory's stamp.
+
+        A read-only file or a link can be changed by its owner alone, through any of its names.
+        """
+        if self._record.user.uid == 0 or self._files.modes.editable:
+            return False
+        return all(each and (each.st_uid == 0 or is_directory(each)) for each in statuses)
+
+    def _is_unchanged(self, index: int) -> bool:
+        """Whether a segment still has its checksum, although a file in it has a new ctime."""
+        now_ns = time.time_ns()
+        if index not in self._record.checksums or self.changed_files(index):
+            return False
+        with self._disk.lock:
+            self._record.written_ns[index] = now_ns
+            if (cached := self._disk.get(self._record.directory_id)) is not None:
+                cached.synced = False  # the file may be a new one, which a power cut would lose
+                cached.generation += 1
+        return True
+
+    def is_whole(self) -> bool:
+        """Whether no entry is missing or changed, for a request that has made no scan.
+
+        Every entry is examined for a user who can write into the files. Otherwise only the entries
+        of the directories that changed since the last check are, which finds all but a write by
+        root.
+        """
+        record = self._record
+        stamps = self.stamps(None)
+        if record.has_users_files or record.user.uid in (0, os.geteuid()):
+            return self._passes(stamps, self._segments(range(len(record.firsts))))
+
+        changed = {
+            name
+            for name, stamp in stamps.items()
+            if stamp == _UNKNOWN or stamp != record.stamps[name]
+        }
+        indexes = sorted({i for name in changed for i in self._listing.indexes_below(name)})
+        in_changed = (
+            (index, [entry for entry in entries if parent_of(entry.name) in changed])
+            for index, entries in self._segments(indexes)
+        )
+        return self._passes(stamps, in_changed)
+
+    def examine(self, view: ScanView, last: ExactCheck | None) -> ExactCheck | None:
+        """Make an exact check; None if an entry is missing or changed.
+
+        The directories get the source's times and rights. ``last``: the previous result.
+        """
+        record = self._record
+        stamps = self.stamps(view)
+        settled = stamps if self._are_stamps_settled else None
+        if last is not None and last.record is record and settled and last.stamps == settled:
+            return last if self._passes(stamps, self._segments(last.unsealed)) else None
+
+        census = Census(record, self._files) if record.scope is Scope.DIRECTORY else None
+        if not self._passes(stamps, self._segments(range(len(record.firsts)), census)):
+            return None
+        unlisted = census.unlisted() if census else []
+        return ExactCheck(record, settled, sorted(self._unsealed), unlisted)
+
+    def _segments(self, indexes: Iterable[int], census: Census | None = None) -> Iterator[Part]:
+        """Decode segments, and let the ``census`` count their entries in the same pass."""
+        for index in indexes:
+            entries = self._listing.segment(index).values()
+            if census is not None:
+                census.count(entries)
+            yield index, entries
+
+    def _passes(self, stamps: dict[bytes, int], parts: Iterable[Part]) -> bool:
+        """Whether all directories exist and these entries are intact; if so, keeps the stamps."""
+        if self._record.stamps.keys() - stamps.keys():
+            return False
+
+        for index, entries in parts:
+            _, doubtful = self.sift(index, entries)
+            if not all(self.is_intact(index, entry, status) for entry, status in doubtful):
+                return False
+
+        if self._listing.lost:
+            return False
+        self._record.stamps.update(stamps)
+        return True
+
+    def stamps(self, exact: ScanView | None) -> dict[bytes, int]:
+        """For each directory that exists, a number that changes with the list of its names.
+
+        The ctime is included because tmpwatch restores the mtime. With ``exact``, the directory
+        first gets the source's mtime and rights, and is recorded as the copy's own.
+        """
+        stamps = {}
+        for name, known_stamp in self._record.stamps.items():
+            path = self._record.path_of(name)
+            status = self._files.status(path)
+            if status is None or not stat.S_ISDIR(status.st_mode):
+                continue
+
+            if exact is not None:
+                status = self._make_like(exact.directory(path), path, status)
+
+            now_ns = time.time_ns()
+            recent = abs(status.st_mtime_ns - now_ns) < TIME_STEP_NS
+            if recent or status.st_ctime_ns > now_ns - TIME_STEP_NS:
+                self._are_stamps_settled = False
+            stamp = hash((status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
+            stamps[name] = _UNKNOWN if recent else stamp
+            if exact is not None and (stamp != known_stamp or not self._record.births.get(name)):
+                self._record.births[name] = self._files.birth(path)
+        return stamps
+
+    def _make_like(self, original: Entry, path: bytes, status: os.stat_result) -> os.stat_result:
+        """Give a directory the mtime and rights of its original, and return its new status."""
+        has_changed = self.attributes.correct_directory(path, original, status)
+        if original.mtime_ns and not is_stored_time(status.st_mtime_ns, original.mtime_ns):
+            with suppress(PermissionError):
+                os.utime(self._files.directory(path), ns=(status.st_atime_ns, original.mtime_ns))
+                has_changed = True
+        return (self._files.status(path) or status) if has_changed else status
+
+    def changed_files(self, index: int) -> list[Entry]:
+        """Read the small files of a written segment, and return those that have changed."""
+        return changed_files(self._record, self._listing, index, self._files)
+
+
+def missing_large_files(
+    disks: Sequence[Registry], user: User, large_files: Collection[LargeFile]
+) -> set[LargeFile]:
+    """The large files whose replica is gone, in doubt or no longer linked for the user."""
+    missing = set(large_files)
+    for disk in disks:
+        replicas = disk.replicas
+        on_disk = [large for large in large_files if is_within(large.copy, replicas.root.path)]
+        for start in range(0, len(on_disk), QUERIED_MAX):
+            batch = on_disk[start : start + QUERIED_MAX]
+            with disk.gate.visit():
+                ready = replicas.index.find_ready([large.version_id for large in batch], user)
+                missing -= {
+                    large
+                    for large in batch
+                    if large.version_id in ready
+                    and replicas.root.leads_to(large.copy, ready[large.version_id])
+                }
+    return missing

@@ -1,0 +1,62 @@
+"""What cached directories need of the cache directory that they are in."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Protocol
+
+from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.store.cache_root import CacheRoot
+from swarmcache.engine.store.disk_order import Forecaster
+from swarmcache.engine.store.downloads.partial_files import PartialFiles
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.space import Demand, Reservation, SpaceAccount
+from swarmcache.system.files.disk_gate import DiskGate
+from swarmcache.values.ids import DirectoryId, VersionId
+
+
+class Reserver(Protocol):
+    """The part of ``PartialStore`` that a build calls."""
+
+    def reserve(
+        self, demand: Demand, sizes: dict[VersionId, int], *, may_evict: bool
+    ) -> Reservation:
+        """Reserve room, evicting if that is allowed and needed. Raises NoSpace, LocalError."""
+
+
+class Removing(Protocol):
+    """The part of ``Remover`` that a build calls."""
+
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool: ...
+
+
+class Estimating(Protocol):
+    """The part of ``Estimates`` that a build calls."""
+
+    def attainable_bytes(self, user: str = "") -> int: ...
+
+
+class Disk(Protocol):
+    """One cache directory.
+
+    Implemented by ``CacheDir``, which contains the registry and so cannot be imported here.
+    """
+
+    gate: DiskGate
+    root: CacheRoot
+    index: CacheIndex
+    account: SpaceAccount
+    partials: PartialFiles
+    registry: Registry
+
+    @property
+    def downloads(self) -> Reserver: ...
+
+    @property
+    def evictor(self) -> Forecaster: ...
+
+    @property
+    def remover(self) -> Removing: ...
+
+    @property
+    def estimates(self) -> Estimating: ...

@@ -1,0 +1,346 @@
+"""Evicts a cached directory or an extraction: for space, for its age, or by ``forget``.
+
+``protection.py`` says what keeps one. ``victims.py`` chooses among the rest and the replicas, and
+``Remover`` takes the large files that an evicted directory no longer holds. The rest of it is
+renamed into the ``trash``, as far as nothing in it has to stay.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+
+from swarmcache.directories.logic.overlaps import Size
+from swarmcache.directories.records.claims import has_original
+from swarmcache.directories.records.record import CachedDirectory, Record, Scope, copies_for
+from swarmcache.directories.store import trash
+from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.protection import Look
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.remains import DirectoryRemains
+from swarmcache.directories.store.single_files import sees
+from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.values.ids import DirectoryId, VersionId
+from swarmcache.values.paths import is_within, with_ancestors
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A copy as the evictor sees it. ``copies``: how many single copies its inodes count as."""
+
+    directory_id: DirectoryId
+    stored_bytes: int
+    copies: int
+    used_s: float
+    user: str = ""
+    pinned: bool = False
+    held: bool = False
+    own_bytes: int = 0  # without the replicas that it holds
+    aborted_s: float = 0.0  # when a build last ended unfinished; ``min_age`` ignores this time
+
+    def may_go(self, newest_s: float) -> bool:
+        """Whether the copy is unpinned, not held, and unused since ``newest_s``.
+
+        That makes it a candidate; ``Protection.seize`` decides.
+        """
+        return not (self.pinned or self.held or self.used_s > newest_s)
+
+
+class DirectoryEviction:
+    """Evicts the copies of one cache directory. Thread-safe. Methods may raise LocalError."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._protection = registry.protection
+
+    def summaries(self) -> list[Summary]:
+        """Describe all copies for the evictor. The sizes include their large files.
+
+        Small files that several copies share count for the copy that would be evicted last.
+        """
+        now_s = time.time()
+        pins = self._protection.pins()
+        held = self._protection.held()
+        copies = {cached.record.directory_id: cached for cached in self._registry.all()}
+        records = [cached.record for cached in copies.values()]
+
+        def worth(key: DirectoryId) -> tuple[bool, bool, float]:
+            return key in pins, key in held, copies[key].record.used_s
+
+        ranks = {key: rank for rank, key in enumerate(sorted(copies, key=worth))}
+        sizes = self._registry.charges.of(records, lambda key: ranks.get(key, math.inf))
+
+        summaries = []
+        for key, record, size in zip(copies, records, sizes, strict=True):
+            record.used_s = min(record.used_s, now_s)  # the clock may have been set back
+            summaries.append(
+                Summary(
+                    key,
+                    size.size_bytes + record.large_bytes,
+                    copies_for(size.inodes) + len(copies[key].kept),
+                    record.used_s,
+                    record.user.name,
+                    pinned=key in pins,
+                    held=key in held,
+                    own_bytes=size.size_bytes,
+                    aborted_s=min(copies[key].aborted_s, now_s),
+                )
+            )
+        return summaries
+
+    def replicas_of(self, directory_id: DirectoryId) -> list[VersionId]:
+        """The version ids of the replicas that a copy holds."""
+        cached = self._registry.get(directory_id)
+        return [] if cached is None else list(cached.kept)
+
+    def without_used(
+        self, directory_ids: Collection[DirectoryId], look: Look | None = None
+    ) -> list[DirectoryId]:
+        """The copies that no process uses. The others count as used now, so searches skip them.
+
+        A site copy is in use while a copy with links to its files is.
+        """
+        charges = self._registry.charges
+        borrowers = charges.borrowers_of(directory_ids)
+        in_use = self._protection.in_use([*directory_ids, *borrowers], look=look)
+        in_use |= {lender for borrower in in_use for lender in charges.lenders_of(borrower)}
+        self._touch(in_use)
+        return [key for key in directory_ids if key not in in_use]
+
+    def _touch(self, directory_ids: Iterable[DirectoryId]) -> None:
+        for cached in filter(None, map(self._registry.get, directory_ids)):
+            cached.record.used_s = time.time()
+            cached.saved = False
+
+    def evict(
+        self,
+        directory_id: DirectoryId,
+        newest_s: float,
+        take_large: Callable[[str, list[VersionId], float], None] | None = None,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool = False,
+    ) -> Size | None:
+        """Remove a copy unless it is pinned, held or was used after ``newest_s``.
+
+        Returns what that frees once the trash is empty, without the large files. ``take_large``
+        gets its user, the version ids of large files, and a time. It may evict those that have not
+        been used since then, even within ``min_age``. ``leaves_links``: keep claimed paths valid.
+        """
+        cached = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
+        if cached is None:
+            return None
+        record = cached.record
+        try:
+            now_s = time.time()  # first, so that a job that gets a file meanwhile keeps it
+            ungiven = self._ungiven_files(cached)
+            given = cached.kept - ungiven
+            self._registry.withdraw(cached)
+            remains = self._remains_of(cached) if leaves_links else None
+            if remains is not None:
+                remains.replace_files()
+            if take_large is not None:
+                take_large(record.user.name, list(ungiven), now_s)
+                take_large(record.user.name, list(given), record.used_s)
+            freed = self._registry.freed_by(cached)
+            if remains is None:
+                self._discard(cached, freed)
+            else:
+                self._registry.remove_withdrawn(cached, is_claimed=remains.has)
+                remains.charge()
+        finally:
+            self._registry.release(cached)
+
+        log.info("evicted the copy of %r for %s", os.fsdecode(record.root), record.user.name)
+        return freed
+
+    def _remains_of(self, cached: CachedDirectory) -> DirectoryRemains | None:
+        """What running jobs need links for in a copy; None if that is nothing."""
+        user, root = cached.record.user, cached.record.root
+        is_needed = has_original(root) and self._registry.claims.wants_links_at(user, root)
+        return DirectoryRemains(self._registry, cached) if is_needed else None
+
+    def _ungiven_files(self, cached: CachedDirectory) -> set[VersionId]:
+        """The large files of a copy that no job has got, or has read since the copy's build."""
+        objects = self._registry.replicas.objects
+        ungiven = cached.kept & self._registry.holds.ungiven
+        return {key for key in ungiven if objects.read_s(key) <= cached.aborted_s}
+
+    def _discard(self, cached: CachedDirectory, freed: Size) -> None:
+        """Remove the files of a withdrawn copy, by way of the trash if they are many."""
+        registry = self._registry
+        record = cached.record
+        is_disposable = record.disposable or record.scope is Scope.EXTRACTION
+        name_count = freed.inodes + registry.charges.on_loan(record).inodes
+        if not is_disposable or name_count < trash.INODES_MIN:
+            registry.remove_withdrawn(cached)
+            return
+
+        new_bin = registry.trash.new_bin(record.user, freed)
+        others = registry.overlapping(cached)
+
+        def move_to_bin(files: UserFiles, path: bytes) -> bool:
+            """Move a directory into the bin unless something in it must stay; True if moved."""
+            if _is_shared(path, others) or self._has_links(cached, path):
+                return False
+            if not new_bin.open():
+                return False
+
+            # Check again under the lock, which a request for a single file needs for its link.
+            with registry.replicas.lock:
+                if self._has_links(cached, path) or _is_shared(path, registry.overlapping(cached)):
+                    return False
+                return new_bin.take(files, path)
+
+        try:
+            registry.remove_withdrawn(cached, move_to_bin)
+        finally:
+            registry.trash.add(new_bin)
+
+    def _has_links(self, cached: CachedDirectory, path: bytes) -> bool:
+        """Whether the user has a link to a replica below a directory."""
+        user, index = cached.record.user, self._registry.replicas.index
+        pages = index.entries(path + b"/", name=user.name, uid=user.uid)
+        return any(entry.links for page in pages for entry in page)
+
+    def evict_parts(
+        self, cached: CachedDirectory, paths: Sequence[bytes], newest_s: float, *, even_pinned: bool
+    ) -> list[VersionId] | None:
+        """Remove paths from all copies that have them; None if one of the copies is protected.
+
+        Returns the version ids of the packs that contain removed files.
+        """
+        tops = set(paths)
+        sharing = [
+            other
+            for other in self._registry.overlapping(cached)
+            if tops.intersection(with_ancestors(other.record.root)) or any(map(other.owns, paths))
+        ]
+
+        ids = [copy.record.directory_id for copy in (cached, *sharing)]
+        if self.without_used(ids) != ids:
+            return None
+
+        with ExitStack() as stack:
+            seized = []
+            for directory_id in ids:
+                copy = self._protection.seize(directory_id, newest_s, even_pinned=even_pinned)
+                if copy is None:
+                    return None
+                stack.callback(self._registry.release, copy)
+                seized.append(copy)
+            return self.remove_parts(seized, paths)
+
+    def remove_parts(
+        self, copies: Sequence[CachedDirectory], paths: Sequence[bytes]
+    ) -> list[VersionId]:
+        """Remove what busy copies of one user have at or below these real paths.
+
+        Their large files there stay as replicas that they no longer hold. Returns the version ids
+        of the packs that contain removed files.
+        """
+        registry = self._registry
+        user = copies[0].record.user
+
+        packs: list[VersionId] = []
+        for cached in copies:
+            record = cached.record
+            names = [name for name in map(record.name_of, paths) if name is not None]
+            if not names:  # the whole copy lies below a path
+                names = [b""]
+            indexes = {index for name in names for index in cached.listing.indexes_below(name)}
+
+            registry.invalidate(cached, indexes)
+            for index in sorted(indexes):
+                packs += record.ids_of_pack(index)
+
+            released = self._replicas_within(record, set(paths))
+            registry.holds.keep_only(cached, cached.kept - released)
+
+        with registry.visiting(user, f"remove {os.fsdecode(paths[0])}") as files:
+            is_link = partial(registry.editor.is_link, files)
+            for path in paths:
+                registry.editor.erase(files, path, is_link)
+        return packs
+
+    def _replicas_within(self, record: Record, tops: set[bytes]) -> set[VersionId]:
+        """The version ids of a copy's replicas at or below these real paths."""
+        found = {
+            large.version_id
+            for name, large in record.large_files.items()
+            if tops.intersection(with_ancestors(record.path_of(name)))
+        }
+        for version_id in record.guests:
+            replica = self._registry.replicas.index.find(version_id)
+            if replica is not None and tops.intersection(with_ancestors(replica.path)):
+                found.add(version_id)
+        return found
+
+    def remove_abandoned(self, newest_s: float) -> None:
+        """Remove the idle copies that no request will be answered with.
+
+        An extraction that was committed but not synced before a crash is not answered again. A job
+        may have its path, so it is left to eviction.
+        """
+        abandoned = [
+            cached.record.directory_id
+            for cached in self._registry.all()
+            if _is_abandoned(cached, newest_s)
+            if cached.record.scope is Scope.EXTRACTION or self._has_nothing_left(cached)
+            if not Guard(self._registry).keeps_directory(cached.record.directory_id)
+        ]
+        for directory_id in set(abandoned) - self._protection.in_use(abandoned):
+            if (cached := self._registry.get(directory_id)) is None:
+                continue
+            if cached.record.scope is Scope.EXTRACTION:
+                self.evict(directory_id, newest_s)
+            else:
+                self._drop_record(directory_id, newest_s)
+
+    def _has_nothing_left(self, cached: CachedDirectory) -> bool:
+        """Whether a copy's root is missing, or is a file or link of another copy."""
+        record = cached.record
+        with self._registry.visiting(record.user, f"look at {os.fsdecode(record.root)}") as files:
+            status = files.status(record.root)
+        if status is None:
+            return True
+        others = self._registry.overlapping(cached)
+        return not is_directory(status) and any(other.owns(record.root) for other in others)
+
+    def _drop_record(self, directory_id: DirectoryId, newest_s: float) -> None:
+        """``evict`` a copy that has nothing left. What appears at its names meanwhile stays."""
+        cached = self._protection.seize(directory_id, newest_s, even_pinned=False)
+        if cached is None:
+            return
+        try:
+            self._registry.withdraw(cached)
+            self._registry.remove_withdrawn(cached, is_claimed=lambda _: True)
+        finally:
+            self._registry.release(cached)
+
+
+def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:
+    """Whether a copy is idle and unpinned, and of no further use.
+
+    That is an extraction that is superseded or was never committed, or a copy whose root another
+    request has removed since its last use. The latter would still be charged for its files.
+    """
+    record = cached.record
+    if cached.busy or record.pinned_by or record.used_s > newest_s:
+        return False
+    if record.scope is Scope.EXTRACTION:
+        return not record.complete and (record.superseded or not record.used_s)
+    return record.replaced.get(b"", 0) > record.used_s * 10**9
+
+
+def _is_shared(path: bytes, others: Iterable[CachedDirectory]) -> bool:
+    """Whether one of these copies has anything at or below a directory."""
+    return any(is_within(other.record.root, path) or sees(other, path) for other in others)

@@ -1,0 +1,319 @@
+"""Extractions: directories that a client fills once, from an archive. They have no snapshot.
+
+Invariant: an extraction is never written after its commit. Each attempt gets a directory with a new
+name, so a client that outlives its attempt cannot write into that of another. One that a job has
+changed is superseded, not repaired: it stays as it is for the jobs that use it.
+
+The user owns the files, so an edit cannot be prevented. It is noticed by the ctime, which no
+program can set. The commit records a *mark* for each entry, a checksum of its name and status, and
+lookups compare the marks.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import secrets
+import stat
+import time
+import zlib
+from array import array
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from copy import copy
+from weakref import WeakKeyDictionary
+
+from swarmcache.directories.records.record import CachedDirectory, Record, Scope
+from swarmcache.directories.store.building.admission import Allowance, demand_for
+from swarmcache.directories.store.disk import Disk
+from swarmcache.directories.store.ghost_keys import extraction_key
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.store import DirectoryStore
+from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.disk_order import eviction_order
+from swarmcache.engine.wire.snapshot import is_safe_name
+from swarmcache.errors import LocalError, NoSpace
+from swarmcache.values.locations import EXTRACTIONS_ROOT
+
+NAME_MAX_BYTES = 255
+_VERSION = re.compile(rb"-[0-9a-f]{32}\Z")  # ends the names that clients choose
+
+
+class Extractions:
+    """The extractions of a node. Thread-safe. All calls block and raise LocalError.
+
+    A ``name`` is chosen by the client, and stands for one version of an archive.
+    """
+
+    def __init__(self, store: DirectoryStore) -> None:
+        self._store = store
+        # When the last check that found each extraction unchanged began, by the monotonic clock.
+        self._checked_s: WeakKeyDictionary[CachedDirectory, float] = WeakKeyDictionary()
+
+    def lookup(self, user: User, name: bytes, asked_s: float = math.inf) -> bytes | None:
+        """The path of an unchanged extraction; counts as a use.
+
+        A check that began after ``asked_s`` is not repeated, so the tasks of a job share one.
+        """
+        _check_name(name)
+        for disk in self._store.disks():
+            for cached in disk.all():
+                if _is_named(cached.record, user, name) and disk.note_used(cached):
+                    if self._checked_s.get(cached, -math.inf) < asked_s:
+                        began_s = time.monotonic()
+                        if not verify_extraction(disk, cached):
+                            continue
+                        self._checked_s[cached] = began_s
+                    if disk.note_used(cached):
+                        _set_outdated(disk, cached, is_outdated=False)
+                        return disk.copy_path(cached.record)
+        return None
+
+    def begin(
+        self,
+        user: User,
+        name: bytes,
+        size_bytes: int,
+        inodes: int,
+        source: bytes = b"",
+        changed_ns: int = 0,
+    ) -> ExtractionBuild:
+        """Reserve the room for a new directory that the user fills. Raises NoSpace.
+
+        ``changed_ns``: when the ``source`` got the state that is unpacked.
+        """
+        _check_name(name)
+
+        def is_earlier(record: Record) -> bool:
+            is_of_source = (record.user, record.source) == (user, source)
+            return is_of_source and record.source_changed_ns < changed_ns
+
+        outdate_extractions(self._store.disks(), is_earlier)
+        suffix = b"-" + secrets.token_hex(16).encode()
+        stem = _VERSION.sub(b"", name)[: NAME_MAX_BYTES - len(suffix)]
+        root = EXTRACTIONS_ROOT + b"/" + stem + suffix
+        blank = Record(user, root, Scope.EXTRACTION, source=source, archive=name)
+        blank.source_changed_ns = changed_ns
+
+        refusal: NoSpace | None = None
+        for may_evict in (False, True):
+            places = self._store.places(blank)
+            if may_evict:
+                demand = demand_for(blank, size_bytes, inodes)
+                places = eviction_order(dict.fromkeys(places, demand))
+            for directory in places:
+                cached = directory.registry.acquire(copy(blank))
+                try:
+                    with ExitStack() as stack, directory.gate.visit():
+                        stack.callback(directory.registry.release, cached)
+                        build = ExtractionBuild(
+                            directory, cached, size_bytes, inodes, may_evict=may_evict
+                        )
+                        stack.pop_all()
+                        return build
+                except NoSpace as error:
+                    refusal = error
+        assert refusal is not None, "no disk was tried"
+        raise refusal
+
+
+class ExtractionBuild:
+    """An extraction that a client is filling, until ``commit`` or ``abort``.
+
+    ``path`` is an empty directory that the user can write. Methods raise LocalError.
+    """
+
+    def __init__(
+        self,
+        directory: Disk,
+        cached: CachedDirectory,
+        size_bytes: int,
+        inodes: int,
+        *,
+        may_evict: bool,
+    ) -> None:
+        """Reserve the room and create the directory.
+
+        Unless this raises, the build is responsible for releasing ``cached``, a new, busy copy.
+        """
+        self._directory = directory
+        self._disk = disk = directory.registry
+        self._cached = cached
+        self._record = record = cached.record
+        self._ended = False
+        self.path = disk.copy_path(record)
+        # The extractions of this source whose pins ``take_pins`` moves here.
+        self.predecessors = [
+            (other, pinned)
+            for other in disk.holds.disks
+            for pinned in other.all()
+            if (old := pinned.record).pinned_by and old.source and old.passes_pins_on
+            if (old.user, old.source) == (record.user, record.source)
+        ]
+        self._allowance = Allowance(directory, record, size_bytes, inodes, may_evict=may_evict)
+        try:
+            record.created_s = time.time()
+            disk.invalidate(cached)
+            with disk.visiting(record.user, f"create {os.fsdecode(self.path)}") as files:
+                fd = files.directory(record.root, make=True)
+                if os.geteuid() == 0:  # only its owner can give it the archive's time
+                    os.fchown(fd, record.user.uid, -1)
+        except BaseException:
+            self._allowance.close()
+            raise
+
+    def grow(self, size_bytes: int, inodes: int) -> None:
+        """Reserve this much more; the earlier allowance counts as written. Raises NoSpace."""
+        self._record.stored_bytes += self._allowance.size_bytes
+        self._record.inodes += self._allowance.inodes
+        self._allowance.spend(self._allowance.size_bytes, self._allowance.inodes)
+        with self._directory.gate.visit():
+            more = Allowance(self._directory, self._record, size_bytes, inodes, may_evict=True)
+        self._allowance.close()
+        self._allowance = more
+
+    def commit(self) -> bytes:
+        """Charge what the user has written. Raises NoSpace if that exceeds the limits."""
+        disk, record = self._disk, self._record
+        shown = os.fsdecode(self.path)
+        size_bytes = inodes = 0
+        marks: dict[bytes, bytes] = {}
+        with disk.visiting(record.user, f"measure {shown}") as files:
+            if not is_directory(files.status(record.root)):
+                raise LocalError(f"{shown} was removed while it was written")
+
+            pending = [b""]
+            while pending:
+                directory, found = pending.pop(), array("I")
+                for base, status in entries_of(record, files, directory):
+                    is_subdirectory = stat.S_ISDIR(status.st_mode)
+                    size_bytes += (
+                        512 * status.st_blocks // (1 if is_subdirectory else status.st_nlink or 1)
+                    )
+                    inodes += 1
+                    found.append(mark_of(base, status))
+                    if is_subdirectory and base:
+                        pending.append(os.path.join(directory, base))
+                marks[directory] = found.tobytes()
+
+            excess_bytes = size_bytes - record.stored_bytes - self._allowance.size_bytes
+            if excess_bytes > 0:
+                self.grow(excess_bytes, 0)
+            with disk.lock:
+                record.stored_bytes = record.size_bytes = size_bytes
+                record.inodes = record.files = inodes
+                record.marks, record.complete, record.used_s = marks, True, time.time()
+            # The time of use tells a restarted daemon that a job may have the path.
+            disk.save(self._cached)
+        self._directory.registry.replicas.hooks.evictions.fetching(
+            [(extraction_key(record), size_bytes)]
+        )
+        self._end()
+        return self.path
+
+    def take_pins(self) -> None:
+        """Move the predecessors' pins here, after ``commit``. A crash may leave both pinned."""
+        for disk, old in self.predecessors:
+            with self._disk.lock:
+                self._record.pinned_by = sorted({*self._record.pinned_by, *old.record.pinned_by})
+            with self._disk.gate.visit():
+                self._disk.save(self._cached)
+            with disk.lock:
+                old.record.pinned_by = []
+            with disk.gate.visit():
+                disk.save(old)
+
+    def abort(self) -> None:
+        """Remove the directory; does nothing after ``commit``."""
+        if not self._ended:
+            try:
+                self._disk.remove(self._cached)
+            finally:
+                self._end()
+
+    def _end(self) -> None:
+        self._ended = True
+        self._allowance.close()
+        self._disk.release(self._cached)
+
+
+def outdate_extractions(disks: Iterable[Registry], is_outdated: Callable[[Record], bool]) -> None:
+    """Mark those of the extractions with a known source that ``is_outdated``. Does not block."""
+    for disk in disks:
+        for cached in disk.all():
+            if cached.record.source and is_outdated(cached.record):
+                _set_outdated(disk, cached, is_outdated=True)
+
+
+def _set_outdated(disk: Registry, cached: CachedDirectory, *, is_outdated: bool) -> None:
+    with disk.lock:
+        cached.saved &= cached.record.outdated == is_outdated
+        cached.record.outdated = is_outdated
+
+
+def verify_extraction(disk: Registry, cached: CachedDirectory) -> bool:
+    """Whether all that was unpacked is unchanged. If not, the extraction is superseded.
+
+    This takes one ``stat`` for each entry. Raises LocalError.
+    """
+    record = cached.record
+    # A view's hard links change the marks, under this lock.
+    with cached.checking, disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+        disk.replicas.root.check_mounted()
+        # Every recorded mark must still be there. Entries that a job has added do not matter.
+        if record.marks and all(
+            set(array("I", marks))
+            <= {mark_of(*item) for item in entries_of(record, files, directory)}
+            for directory, marks in record.marks.items()
+        ):
+            return True
+
+        record.superseded = True
+        with suppress(NoSpace):  # the change is noticed again after a restart
+            disk.invalidate(cached)
+    return False
+
+
+def has_additions(disk: Registry, record: Record) -> bool:
+    """Whether a job has added an entry to an extraction. Raises LocalError."""
+    if record.added_inodes:
+        return True
+    with disk.visiting(record.user, f"check {os.fsdecode(record.root)}") as files:
+        return any(
+            len(list(entries_of(record, files, directory))) > len(array("I", marks))
+            for directory, marks in record.marks.items()
+        )
+
+
+def entries_of(
+    record: Record, files: UserFiles, directory: bytes
+) -> Iterator[tuple[bytes, os.stat_result]]:
+    """The names in a directory with their status. The top directory also lists itself, as ""."""
+    top = record.path_of(directory)
+    paths = [path for path, _ in files.walk(top, lambda _: False)]
+    for path in paths if directory else [top, *paths]:
+        if (status := files.status(path)) is not None:
+            yield path[len(top) + 1 :], status
+
+
+def mark_of(base: bytes, status: os.stat_result) -> int:
+    """A checksum of an entry's base name and status.
+
+    It changes when the entry is edited or replaced, but not when a job adds to a directory.
+    """
+    fields = b"/%d %d" % (status.st_ino, status.st_mode)
+    if not stat.S_ISDIR(status.st_mode):
+        fields += b" %d %d %d" % (status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return zlib.crc32(base + fields)
+
+
+def _is_named(record: Record, user: User, name: bytes) -> bool:
+    """Whether a record is the user's extraction with this name."""
+    return record.scope is Scope.EXTRACTION and (record.user, record.archive) == (user, name)
+
+
+def _check_name(name: bytes) -> None:
+    if b"/" in name or not is_safe_name(name) or len(name) > NAME_MAX_BYTES:
+        raise LocalError(f"{os.fsdecode(name)!r} cannot be the name of a directory")

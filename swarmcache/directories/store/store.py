@@ -1,0 +1,498 @@
+"""The cached directories of a node, on all of its disks.
+
+A copy lies on one disk. Its large files go there too while they fit; one that is elsewhere appears
+in the copy as a symbolic link.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
+from functools import partial
+from itertools import product
+
+from swarmcache.chunks import FileVersion
+from swarmcache.directories.logic.recency import PassedCheck
+from swarmcache.directories.records.owners import ScanView
+from swarmcache.directories.records.record import (
+    CachedDirectory,
+    Record,
+    Scope,
+    copies_for,
+    directory_id,
+)
+from swarmcache.directories.store import single_files
+from swarmcache.directories.store.building.admission import NoRoom
+from swarmcache.directories.store.building.build import Build, FinishedCopy, RoomSource
+from swarmcache.directories.store.building.site_files import SiteFiles, is_site_copy
+from swarmcache.directories.store.checks import CopyCheck, missing_large_files
+from swarmcache.directories.store.disk import Disk
+from swarmcache.directories.store.registry import LargeFileHolds, Registry
+from swarmcache.directories.store.surplus import Surveyor
+from swarmcache.directories.store.unneeded import globs_with_copy, names_with_copy
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.disk_order import eviction_order
+from swarmcache.engine.store.space import OVERHEAD_BYTES, Earmark
+from swarmcache.engine.wire.snapshot import DirectorySource, Snapshot, packed_among
+from swarmcache.errors import DiskFailed, NoSpace
+from swarmcache.values.blocks import USUAL_BLOCK_BYTES
+from swarmcache.values.ids import Digest, DirectoryId, VersionId
+from swarmcache.values.paths import is_below
+from swarmcache.values.units import rounded_size
+
+__all__ = ["Build", "DirectoryStore", "FinishedCopy"]
+
+
+class DirectoryStore:
+    """Looks up cached directories, and starts their builds.
+
+    Thread-safe. All calls block and raise LocalError.
+    """
+
+    def __init__(self, directories: Callable[[], Sequence[Disk]]) -> None:
+        """``directories`` returns the cache directories that are in use."""
+        self._directories = directories
+        self.holds = LargeFileHolds()
+        self._builds: dict[DirectoryId, Build] = {}
+
+    def disks(self) -> list[Registry]:
+        return [directory.registry for directory in self._directories()]
+
+    def capacity_bytes(self) -> int | None:
+        """The size of all disks together, which no copy can exceed. None if it is unknown."""
+        try:
+            disks = [os.fstatvfs(directory.root.fd) for directory in self._directories()]
+        except OSError:
+            return None
+        return sum(disk.f_blocks * disk.f_frsize for disk in disks) or None
+
+    def block_bytes(self) -> int:
+        """The largest block size of the disks, since any may get a new copy. Does not block."""
+        return max((disk.charges.block_bytes for disk in self.disks()), default=USUAL_BLOCK_BYTES)
+
+    def find(self, directory_id: DirectoryId) -> tuple[Registry, CachedDirectory] | None:
+        found = ((disk, disk.get(directory_id)) for disk in self.disks())
+        return next(((disk, cached) for disk, cached in found if cached is not None), None)
+
+    def renew(self, directory_id: DirectoryId) -> bool:
+        """Count a use of a copy; False if it is gone, or is being updated or evicted."""
+        found = self.find(directory_id)
+        return found is not None and found[0].note_used(found[1])
+
+    def has_trash(self) -> bool:
+        """Whether evicted copies await their removal. Does not block."""
+        return any(disk.trash.bins() for disk in self.disks())
+
+    def remove_trash(self, count: int) -> bool:
+        """Remove up to ``count`` entries of evicted copies on each disk; whether there are more."""
+        more = False
+        for disk in self.disks():
+            with suppress(DiskFailed):  # the other work on that disk reports it
+                disk.trash.remove_some(count)
+                more |= bool(disk.trash.bins())
+        return more
+
+    # --- looking up ---------------------------------------------------------------------------
+
+    def lookup(
+        self,
+        source: DirectorySource,
+        user: User,
+        writable: Sequence[bytes],
+        *,
+        scanned_after_s: float | None = None,
+        digest: Digest | None = None,
+        scanned_s: float | None = None,
+        asked_s: float = math.inf,
+        oldest_s: float = math.inf,
+    ) -> FinishedCopy | None:
+        """A complete, intact copy; counts as a use. None if ``begin`` has work to do.
+
+        With ``scanned_after_s``, its scan must have begun then or later. With ``digest``, it must
+        have the snapshot of the scan at ``scanned_s``, or that of a later one. That request is
+        exact: it has cost a ``stat`` of every source file, so the check of the copy is exact too.
+
+        ``asked_s``: when the request arrived. ``oldest_s``: the start of the oldest scan that it
+        accepts. Both are by ``time.monotonic``, and let the tasks of a job share one check.
+        """
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is None:
+            return None
+        disk, cached = found
+        record, now_s = cached.record, time.time()
+        if record.key != source.key or record.writable != sorted(set(writable)):
+            return None
+        if record.has_lost_group(source.groups):
+            return None
+
+        # Unless the copy's own scan is recent enough, the request is exact and gets a view.
+        view = None
+        if scanned_after_s is None or not scanned_after_s <= record.scanned_s <= now_s:
+            later = scanned_s is not None and scanned_s <= record.scanned_s <= now_s
+            if not (later or record.digest == digest):
+                return None
+            began_s = record.scanned_s if later or scanned_s is None else scanned_s
+            view = disk.owners.view(record, cached.listing, began_s, source.root_entry)
+
+        # Check the files, unless another request's check is recent enough for this one.
+        with cached.checking:
+            last = cached.last_check
+            if last is not None and last.serves(asked_s, oldest_s if view else -math.inf):
+                intact = disk.note_used(cached) and cached.record is record
+                return FinishedCopy.of(disk, record) if intact else None
+            check = PassedCheck(time.monotonic(), -math.inf if view is None else view.began_s)
+            cached.last_check = None
+            if not self._is_intact(disk, cached, record, view):
+                return None
+            cached.last_check = check
+        if view is not None and view.scanned_s != record.scanned_s:
+            record.scanned_s, cached.saved = view.scanned_s, False
+        return FinishedCopy.of(disk, record)
+
+    def _is_intact(
+        self, disk: Registry, cached: CachedDirectory, record: Record, exact: ScanView | None
+    ) -> bool:
+        """Whether a copy still has ``record`` and all its files; counts as a use.
+
+        With ``exact``, the check is exact, and a whole directory must have no surplus either.
+        """
+        with disk.lock:
+            if not disk.note_used(cached) or cached.record is not record:
+                return False
+            listing = cached.listing
+            if exact is not None:
+                exact.publish(listing)
+        with disk.visiting(record.user, f"check the copy of {os.fsdecode(record.root)!r}") as files:
+            disk.replicas.root.check_mounted()
+            check = CopyCheck(disk, record, listing, files)
+            if exact is None:
+                if not check.is_whole():
+                    cached.last_exact_check = None
+                    return False
+            else:
+                last, cached.last_exact_check = cached.last_exact_check, None
+                found = check.examine(exact, last)
+                surveyor = Surveyor(disk, cached, exact, files)
+                if found is None or surveyor.finds_surplus(found.unlisted):
+                    return False
+                cached.last_exact_check = found
+        if missing_large_files(self.disks(), record.user, list(record.large_files.values())):
+            return False
+        return disk.note_used(cached) and cached.record is record
+
+    def snapshot_of(self, source: DirectorySource, user: User) -> tuple[bytes, float] | None:
+        """The snapshot of the copy, intact or not, and when its scan began."""
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is None or (record := found[1].record).key != source.key:
+            return None
+        with found[0].gate.visit():
+            data = found[0].records.snapshot(record)
+        return None if data is None else (data, record.scanned_s)
+
+    def writable_of(self, source: DirectorySource, user: User) -> list[bytes]:
+        """The globs with which the copy was last built. Does not block."""
+        found = self.find(directory_id(user, source.root))
+        return [] if found is None else found[1].record.writable
+
+    def globs_without_copy(self, root: bytes, globs: Sequence[bytes], user: User) -> list[bytes]:
+        """The globs that match none of the user's copies below a source directory."""
+        cached: set[bytes] = set()
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                cached |= globs_with_copy(files, root, globs)
+        return [glob for glob in globs if glob not in cached]
+
+    def cached_names(self, root: bytes, user: User) -> set[bytes]:
+        """The names below a source directory of which the user has copies."""
+        names: set[bytes] = set()
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                names |= names_with_copy(files, root)
+        return names
+
+    def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
+        """The user's cached directory whose copy is at this path. Does not block."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if is_below(copy_path, top):
+                cached = disk.get(directory_id(user, copy_path[len(top) :]))
+                return None if cached is None else (disk, cached)
+        return None
+
+    def copy_path(self, root: bytes, user: User) -> bytes:
+        """Where the copy of a directory is, or would go now."""
+        blank = Record(user, root, Scope.DIRECTORY)
+        return self.places(blank)[0].registry.copy_path(blank)
+
+    def pack_of(self, version: FileVersion, user: User) -> VersionId | None:
+        """The version id of the pack that has a file version, if the user's copies tell."""
+        for disk in self.disks():
+            with disk.gate.visit():
+                if (pack_id := single_files.pack_of(disk, version, user)) is not None:
+                    return pack_id
+        return None
+
+    def renew_file(self, version: FileVersion, user_name: str) -> bool:
+        """Whether a ``get`` of a small file would be a hit from a copy; counts as a use of that."""
+        for disk in self.disks():
+            users = {copy.record.user for copy in disk.all() if copy.record.user.name == user_name}
+            with suppress(DiskFailed), disk.gate.visit():
+                if any(single_files.lookup_file(disk, version, user) for user in users):
+                    return True
+        return False
+
+    def has_other_version(self, version: FileVersion, user: User) -> bool:
+        """Whether one of the user's copies has another version of this small file."""
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.gate.visit():
+                if single_files.has_other_version(disk, version, user):
+                    return True
+        return False
+
+    def copies_starting_with(self, prefix: bytes, user: User) -> list[bytes]:
+        """The user's cached files whose paths in the cache begin alike, in one directory."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if is_below(prefix, top):
+                with disk.gate.visit():
+                    found = single_files.starting_with(disk, prefix[len(top) :], user)
+                return [top + path for path in found]
+        return []
+
+    def unlink_outdated(self, copy_path: bytes, inodes: Sequence[int], user: User) -> None:
+        """Replace a cached file by a link to its source; see ``single_files.replace_outdated``."""
+        for disk in self.disks():
+            top = disk.replicas.tree.directory(user)
+            if is_below(copy_path, top):
+                with disk.gate.visit():
+                    single_files.replace_outdated(disk, copy_path[len(top) :], inodes, user)
+
+    # --- building -----------------------------------------------------------------------------
+
+    def site_files(
+        self, source: DirectorySource, user: User, snapshot: Snapshot
+    ) -> SiteFiles | None:
+        """The site copies that have files which the user's copy lacks; None if there are none.
+
+        A link cannot leave its disk. So they are those on one disk: that of the copy, if it exists.
+        """
+        disks = [
+            disk
+            for disk in self.disks()
+            if any(is_site_copy(cached.record, source) for cached in disk.all())
+        ]
+        if not disks:
+            return None
+
+        written: set[VersionId] = set()
+        found = self.find(directory_id(user, source.root, source.selection))
+        if found is not None:
+            own_disk, cached = found
+            disks = [own_disk] if own_disk in disks else []
+            with suppress(DiskFailed):
+                written = _complete_packs(own_disk, cached) if disks else written
+
+        wanted = {
+            index: segment
+            for index, segment in enumerate(snapshot.segments)
+            if source.pack_version(segment).version_id not in written
+        }
+        offers: list[SiteFiles] = []
+        for disk in disks:
+            with suppress(DiskFailed):
+                offers.append(SiteFiles(disk, source, wanted))
+
+        best = max(offers, key=lambda offer: len(offer.offered), default=None)
+        return best if best is not None and best.offered else None
+
+    def begin(
+        self,
+        source: DirectorySource,
+        user: User,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+        site: SiteFiles | None = None,
+    ) -> Build:
+        """Reserve the room for a copy and begin to update it. Waits for another build of it.
+
+        Raises NoSpace before anything is evicted or copied, and SourceChanged if another request
+        has cached a later state. Until ``commit`` the copy is not answered, and until ``commit``
+        or ``abort`` neither it nor its large files are evicted.
+        """
+        scope = Scope.SELECTION if source.selection else Scope.DIRECTORY
+        blank = Record(user, source.root, scope, source.selection)
+        attempt = partial(self._begin, blank, source, snapshot, scanned_s, writable, site)
+        try:
+            return attempt()
+        except NoRoom as refusal:
+            with self._holding(refusal.replicas):
+                if not self._evict_outdated(blank, refusal):
+                    raise
+                return attempt()
+
+    @contextmanager
+    def _holding(self, version_ids: Collection[VersionId]) -> Iterator[None]:
+        """Keep these replicas from being evicted, on any disk."""
+        with ExitStack() as stack:
+            for disk, version_id in product(self.disks(), version_ids):
+                disk.replicas.uses.hold(version_id)
+                stack.callback(disk.replicas.uses.release, version_id)
+            yield
+
+    def _evict_outdated(self, blank: Record, refusal: NoRoom) -> bool:
+        """Evict a copy that lacks the room for an update in place, if a new one would fit.
+
+        An update in place needs more room, since it removes deleted files only at its end. Returns
+        False if the copy stays, for example because it is pinned or in use.
+        """
+        key = blank.directory_id
+        home = next((each for each in self._directories() if each.registry.get(key)), None)
+        whole_bytes, inodes = refusal.need.whole
+        whole_bytes -= copies_for(inodes) * OVERHEAD_BYTES  # the attainable bytes have none either
+        if home is None or whole_bytes > self._attainable_bytes(blank.user):
+            return False
+        with home.gate.visit():
+            return home.remover.take_all_or_none([key], blank.user.name)
+
+    def _begin(
+        self,
+        blank: Record,
+        source: DirectorySource,
+        snapshot: Snapshot,
+        scanned_s: float,
+        writable: Sequence[bytes],
+        site: SiteFiles | None,
+    ) -> Build:
+        """One attempt of ``begin``."""
+        user = blank.user
+        with ExitStack() as stack:
+            # Plan a build on each possible disk. All but the admitted one are aborted.
+            builds = []
+            for directory in self.places(blank):
+                cached = directory.registry.acquire(copy(blank))
+                with ExitStack() as planning:
+                    planning.callback(directory.registry.release, cached)
+                    site_here = site if site and site.disk is directory.registry else None
+                    arguments = (cached, source, snapshot, scanned_s, writable, site_here)
+                    builds.append(Build(directory, self.disks, *arguments))
+                    planning.pop_all()
+                stack.callback(builds[-1].abort)
+
+            build = self._admit_beside_site_copy(builds, user) or self._admit(builds, user)
+            for other in builds:
+                if other is not build:
+                    other.abort()
+            with build.directory.gate.visit():
+                build.start()
+            self._builds[blank.directory_id] = build
+            stack.pop_all()
+        return build
+
+    def _admit_beside_site_copy(self, builds: list[Build], user: User) -> Build | None:
+        """Prefer the disk on which the copy can share files, even if that takes an eviction."""
+        borrowing = [build for build in builds if build.borrows]
+        if borrowing and len(builds) > 1:
+            with suppress(NoSpace):
+                return self._admit(borrowing, user)
+        return None
+
+    def _admit(self, builds: list[Build], user: User) -> Build:
+        """Choose a disk: first one with free room, then the one with the oldest victims."""
+        refusal: NoSpace | None = None
+        for room in RoomSource:
+            if room is RoomSource.EVICTED:
+                by_disk = {build.directory: build for build in builds}
+                demands = {directory: build.demand for directory, build in by_disk.items()}
+                builds = [by_disk[directory] for directory in eviction_order(demands)]
+            if room is RoomSource.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
+                break
+            for build in builds:
+                try:
+                    with build.directory.gate.visit():
+                        if build.admit(room):
+                            return build
+                except NoSpace as error:
+                    refusal = error
+
+        assert refusal is not None, "no disk was tried"
+        if len(self._directories()) > 1:
+            small = rounded_size(builds[0].own_bytes)
+            refusal = NoSpace(
+                f"{refusal.problem}; a directory's small files, here {small}, must fit on one disk",
+                remedy=refusal.remedy,
+                reason_code=refusal.reason_code,
+            )
+        raise builds[0].refused(refusal)
+
+    def _fits_on_all_disks(self, build: Build, user: User) -> bool:
+        """Whether there are several disks, and together they could make room for the copy."""
+        if len(self._directories()) < 2:
+            return False
+        return build.own_bytes + build.download_bytes <= self._attainable_bytes(user)
+
+    def _attainable_bytes(self, user: User) -> int:
+        room_bytes = 0
+        for directory in self._directories():
+            with directory.gate.visit():
+                room_bytes += directory.estimates.attainable_bytes(user.name)
+        return room_bytes
+
+    def places(self, blank: Record) -> list[Disk]:
+        """The disk that has the copy; otherwise all, starting with the one that has most of it."""
+        ranks: dict[Disk, tuple[int, ...]] = {}
+        for directory in self._directories():
+            with suppress(DiskFailed), directory.gate.visit():
+                directory.root.check_alive()
+                directory.registry.copy_path(blank)  # raises if the path is unusable
+                cached = directory.registry.get(blank.directory_id)
+                if cached is not None and cached.record.created_s:
+                    return [directory]
+                covered = bool(directory.registry.covering(blank.user, blank.root))
+                ranks[directory] = (
+                    covered,
+                    directory.index.count_below(blank.root),
+                    directory.account.room_bytes(),
+                )
+        if not ranks:
+            raise DiskFailed("no cache directory is usable")
+        return sorted(ranks, key=ranks.__getitem__, reverse=True)
+
+    def hold_prefetched(self, version: FileVersion) -> None:
+        """Let the site copies that await a large file hold its replica, even on another disk."""
+        replica = None
+        for disk in self.disks():
+            with suppress(DiskFailed), disk.gate.visit():
+                replica = replica or disk.replicas.index.find(version.version_id)
+
+        if replica is not None:
+            for disk in self.disks():
+                single_files.hold_prefetched(disk, version, replica)
+
+    def earmarks(self, version: FileVersion) -> list[Earmark]:
+        """The room that the waiting builds have reserved for a file; see ``Build.earmark``."""
+        for key, build in list(self._builds.items()):
+            if build.ended and self._builds.get(key) is build:
+                self._builds.pop(key, None)
+        found = [build.earmark(version) for build in list(self._builds.values())]
+        return list(filter(None, found))
+
+
+def _complete_packs(disk: Registry, cached: CachedDirectory) -> set[VersionId]:
+    """The version ids of a copy's written packs, except those whose files a job has removed or
+    replaced."""
+    with disk.lock:
+        record, listing = cached.record, cached.listing
+
+    complete = set()
+    with disk.visiting(record.user, "examine a copy") as files:
+        for index in list(record.checksums):
+            packed = packed_among(listing.segment(index).values())
+            plain = [entry for entry in packed if record.is_plain(entry)]
+            if all(map(files.is_copy, files.statuses(record.root, plain), plain)):
+                complete.add(record.packs[index])
+    return complete

@@ -1,0 +1,159 @@
+"""Evicted directories that are renamed aside and wait for their removal.
+
+A request that needs room removes only as much of them as it needs; the rest goes in the background.
+Each has the record of an unfinished extraction.
+
+Invariant: a bin has a record on the disk before it has files, and until they are removed. It is
+charged to its user for at least what is left in it.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+import time
+from collections.abc import Iterator
+from itertools import islice
+
+from swarmcache.directories.logic.overlaps import Size
+from swarmcache.directories.records.record import Record, Scope, copies_for
+from swarmcache.directories.records.record_files import RecordFiles
+from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.replicas.replica_store import ReplicaStore
+from swarmcache.engine.store.space import Measure
+from swarmcache.errors import NoSpace
+from swarmcache.system.files.disk_calls import disk_errors
+
+BIN_PREFIX = b"/.swarmcache-evicted-"
+# Fewer entries are removed in less time than the record of a bin takes to reach the disk.
+INODES_MIN = 256
+# Entries that are removed between two looks at the room that is still needed.
+STEP_ENTRIES = 32
+
+
+class Bin:
+    """What is left of one evicted copy. For one thread at a time."""
+
+    def __init__(self, replicas: ReplicaStore, records: RecordFiles, record: Record) -> None:
+        self.record = record
+        self.left = Size(record.stored_bytes, record.inodes)
+        self.files = UserFiles(replicas.root, replicas.tree, record.user)
+        self.exists = bool(record.created_s)
+        self._removals: Iterator[Size] | None = None  # where the last removal stopped
+        self._records = records
+        self._refused = False
+
+    def open(self) -> bool:
+        """Write the record; False if the disk has no room for it. Raises LocalError."""
+        if not (self.exists or self._refused):
+            self.record.created_s = time.time()
+            self.exists = True
+            try:
+                self._records.save(self.record)
+            except NoSpace:
+                self._refused = True
+        return not self._refused
+
+    def take(self, files: UserFiles, path: bytes) -> bool:
+        """Move a directory into the open bin; whether that was possible. Raises OSError."""
+        return files.move(path, self.record.root + b"/" + secrets.token_hex(8).encode())
+
+    def remove_entries(self, count: int) -> int:
+        """Remove up to ``count`` entries, and return how many there were. Raises LocalError."""
+        removals = self._removals or self._remove_all()
+        self._removals = None  # after an error, the next call starts a new walk
+
+        removed = 0
+        with disk_errors(f"remove {os.fsdecode(self.record.root)}"), self.files:
+            for freed in islice(removals, count):
+                self.left -= freed
+                removed += 1
+
+        if removed == count:
+            self._removals = removals
+        return removed
+
+    def _remove_all(self) -> Iterator[Size]:
+        """Remove the entries one by one, and yield what each has freed. Raises OSError."""
+        directories = [self.record.root]
+        for path, is_directory in self.files.walk(self.record.root, lambda _: True):
+            if is_directory:
+                directories.append(path)
+                continue
+
+            status = self.files.status(path)
+            if status is not None:
+                self.files.unlink(path)
+                freed_bytes = 512 * status.st_blocks if status.st_nlink == 1 else 0
+                yield Size(freed_bytes, inodes=1)
+
+        for path in reversed(directories):
+            is_removed = self.files.rmdir(path)
+            yield Size(inodes=int(is_removed))
+
+
+class Trash:
+    """The bins of one cache directory. Thread-safe. Methods that remove raise LocalError.
+
+    With ``user``, only the bins of that user count.
+    """
+
+    def __init__(self, replicas: ReplicaStore, records: RecordFiles) -> None:
+        self._replicas = replicas
+        self._records = records
+        self._bins: list[Bin] = []
+        self._removing = threading.Lock()
+
+    def new_bin(self, user: User, size: Size) -> Bin:
+        """Make a bin for a copy of this size. It is not part of the trash until ``add``."""
+        record = Record(user, BIN_PREFIX + secrets.token_hex(16).encode(), Scope.EXTRACTION)
+        record.evicted = True
+        record.stored_bytes = size.size_bytes
+        record.inodes = size.inodes
+        return Bin(self._replicas, self._records, record)
+
+    def restore(self, record: Record) -> None:
+        """Add a bin that an earlier daemon has left."""
+        self.add(Bin(self._replicas, self._records, record))
+
+    def add(self, filled: Bin) -> None:
+        """Queue a bin for removal, unless it was never opened."""
+        if filled.exists:
+            self._bins.append(filled)
+
+    def bins(self, user: str = "") -> list[Bin]:
+        """The bins, oldest first."""
+        bins = list(self._bins)
+        if not user:
+            return bins
+        return [trash_bin for trash_bin in bins if trash_bin.record.user.name == user]
+
+    def amount(self, measure: Measure, user: str = "") -> int:
+        """How much the removal of all bins would free."""
+        sizes = (trash_bin.left for trash_bin in self.bins(user))
+        return sum(measure.of(size.size_bytes, copies_for(size.inodes)) for size in sizes)
+
+    def shrink_to(self, amount: int, measure: Measure, user: str = "") -> None:
+        """Remove entries until the bins occupy at most ``amount``, in the unit of ``measure``."""
+        while self.amount(measure, user) > amount:
+            self.remove_some(STEP_ENTRIES, user)
+
+    def empty(self) -> None:
+        """Remove the bins that exist now."""
+        for trash_bin in self.bins():
+            while trash_bin in self._bins:
+                self.remove_some(STEP_ENTRIES)
+
+    def remove_some(self, count: int, user: str = "") -> None:
+        """Remove up to ``count`` entries of the oldest bin."""
+        with self._removing, self._replicas.partials.gate.visit():
+            bins = self.bins(user)
+            if not bins:
+                return
+
+            oldest = bins[0]
+            if oldest.remove_entries(count) < count:
+                self._records.remove(oldest.record.directory_id.hex())
+                self._bins.remove(oldest)

@@ -1,0 +1,233 @@
+"""Applies the merge of ``logic/views.py`` to the names of one view, and records what it gives.
+
+A new directory is filled under a hidden name and then renamed, so a job sees all of it or nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+
+from swarmcache.directories.logic.views import (
+    DIRECTORY,
+    GIVEN_DIRECTORY,
+    Given,
+    State,
+    Step,
+    step_for,
+)
+from swarmcache.directories.records.given import encode_given, next_name, read_given
+from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.views.entries import EntryMaker, NewLink, SharedEntry, state_of
+from swarmcache.directories.views.relinking import Found
+from swarmcache.directories.views.view import View
+from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.system.files.attributes import set_attributes
+from swarmcache.system.files.disk_calls import write_all
+from swarmcache.system.logic.copy_modes import Attributes
+from swarmcache.values.locations import ASIDE_PREFIX, LINK_MTIME_NS
+from swarmcache.values.paths import is_below, parent_of, with_ancestors
+
+_READABLE = Attributes(0o444)
+
+
+class Merge:
+    """One request's changes to a view. Paths are those of the shared copies.
+
+    ``has_conflict``: the job has removed an entry, or hides a newer original.
+    Methods raise OSError and LocalError.
+    """
+
+    def __init__(self, view: View, files: UserFiles, shared: UserFiles, maker: EntryMaker) -> None:
+        self.has_conflict = False
+        self._view = view
+        self._files = files
+        self._shared = shared
+        self._maker = maker
+
+        self._given = read_given(files.directory(view.top, make=True))
+        self._changes: dict[bytes, tuple[int, int, int, int] | None] = {}
+        self._new: dict[bytes, bytes] = {}  # the place of each directory that is being filled
+        self._blocked: set[bytes] = set()  # directories in whose place the job has something else
+        self._unfinished: list[Found] = []  # directories that lack their mode and mtime
+
+    def has_given(self, path: bytes) -> bool:
+        return self._given.get(path) is not None
+
+    def given_below(self, top: bytes) -> list[bytes]:
+        """The paths that earlier requests have given below a directory, children first."""
+        paths = (path for path, given in self._given.items() if given and is_below(path, top))
+        return sorted(paths, reverse=True)
+
+    @contextmanager
+    def changing(self) -> Iterator[None]:
+        """Show the job the new directories when the block ends, or discard them if it fails."""
+        try:
+            yield
+            self._show_new_directories()
+        except BaseException:
+            self._discard_new_directories()
+            raise
+        finally:
+            self._record()
+
+    # --- single names -------------------------------------------------------------------------
+
+    def add_directory(self, path: bytes, status: os.stat_result) -> None:
+        """Give the view a directory with the mode, group and mtime in ``status``."""
+        parent, _, name = path.rpartition(b"/")
+        if path in self._new or self._changes.get(path) == GIVEN_DIRECTORY:
+            return
+        if parent in self._blocked:
+            self._blocked.add(path)
+            return
+
+        if parent in self._new:
+            self._make_directory(path, self._new[parent] + b"/" + name)
+        elif not self._merge_directory(path):
+            return
+        self._changes[path] = GIVEN_DIRECTORY
+        self._unfinished.append((path, status))
+
+    def _merge_directory(self, path: bytes) -> bool:
+        """Make a directory if the merge says so. Returns whether the view is newly given one."""
+        found = self._files.status(self._view.top + path)
+        if self._step(path, found, DIRECTORY) is Step.FOLLOW:
+            aside = ASIDE_PREFIX + secrets.token_hex(8)
+            self._make_directory(path, self._view.top + b"/" + aside.encode())
+            return True
+
+        if found is not None and not is_directory(found):
+            self._blocked.add(path)
+        return is_directory(found) and not self.has_given(path)
+
+    def _make_directory(self, path: bytes, place: bytes) -> None:
+        self._files.directory(place, make=True)
+        self._new[path] = place
+
+    def add(self, path: bytes, source: SharedEntry | NewLink) -> bool:
+        """Give the view a file or link, unless the job's entry stays. Returns whether it has."""
+        parent, _, name = path.rpartition(b"/")
+        if parent in self._new:
+            self._changes[path] = self._maker.put(source, self._new[parent] + b"/" + name)
+            return True
+        if parent in self._blocked:
+            return False
+
+        place = self._view.top + path
+        found = self._files.status(place)
+        step = self._step(path, found, source.state)
+        if step is not Step.FOLLOW and not self._needs_real_copy(path, found, source):
+            return False
+        if is_directory(found) and not self._files.rmdir(place):
+            self.has_conflict = True
+            return False
+
+        self._changes[path] = self._maker.put(source, place)
+        return True
+
+    def _needs_real_copy(
+        self, path: bytes, found: os.stat_result | None, source: SharedEntry | NewLink
+    ) -> bool:
+        """Whether a file that is to be writable is still the hard link of an earlier request."""
+        given = self._given.get(path)
+        if given is None or found is None or isinstance(source, NewLink):
+            return False
+        return source.is_copied and given.is_hard_link and state_of(found) == given.in_view
+
+    def link_in_new_directories(self, sources: Iterable[Found]) -> list[Found]:
+        """Hard-link entries that are no replicas; the usual case of ``add``, in one quick loop.
+
+        The caller keeps others from replacing them. Returns those that are in older directories.
+        """
+        changes, rest = self._changes, []
+        opened, source_fd, view_fd = None, -1, -1
+        for path, status in sources:
+            parent, _, name = path.rpartition(b"/")
+            if parent != opened:
+                if parent not in self._new:
+                    rest.append((path, status))
+                    continue
+                opened, source_fd = parent, self._shared.directory(parent)
+                view_fd = self._files.directory(self._new[parent])
+
+            os.link(name, name, src_dir_fd=source_fd, dst_dir_fd=view_fd, follow_symlinks=False)
+            inode = status.st_ino
+            changes[path] = (inode, status.st_size, status.st_mtime_ns, inode)
+        return rest
+
+    def remove(self, path: bytes) -> None:
+        """Take away what the shared copy no longer has, unless the job has changed it."""
+        place = self._view.top + path
+        found = self._files.status(place)
+        if found is None or self._step(path, found, None) is Step.FOLLOW:
+            if is_directory(found):
+                self._files.rmdir(place)  # it stays if it has files of the job
+            else:
+                with self._view.unlinking(self._files, place):
+                    self._files.unlink(place)
+            self._changes[path] = None
+
+    def _step(self, path: bytes, found: os.stat_result | None, shared: State | None) -> Step:
+        given = self._given.get(path)
+        step = step_for(given, _state_in_view(found, given), shared)
+        self.has_conflict |= step is Step.CONFLICT
+        return step
+
+    # --- the end of a change ------------------------------------------------------------------
+
+    def _tops_of_new(self) -> list[bytes]:
+        return [path for path in self._new if parent_of(path) not in self._new]
+
+    def _show_new_directories(self) -> None:
+        for path, status in self._unfinished:
+            fd = self._files.directory(self._new.get(path) or self._view.top + path)
+            with suppress(PermissionError):  # only root can change the user's directories
+                mode = stat.S_IMODE(status.st_mode) | stat.S_IRWXU
+                set_attributes(fd, Attributes(mode, status.st_gid))
+                os.utime(fd, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+        for path in self._tops_of_new():
+            aside, place = self._new[path], self._view.top + path
+            if self._files.status(place) is None:
+                if not self._files.move(aside, place):
+                    raise OSError(0, f"cannot create {os.fsdecode(place)}")
+                continue
+
+            self._files.exchange(aside, place)
+            with self._view.unlinking(self._files, aside):
+                self._files.unlink(aside)
+
+    def _discard_new_directories(self) -> None:
+        hidden = {top for top in self._tops_of_new() if self._files.status(self._new[top])}
+        for path in list(self._changes):
+            if not hidden.isdisjoint(with_ancestors(path)):
+                del self._changes[path]
+
+        for top in hidden:
+            self._view.empty_directory(self._files, self._new[top], lambda: None)
+            self._files.rmdir(self._new[top])
+
+    def _record(self) -> None:
+        if not self._changes:
+            return
+
+        content = encode_given(self._changes)
+        path = self._view.top + b"/" + next_name(self._files.directory(self._view.top))
+        entry = Entry(b"", Kind.FILE)
+        with self._files.new_file(
+            entry, lambda fd: write_all(fd, content, 0), _READABLE
+        ) as scratch:
+            self._files.rename(scratch, path)
+
+
+def _state_in_view(found: os.stat_result | None, given: Given | None) -> State | None:
+    """What the merge is told of an entry. A link that ``run`` has made is no change by the job."""
+    if found is None:
+        return None
+    if stat.S_ISLNK(found.st_mode) and found.st_mtime_ns == LINK_MTIME_NS:
+        return given.in_view if given else None
+    return DIRECTORY if stat.S_ISDIR(found.st_mode) else state_of(found)

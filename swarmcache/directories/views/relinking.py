@@ -1,0 +1,124 @@
+"""Keeps the records of shared copies valid while views get or lose hard links to their files.
+
+Such a link changes the file's ctime. The next check would then read a directory's small files
+again, and discard an extraction.
+
+Invariant: a new ctime is accepted only for a file that had passed its check just before.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from array import array
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+from swarmcache.directories.records.record import CachedDirectory, Record
+from swarmcache.directories.store.extraction import mark_of
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.errors import SourceChanged
+
+Found = tuple[bytes, os.stat_result]  # a path, and its status in the shared copy
+
+
+class CopyChanged(SourceChanged):
+    """A shared copy is no longer as its last request has left it."""
+
+    def __init__(self, path: bytes) -> None:
+        super().__init__(f"the copy of {os.fsdecode(path)!r} has changed")
+
+
+@contextmanager
+def relinking_segment(
+    disk: Registry,
+    cached: CachedDirectory,
+    record: Record,
+    index: int,
+    small_files: Collection[Entry],
+    files: UserFiles,
+) -> Iterator[list[os.stat_result | None]]:
+    """Let the block change links to the read-only small files of a segment. Yields their statuses.
+
+    No request replaces a file during the block.
+    """
+    with cached.checking, disk.replicas.lock:
+        statuses = files.statuses(record.root, small_files)
+        written_ns = record.written_ns.get(index, disk.owners.started_ns)
+        was_checked = all(status and status.st_ctime_ns <= written_ns for status in statuses)
+        yield statuses
+
+        with disk.lock:
+            if was_checked and cached.record is record:
+                record.written_ns[index] = time.time_ns()
+                cached.saved = False
+
+
+def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:
+    """The entries that are ``Record.is_plain``, quickly."""
+    plain = record.plain_among(entries)
+    return [entry for entry in entries if entry.name in plain]
+
+
+@contextmanager
+def relinking_extraction(cached: CachedDirectory, files: UserFiles) -> Iterator[list[Found]]:
+    """Let the block change links to the files of an extraction. Raises CopyChanged.
+
+    Yields all that was unpacked, parents first.
+    """
+    record = cached.record
+    with cached.checking:
+        before = {name: _unpacked_in(record, name, files) for name in sorted(record.marks)}
+        try:
+            yield [
+                (record.path_of(entry.name), status)
+                for found in before.values()
+                for entry, status in found
+            ]
+        finally:
+            record.marks = {name: _marks_now(record, name, before[name], files) for name in before}
+            cached.saved = False
+
+
+def _unpacked_in(
+    record: Record, directory: bytes, files: UserFiles
+) -> list[tuple[Entry, os.stat_result]]:
+    """The recorded entries of one directory, without what jobs have added. Raises CopyChanged."""
+    path = record.path_of(directory)
+    prefix = directory + b"/" if directory else b""
+    entries = [Entry(prefix + name, Kind.FILE) for name in files.names(path)]
+    statuses = files.statuses(record.root, entries)
+    if not directory:  # the top lists itself too
+        entries, statuses = [Entry(b"", Kind.DIRECTORY), *entries], [files.status(path), *statuses]
+
+    recorded = set(array("I", record.marks[directory]))
+    unpacked, seen = [], set()
+    for entry, status in zip(entries, statuses, strict=True):
+        if status and (mark := mark_of(entry.name[len(prefix) :], status)) in recorded:
+            unpacked.append((entry, status))
+            seen.add(mark)
+    if seen != recorded:
+        raise CopyChanged(path)
+    return unpacked
+
+
+def _marks_now(
+    record: Record, directory: bytes, before: list[tuple[Entry, os.stat_result]], files: UserFiles
+) -> bytes:
+    """The marks of a directory's entries, with the new ctime of each that is otherwise the same."""
+    linked = [entry for entry, status in before if not is_directory(status)]
+    after = iter(files.statuses(record.root, linked))
+    start = len(directory) + 1 if directory else 0
+
+    marks = array("I")
+    for entry, old in before:
+        new = old if is_directory(old) else next(after)
+        status = new if new and _without_ctime(new) == _without_ctime(old) else old
+        marks.append(mark_of(entry.name[start:], status))
+    return marks.tobytes()
+
+
+def _without_ctime(status: os.stat_result) -> tuple[int, ...]:
+    return status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns

@@ -1,0 +1,162 @@
+"""One view: what it takes of the disk, and the removal of its entries."""
+
+from __future__ import annotations
+
+import os
+import stat
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.records.record import CachedDirectory, Scope
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.views.relinking import (
+    CopyChanged,
+    relinking_extraction,
+    relinking_segment,
+    small_files_of,
+)
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.values.ids import DirectoryId, VersionId
+from swarmcache.values.views import behind_view, view_of
+
+_PROGRESS_ENTRIES = 512
+
+
+class View:
+    """The daemon's state of a view. ``top`` is relative to the user's directory, like all paths.
+
+    Methods need ``lock``, and raise OSError and LocalError. A restart loses the state. The
+    ``charge`` is then measured again, and the removal of the view makes the daemon read its files.
+    """
+
+    def __init__(self, disk: Registry, user: User, top: bytes) -> None:
+        self.user, self.top = user, top
+        self.lock = threading.Lock()
+        self.charge = NOTHING  # all that no shared copy is charged for
+        self.measure_at_s = 0.0
+        self.replicas: dict[int, VersionId] = {}  # those that it has links to, by inode
+        self.trees: set[DirectoryId] = set()  # the cached directories that it has links into
+        self._disk = disk
+
+    # --- removal ------------------------------------------------------------------------------
+
+    def empty(self, files: UserFiles, on_progress: Callable[[], None]) -> None:
+        """Remove everything in the view, but not the view itself."""
+        with self._disk.files(self.user) as shared:
+            for cached in self._disk.all():
+                record = cached.record
+                if record.user != self.user:
+                    continue
+                if record.scope is Scope.EXTRACTION:
+                    self._unlink_extraction(cached, files, shared, on_progress)
+                elif record.directory_id in self.trees:
+                    self._unlink_small_files(cached, files, shared, on_progress)
+
+        self.empty_directory(files, self.top, on_progress)
+        self.charge, self.replicas, self.trees = NOTHING, {}, set()
+
+    def _unlink_extraction(
+        self,
+        cached: CachedDirectory,
+        files: UserFiles,
+        shared: UserFiles,
+        on_progress: Callable[[], None],
+    ) -> None:
+        top = self.top + cached.record.root
+        if cached.record.complete and is_directory(files.status(top)):
+            with suppress(CopyChanged), relinking_extraction(cached, shared):
+                self.empty_directory(files, top, on_progress)
+
+    def _unlink_small_files(
+        self,
+        cached: CachedDirectory,
+        files: UserFiles,
+        shared: UserFiles,
+        on_progress: Callable[[], None],
+    ) -> None:
+        record, listing = cached.record, cached.listing
+        for index in range(len(listing.firsts)):
+            on_progress()
+            entries = small_files_of(record, listing.segment(index).values())
+            with relinking_segment(self._disk, cached, record, index, entries, shared):
+                for entry in entries:
+                    files.unlink(self.top + record.path_of(entry.name))
+
+    def empty_directory(
+        self, files: UserFiles, top: bytes, on_progress: Callable[[], None]
+    ) -> None:
+        directories = []
+        for count, (path, is_subdirectory) in enumerate(files.walk(top, lambda _: True)):
+            if not count % _PROGRESS_ENTRIES:
+                on_progress()
+            if is_subdirectory:
+                directories.append(path)
+            else:
+                with self.unlinking(files, path):
+                    files.unlink(path)
+
+        for directory in reversed(directories):
+            files.rmdir(directory)
+
+    @contextmanager
+    def unlinking(self, files: UserFiles, path: bytes) -> Iterator[None]:
+        """Let the block remove or replace the entry at a path, which may be a replica."""
+        with self._disk.replicas.lock:
+            version_id = self._replica_at(path, files.status(path))
+            if version_id is None:
+                yield
+            else:
+                with self._disk.editor.links.restamping(version_id):
+                    yield
+
+    def _replica_at(self, path: bytes, status: os.stat_result | None) -> VersionId | None:
+        if status is None or status.st_nlink == 1:
+            return None
+        known = self.replicas.get(status.st_ino)
+        return known or self._disk.editor.replica_at(behind_view(path), status)
+
+    # --- measuring ----------------------------------------------------------------------------
+
+    def measure(self, files: UserFiles) -> None:
+        """Set the ``charge``: the directories, and the files that the shared copies do not have.
+
+        Those are real copies, the job's results, and versions that an update has replaced.
+        """
+        charge = NOTHING
+        pending = [self.top]
+        with self._disk.files(self.user, chmod=False) as shared:
+            while pending:
+                directory = pending.pop()
+                shared_entries = _inodes_in(shared, behind_view(directory))
+                for name, _ in _inodes_in(files, directory) - shared_entries:
+                    path = directory + b"/" + os.fsencode(name)
+                    if (status := files.status(path)) is None:
+                        continue
+                    charge += self._size_of(path, status)
+                    if stat.S_ISDIR(status.st_mode):
+                        pending.append(path)
+        self.charge = charge
+
+    def _size_of(self, path: bytes, status: os.stat_result) -> Size:
+        version_id = self._replica_at(path, status)
+        if version_id is not None and self._disk.replicas.index.find(version_id) is not None:
+            return NOTHING
+
+        names = 1 if stat.S_ISDIR(status.st_mode) else status.st_nlink or 1
+        return Size(512 * status.st_blocks // names, 1)
+
+
+def tops_of_views(files: UserFiles) -> list[bytes]:
+    """A user's views, also those with the hidden name that releases up to 0.14.0 gave them."""
+    paths = {b"/" + name: b"/" + name.removeprefix(b".") for name in files.names(b"")}
+    return [path for path, unhidden in paths.items() if view_of(unhidden) == unhidden]
+
+
+def _inodes_in(files: UserFiles, directory: bytes) -> set[tuple[str, int]]:
+    """The name and inode of each entry, which costs no call per file; none if it is unreachable."""
+    with suppress(OSError), os.scandir(files.directory(directory)) as entries:
+        return {(entry.name, entry.inode()) for entry in entries}
+    return set()

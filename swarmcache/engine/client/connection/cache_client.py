@@ -1,0 +1,102 @@
+"""The client side of the ls, rm, pin, unpin, verify and space requests."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Sequence
+
+from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection.local_socket import SILENCE_MAX_S, Connections
+from swarmcache.engine.wire.local import (
+    LINE_MAX_BYTES,
+    AboutCache,
+    AboutFile,
+    Rm,
+    Space,
+    SpaceAt,
+    decode_cache_answer,
+    decode_place_answer,
+    encode_request,
+)
+from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
+
+# Path bytes per request: base64 adds a third, and the JSON syntax needs space too.
+BATCH_MAX_BYTES = LINE_MAX_BYTES // 2
+PATH_EXTRA_BYTES = 8
+# Limit of one reply line: several users' copies with the longest possible paths.
+LISTED_MAX_BYTES = 1 << 20
+
+
+def ask(
+    connections: Connections, request: AboutCache, timeout_s: float = math.inf
+) -> Iterator[AboutFile]:
+    """Send a request and yield the reply for each file as it arrives.
+
+    Paths that do not fit into one line are split over consecutive requests. Raises
+    DaemonUnavailable, DaemonRefused, BadMessage.
+    """
+    for paths in batches_of_paths(request.paths):
+        request.paths = paths
+        answers: Iterator[AboutFile] = reply_stream.ask(
+            connections,
+            encode_request(request),
+            decode_cache_answer,
+            LISTED_MAX_BYTES,
+            timeout_s=timeout_s,
+        )
+        yield from answers
+
+
+def remove_denied(
+    connections: Connections, paths: Sequence[bytes], timeout_s: float | None
+) -> DaemonUnavailable | None:
+    """Remove the caller's copies and pins of sources that the caller may not read.
+
+    ``paths`` are real paths. Returns the error if the daemon is unavailable.
+    """
+    timeout_s = SILENCE_MAX_S if timeout_s is None else min(max(timeout_s, 1.0), SILENCE_MAX_S)
+    # What lies below a directory that the caller can still search may be readable, so it stays.
+    searchable = {path for path in paths if os.access(path, os.X_OK, effective_ids=True)}
+    requests = (
+        Rm(sorted(searchable), force=True, denied="entry"),
+        Rm(sorted(set(paths) - searchable), force=True, denied="tree"),
+    )
+    try:
+        for request in requests:
+            for _ in ask(connections, request, timeout_s) if request.paths else ():
+                pass
+    except DaemonUnavailable as error:
+        return error.with_traceback(None)  # whose frames would keep the caller alive
+    except (DaemonRefused, BadMessage):  # the copies remain
+        pass
+    return None
+
+
+def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
+    """Ask how much space eviction could free, and how much more the copies of these paths take.
+
+    Raises DaemonUnavailable, DaemonRefused, BadMessage.
+    """
+    total = Space(0, 0)
+    for batch in batches_of_paths(paths):
+        request = encode_request(SpaceAt(batch))
+        for answer in reply_stream.ask(connections, request, decode_place_answer, LINE_MAX_BYTES):
+            if not isinstance(answer, Space):
+                raise BadMessage("the daemon's reply does not state the free space")
+            held_bytes = total.held_bytes + answer.held_bytes
+            total = Space(answer.free_bytes, held_bytes, answer.block_bytes, answer.is_capped)
+    return total
+
+
+def batches_of_paths(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split paths into lists that fit into one request. No paths give one empty list."""
+    batch: list[bytes] = []
+    size_bytes = 0
+    for path in paths:
+        size_bytes += len(path) + PATH_EXTRA_BYTES
+        if batch and size_bytes > BATCH_MAX_BYTES:
+            yield batch
+            batch, size_bytes = [], len(path) + PATH_EXTRA_BYTES
+        batch.append(path)
+    yield batch

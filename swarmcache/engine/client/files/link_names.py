@@ -1,0 +1,109 @@
+"""Keeps the requested name when the source is a symbolic link to a file.
+
+Programs take meaning from a path (suffix, shard number, class directory), but a copy is stored
+under its real path. So the client creates an *alias* with the caller's rights: a symbolic link to
+the copy, at the link's own path below the user's cache directory.
+
+A link on another mount than its target may be private to one job (a container's bind mount, a
+per-job ``/tmp``), so two jobs can have different links at one path. Such aliases go below
+``ALIASES_DIRECTORY/<device>-<inode>/``, numbered after the link's directory. So do aliases whose
+usual place is taken.
+
+Imported on every cache hit for a link: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+
+from swarmcache.system.linux import O_PATH
+from swarmcache.values.locations import ALIASES_DIRECTORY, LINK_MTIME_NS, LINK_PREFIX
+
+
+def make_alias(link: bytes, source_fd: int, copy: bytes, user_dir: bytes) -> tuple[bytes, bool]:
+    """Return the alias of ``link`` that leads to ``copy``, and whether it led elsewhere before.
+
+    ``link`` is a ``requested_path`` and ``source_fd`` its open target. Raises OSError.
+    """
+    directory_fd = os.open(os.path.dirname(link), O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        directory = os.fstat(directory_fd)
+        same_mount = _on_same_mount(directory_fd, source_fd)
+    finally:
+        os.close(directory_fd)
+    if same_mount:
+        try:
+            return user_dir + link, _put_alias(user_dir, link, copy)
+        except OSError:  # for example, an older copy is there from when the link was a file
+            pass
+
+    numbered = b"/%s/%d-%d/" % (ALIASES_DIRECTORY.encode(), directory.st_dev, directory.st_ino)
+    below = numbered + b"/".join(filter(None, link.split(b"/")[-2:]))
+    return user_dir + below, _put_alias(user_dir, below, copy)
+
+
+def replace_link(path: bytes, target: bytes) -> None:
+    """Create or replace a symbolic link atomically. Raises OSError."""
+    temporary = os.path.join(os.path.dirname(path), (LINK_PREFIX + os.urandom(8).hex()).encode())
+    os.symlink(target, temporary)
+    try:
+        os.utime(temporary, ns=(LINK_MTIME_NS, LINK_MTIME_NS), follow_symlinks=False)
+        os.replace(temporary, path)
+    except OSError:
+        os.unlink(temporary)
+        raise
+
+
+def is_our_link(path: bytes) -> bool:
+    """Whether a path is a symbolic link with the mark of ``replace_link``. Raises OSError."""
+    status = os.lstat(path)
+    return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
+
+
+def _put_alias(user_dir: bytes, below: bytes, copy: bytes) -> bool:
+    """Link ``user_dir + below`` to ``copy``; return whether that replaced a link to another
+    file."""
+    try:
+        return _put_alias_once(user_dir, below, copy)
+    except FileNotFoundError:  # the daemon has just removed an empty directory on the way
+        return _put_alias_once(user_dir, below, copy)
+
+
+def _put_alias_once(user_dir: bytes, below: bytes, copy: bytes) -> bool:
+    directory = user_dir
+    for name in below.split(b"/")[1:-1]:
+        directory += b"/" + name
+        _make_directory(directory)
+    alias = user_dir + below
+    try:
+        former = os.readlink(alias)  # fails for a copy or a file of the job, which must stay
+    except FileNotFoundError:
+        former = None
+    if former is not None and os.path.normpath(os.path.join(directory, former)) == copy:
+        return False
+    replace_link(alias, copy)
+    return former is not None
+
+
+def _make_directory(path: bytes) -> None:
+    """Create a directory if it is missing. A link is refused: it leads into another copy."""
+    try:
+        os.mkdir(path, 0o700)
+    except OSError as error:
+        if not os.path.lexists(path):
+            raise
+        if not stat.S_ISDIR(os.lstat(path).st_mode):
+            raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR)) from error
+
+
+def _on_same_mount(*fds: int) -> bool:
+    mounts = set()
+    for fd in fds:
+        try:
+            with open(b"/proc/self/fdinfo/%d" % fd, "rb", buffering=0) as info:
+                mounts.add(info.read(4096).split(b"mnt_id:")[1].split()[0])
+        except (OSError, IndexError):  # no /proc
+            return False
+    return len(mounts) == 1

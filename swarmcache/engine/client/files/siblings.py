@@ -1,0 +1,283 @@
+"""Leaves no outdated copy in a directory into which a request has put a new copy of a file.
+
+Multi-file formats (HDF5 virtual datasets, ONNX external data, index files) open their parts by
+relative path, and would read old parts beside a new main file.
+
+The client finds the entries that differ from their sources, because only the caller has the rights
+to open those. The daemon knows which entries are copies. It replaces each by a symbolic link to its
+source, which needs no transfer, and leaves a job's files alone. It also leaves a pinned or held
+replica, which the client then requests again. So it does with the new copy's namesakes.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+import time
+from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+
+from swarmcache.engine.client.answers import Answer, NewCopy
+from swarmcache.engine.client.calls.threads import GRACE_S, side_by_side, time_left_s
+from swarmcache.engine.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
+from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.files.link_names import is_our_link, replace_link
+from swarmcache.engine.client.files.namesakes import Namesakes, may_be_index
+from swarmcache.engine.client.files.source import lacks_descriptor, open_source, requested_path
+from swarmcache.errors import SourceUnreadable, SwarmcacheError
+from swarmcache.system.copies import is_alike
+from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
+from swarmcache.system.lazy_imports import IMPORTING
+from swarmcache.system.logic.copy_modes import CopyModes
+from swarmcache.values.locations import LINK_PREFIX
+
+# Entries checked beside a first copy of a file. Checking all would make it quadratic to fetch a
+# large directory file by file.
+SAMPLE_MAX = 32
+REMOVALS_MAX = 8  # per request: eight paths of 4 kB fit into one line
+
+# By the path of an entry that differs from its source: its inode, and the path of that source.
+Differing = dict[bytes, tuple[int, bytes]]
+
+
+class Siblings:
+    """The entries beside one new copy, and the source directory that they come from."""
+
+    def __init__(
+        self, connections: Connections, new: NewCopy, current: set[bytes], end_s: float | None
+    ) -> None:
+        """``current``: copies that the request has compared with their sources already.
+
+        ``end_s``: the caller's deadline by ``time.monotonic``.
+        """
+        self._connections = connections
+        self._new = new
+        self._current = current
+        self._end_s = math.inf if end_s is None else end_s
+        self._user_dir = new.copy_path.removesuffix(new.real_path)
+
+        printed = os.fsencode(new)
+        is_alias = printed != new.copy_path
+        requested = requested_path(os.fsencode(new.asked)) if is_alias else new.real_path
+        self._directory, self._name = os.path.split(printed)
+        self._source_directory = os.path.dirname(requested)
+        self._has_found_outdated = False
+        self._is_in_cache = self._user_dir not in (b"", new.copy_path)
+
+    def renew_namesakes(self, namesakes: Namesakes, requested: Container[bytes]) -> None:
+        """Fetch the outdated copies that are named like the new one, unless they are among the
+        ``requested`` paths anyway. A failure becomes the new copy's ``reason``."""
+        if not self._is_in_cache:
+            return
+        try:
+            printed = os.path.join(self._directory, self._name)
+            is_alias = printed != self._new.copy_path  # the daemon knows no aliases
+            names = namesakes.of(printed, None if is_alias else self._copies_starting_with)
+            asked_directory = os.path.dirname(os.fsencode(self._new.asked))
+            others = [
+                name for name in names if os.path.join(asked_directory, name) not in requested
+            ]
+            if others and self._renew(others, fetch=True):
+                self._has_found_outdated = True
+        except OSError as error:
+            self._new.reason = f"cannot check the copies beside it: {reason_of(error)}"
+        except SwarmcacheError as error:
+            self._new.reason = f"cannot check the copies beside it: {error}"
+
+    def _copies_starting_with(self, prefix: bytes) -> list[bytes]:
+        with IMPORTING:
+            from swarmcache.engine.client.connection.cache_client import ask
+            from swarmcache.engine.wire.local import Ls
+
+        request = Ls([prefix], prefixes=True)
+        return [each.path for each in ask(self._connections, request, self._timeout_s())]
+
+    def _timeout_s(self) -> float:
+        return max(0.0, min(self._end_s + GRACE_S - time.monotonic(), SILENCE_MAX_S))
+
+    def complete_directory(self) -> None:
+        """Give a directory that the daemon has made for the copy its original's mode and group.
+
+        Until then it is sticky, and private.
+        """
+        directory = os.path.dirname(self._new.copy_path)
+        if not self._is_in_cache or directory == self._user_dir:
+            return
+        with suppress(OSError):
+            if os.stat(directory).st_mode & stat.S_ISVTX or self._new.replaced:
+                _copy_rights(os.path.dirname(self._new.real_path), directory)
+
+    def check(self) -> None:
+        """Replace or update the outdated copies. A failure becomes the new copy's ``reason``."""
+        if not self._is_in_cache:
+            return
+        try:
+            if self._new.replaced or self._has_found_outdated or self._renew(self._suspects()):
+                self._renew(os.listdir(self._directory))
+        except OSError as error:
+            if self._new.replaced:
+                self._new.reason = f"cannot check the copies beside it: {reason_of(error)}"
+
+    def _suspects(self) -> Iterator[bytes]:
+        """The names of entries that were cached before the new copy's source last changed.
+
+        A dataset that never changes has none, and costs the file server nothing.
+        """
+        with os.scandir(self._directory) as entries:
+            for entry in entries if self._new.in_selection else islice(entries, SAMPLE_MAX):
+                with suppress(FileNotFoundError):
+                    if self._may_be_outdated(entry.stat(follow_symlinks=False)):
+                        yield entry.name
+
+    def _may_be_outdated(self, entry: os.stat_result) -> bool:
+        return entry.st_ctime_ns <= self._new.changed_ns
+
+    def _renew(self, names: Iterable[bytes], *, fetch: bool = False) -> bool:
+        """Replace or update the outdated copies among these, and return whether there were any.
+
+        ``fetch``: update those too that have become links, if they may be the new copy's indexes.
+        """
+        differing = self._compare_all(list(names))
+
+        replicas = self._have_replaced(differing)
+        finished = side_by_side(lambda path: _finish_link(path, *differing[path]), differing)
+        kept = [path for path, is_gone in zip(differing, finished, strict=True) if not is_gone]
+
+        # A job may have put its own file in place of a replica. The daemon refuses to ``get`` that.
+        stayed = [path for path in kept if path in replicas]
+        answers = zip(stayed, self._get(stayed), strict=True)
+        protected = [differing[path][1] for path, answer in answers if answer.cached]
+
+        linked = [path for path in differing if fetch and path not in kept]
+        for _ in self._get([differing[path][1] for path in linked if self._may_be_index(path)]):
+            pass  # one that fails stays a link, which is current too
+
+        for update in self._get(protected):
+            if not update.cached:
+                self._new.reason = f"the copy of {update.asked!r} is outdated: {update.reason}"
+        return len(kept) - len(protected) < len(differing)
+
+    def _may_be_index(self, link: bytes) -> bool:
+        """Whether a namesake's original exists, and may be an index of the new copy."""
+        try:
+            size_bytes = os.path.getsize(link)
+        except OSError:
+            return False
+        return may_be_index(os.path.basename(link), size_bytes, self._name, self._new.size_bytes)
+
+    def _get(self, paths: list[bytes]) -> Iterator[Answer]:
+        trees = {path: os.path.dirname(path) for path in paths}
+        return Exchanges(self._connections, paths, time_left_s(self._end_s), None, trees).run()
+
+    def _compare_all(self, names: list[bytes]) -> Differing:
+        """Compare entries side by side, and then one by one those that got no descriptor."""
+        outcomes = side_by_side(self._compare_in_time, names)
+
+        differing: Differing = {}
+        for name, outcome in zip(names, outcomes, strict=True):
+            found = self._compare_in_time(name) if outcome is None else outcome
+            if found is None:
+                self._new.reason = "cannot check the copies beside it: too many files are open"
+            else:
+                differing |= found
+        return differing
+
+    def _compare_in_time(self, name: bytes) -> Differing | None:
+        if time.monotonic() >= self._end_s + GRACE_S:
+            return {}
+        try:
+            return self._compare(name)
+        except FileNotFoundError:  # removed by the daemon or by another client
+            return {}
+
+    def _compare(self, name: bytes) -> Differing | None:
+        """What must be replaced for an entry to show its source. Raises OSError.
+
+        None if no descriptor is free to open the source.
+        """
+        path = os.path.join(self._directory, name)
+        if name == self._name or path in self._current or name.startswith(LINK_PREFIX.encode()):
+            return {}
+        source_path = os.path.join(self._source_directory, name)
+        entry = os.lstat(path)
+        is_link = stat.S_ISLNK(entry.st_mode)
+        if (is_link and os.readlink(path) == source_path) or not os.path.isfile(path):
+            return {}
+
+        this_entry = {path: (entry.st_ino, source_path)}
+        try:
+            source = open_source(source_path)  # unlike stat, open revalidates on NFS
+        except SourceUnreadable as error:
+            if lacks_descriptor(error):
+                return None
+            is_gone = isinstance(error.__cause__, FileNotFoundError)
+            is_dangling_link = is_link and os.path.islink(source_path)
+            return this_entry if is_gone and not is_dangling_link else {}
+        try:
+            original = os.fstat(source.fd)
+        finally:
+            source.close()
+        if not is_link:
+            return {} if _matches(entry, original) else this_entry
+        if not os.path.realpath(path).endswith(source.real_path):  # it leads to another file
+            return this_entry
+
+        target = self._user_dir + source.real_path
+        copy = os.lstat(target)
+        is_current = stat.S_ISLNK(copy.st_mode) or _matches(copy, original)
+        return {} if is_current else {target: (copy.st_ino, source.real_path)}
+
+    def _have_replaced(self, differing: Differing) -> set[bytes]:
+        """Ask the daemon to replace these inodes. Returns the paths that may have a replica."""
+        replicas, paths = set(differing), iter(differing)
+        while batch := list(islice(paths, REMOVALS_MAX)):
+            with IMPORTING:
+                from swarmcache.engine.client.connection.cache_client import ask
+                from swarmcache.engine.wire.local import Rm
+
+            request = Rm(batch, inodes=[differing[path][0] for path in batch])
+            timeout_s = self._timeout_s()
+            try:  # only a path without a replica gets a reply
+                replicas -= {each.path for each in ask(self._connections, request, timeout_s)}
+            except SwarmcacheError:  # the copies remain
+                break
+        return replicas
+
+
+def _copy_rights(original: bytes, directory: bytes) -> None:
+    """Give a directory of the user's the mode and group of its original. Raises OSError."""
+    status, user = os.stat(original), own_account()
+    rights = rights_of(status.st_mode, status.st_gid, original)
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        set_attributes(fd, CopyModes(user).of_directory(rights, user))
+    finally:
+        os.close(fd)
+
+
+def _matches(copy: os.stat_result, original: os.stat_result) -> bool:
+    return is_alike(copy, original) and original.st_ctime_ns <= copy.st_ctime_ns
+
+
+def _finish_link(path: bytes, inode: int, source: bytes) -> bool:
+    """Do what the daemon has left undone at a path. Returns False if the inode stays there.
+
+    The daemon does not know the client's aliases. Its link dangles if the source is gone, or has
+    another path in a container.
+    """
+    try:
+        status = os.lstat(path)
+    except OSError:
+        if os.path.exists(source):
+            with suppress(FileExistsError):  # the new version has just arrived
+                os.symlink(source, path)
+        return True
+
+    is_replaced = status.st_ino != inode
+    with suppress(OSError):
+        if is_our_link(path) and not (is_replaced and os.path.exists(path)):
+            replace_link(path, source) if os.path.exists(source) else os.unlink(path)
+            return True
+    return is_replaced

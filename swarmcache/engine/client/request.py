@@ -1,0 +1,275 @@
+"""One ``get``, as it passes through the stages of ``route.py``.
+
+Imported on every cache hit: see ``local_socket.py``.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+from swarmcache.engine.client.answers import Answer, NewCopy, NoCopy, Progress
+from swarmcache.engine.client.calls.names import absolute
+from swarmcache.engine.client.calls.threads import (
+    CLEANUP_S,
+    GRACE_S,
+    Call,
+    TimedOut,
+    deadline_s,
+    stream,
+    time_left_s,
+)
+from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.files.source import Relayed
+from swarmcache.system.lazy_imports import IMPORTING
+from swarmcache.values.locations import DATA_VARIABLE
+
+TYPE_CHECKING = False  # avoids importing typing
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+
+    from swarmcache.engine.client.answers import OnProgress
+    from swarmcache.engine.client.call_hold import CallHold
+    from swarmcache.engine.client.connection.local_socket import Connections
+    from swarmcache.engine.client.directory_options import DirectoryOptions
+    from swarmcache.engine.client.files.namesakes import Namesakes
+    from swarmcache.engine.client.files.siblings import Siblings
+    from swarmcache.run.view_follower import Follower
+
+    Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
+
+
+class Request:
+    """The paths of a ``get`` and its options, which ``replace`` sets. Its time runs from now."""
+
+    options: DirectoryOptions | None = None
+    bundle: bool | None = False  # whether the paths are bundles; None decides by their names
+    all_or_nothing = False  # for each bundle
+    real_paths = False  # list members that are links under their targets' names, as ``cf`` does
+    at_once = False  # the caller has no use for an answer before it has all
+    hold: CallHold | None = None  # keeps the copies until the call returns
+    began_ns: int | None = None  # see ``Exchanges``
+    spare_s = 0.0  # a stage that hangs is abandoned so much earlier
+
+    def __init__(
+        self,
+        connections: Connections,
+        paths: list[bytes],
+        timeout_s: float | None = None,
+        on_progress: OnProgress = None,
+    ) -> None:
+        self.connections = connections
+        self.paths = paths
+        self.end_s = deadline_s(timeout_s)
+        self.on_progress = on_progress
+
+    def replace(self, **changes: object) -> Request:
+        """Like ``dataclasses.replace``, whose import would slow down a hit."""
+        assert all(hasattr(self, name) for name in changes), changes
+        other = Request(self.connections, self.paths)
+        vars(other).update(vars(self), **changes)
+        return other
+
+    def part(self, indexes: Sequence[int]) -> Request:
+        """A request for the paths at ``indexes``. Its progress has this request's indexes."""
+        part, report = self.replace(paths=[self.paths[i] for i in indexes]), self.on_progress
+        if report is None or len(indexes) in (0, len(self.paths)):
+            return part
+        with IMPORTING:
+            from copy import copy
+
+        def renumber(progress: Progress) -> None:
+            progress = copy(progress)
+            # The members of a bundle are numbered beyond the paths. They stay distinct.
+            lap, place = divmod(progress.index, len(indexes))
+            progress.index = lap * len(self.paths) + indexes[place]
+            report(progress)
+
+        return part.replace(on_progress=renumber)
+
+    def left_s(self) -> float | None:
+        """The timeout for the daemon."""
+        return time_left_s(self.end_s)
+
+    def call_timeout_s(self) -> float | None:
+        """The timeout for a call's thread.
+
+        It is negative after the deadline, so that a later stage does not restart the grace period
+        (``GRACE_S`` in ``calls/threads.py``).
+        """
+        return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
+
+    def exchanges(
+        self, trees: Mapping[bytes, bytes] | None = None, stream: bool = False
+    ) -> Exchanges:
+        """Prepare the conversations with the daemon that request each path as a file."""
+        hold = None if stream else self.hold
+        arguments = (self.connections, self.paths, self.left_s(), self.on_progress, trees)
+        return Exchanges(*arguments, stream=stream, hold=hold, began_ns=self.began_ns)
+
+
+class SiblingCheck:
+    """The last stage of a request: checks the siblings of each new copy (``files/siblings.py``).
+
+    Within ``run --data``, it also updates that job's files (``run/view_follower.py``).
+
+    A directory is checked once for each kind of new copy. ``selected``: answers whose
+    copies have just been compared with their sources, such as those of a selection.
+    ``kind``: makes the check of the siblings, if the sources are no files.
+    """
+
+    def __init__(
+        self,
+        request: Request,
+        selected: Collection[Answer] = (),
+        kind: Callable[..., Siblings] | None = None,
+    ) -> None:
+        self._request = request
+        self._kind = kind
+        self._selected = selected
+        self._current: set[bytes] = set()
+        self._checked: set[tuple[str, bool, bool]] = set()
+        self._follower: Follower | None = None
+        self._namesakes: Namesakes | None = None
+        self._requested: set[bytes] = set()
+
+    def run(self, answers: Iterable[Answer]) -> Iterator[Answer]:
+        """Yield each answer once its siblings are current."""
+        for answer in answers:
+            if isinstance(answer, NewCopy):
+                self._check(answer)
+            if answer.cached and DATA_VARIABLE in os.environ:
+                self._follow(answer)
+            yield answer
+
+    def _follow(self, answer: Answer) -> None:
+        with IMPORTING:
+            from swarmcache.run.view_follower import Follower
+
+        def get(path: bytes) -> list[Answer]:
+            return list(self._request.replace(paths=[path], on_progress=None).exchanges().run())
+
+        if self._follower is None:
+            link_directory = os.fsencode(os.environ[DATA_VARIABLE])
+            self._follower = Follower(link_directory, self._request.connections)
+        self._follower.follow(answer, get)
+
+    def _check(self, new: NewCopy) -> None:
+        with IMPORTING:
+            from swarmcache.engine.client.files.namesakes import Namesakes
+            from swarmcache.engine.client.files.siblings import Siblings
+
+        if self._namesakes is None:
+            self._namesakes = Namesakes()
+            self._current = {answer.copy_path for answer in self._selected}
+            self._requested = set(self._request.paths)
+        kind = self._kind or Siblings
+        siblings = kind(self._request.connections, new, self._current, self._request.end_s)
+        is_file = self._kind is None
+        if is_file:
+            siblings.renew_namesakes(self._namesakes, self._requested)
+
+        key = (os.path.dirname(new), new.replaced, new.in_selection)
+        if key not in self._checked:
+            self._checked.add(key)
+            if is_file:
+                siblings.complete_directory()
+            siblings.check()
+
+
+class Held:
+    """A context manager that gives a request the hold of its call, unless it has one already.
+
+    A single path needs no hold, since its call fetches nothing after it. ``expands``: a path may
+    stand for several, as a bundle or an environment does.
+    """
+
+    def __init__(self, request: Request, *, expands: bool = False) -> None:
+        self._request = request
+        self._has_several = expands or len(request.paths) > 1
+        self._own: CallHold | None = None
+
+    def __enter__(self) -> Request:
+        if self._request.hold is not None or not self._has_several:
+            return self._request
+        with IMPORTING:
+            from swarmcache.engine.client.call_hold import CallHold
+
+        self._own = CallHold(self._request.connections)
+        return self._request.replace(hold=self._own)
+
+    def __exit__(self, *_: object) -> None:
+        if self._own is not None:
+            self._own.end()
+
+
+def holding(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage, and keep its copies from being evicted until the last answer has been taken."""
+    with Held(request) as held:
+        yield from stage(held)
+
+
+def get_files(request: Request, trees: Mapping[bytes, bytes] | None = None) -> Iterator[Answer]:
+    """Request each path as a file. ``trees``: see ``Client.get_all``."""
+    return in_time(request, lambda relayed: relayed.exchanges(trees).run())
+
+
+def in_time(request: Request, stage: Stage) -> Iterator[Answer]:
+    """Run a stage until the timeout. Late paths get their originals."""
+    connections = request.connections
+    return until_timeout(
+        request,
+        stage,
+        lambda paths, error: originals(connections, paths, error),
+        on_slow=connections.report_slow_file_server,
+    )
+
+
+def until_timeout(
+    request: Request,
+    stage: Stage,
+    answer_late: Callable[[Sequence[bytes], TimedOut], Iterable[Answer]],
+    *,
+    on_slow: Callable[[], None] | None = None,
+) -> Iterator[Answer]:
+    """Yield a stage's answers from a thread, and at the timeout ``answer_late``'s for the rest."""
+    done = 0
+    answers = stream(
+        lambda relay: stage(request.replace(on_progress=relay)),
+        request.paths,
+        request.call_timeout_s(),
+        request.on_progress,
+        on_slow=on_slow,
+    )
+    try:
+        for answer in answers:
+            done += 1
+            yield answer
+    except TimedOut as error:
+        yield from answer_late(request.paths[done:], error)
+    finally:
+        answers.close()
+
+
+def originals(connections: Connections, paths: Sequence[bytes], error: TimedOut) -> list[Answer]:
+    """Fall back to these paths, unresolved, and have the daemon count that.
+
+    Raises NotCached for a URL, which has no original.
+    """
+    for path in paths:
+        if isinstance(path, Relayed):
+            NoCopy.of(path, error).check()
+
+    def report(_: object) -> tuple[()]:
+        connections.report_fallbacks([error.reason_code] * len(paths))
+        return ()
+
+    # In a thread, because the settings that name the socket may be on the hung mount too.
+    try:  # noqa: SIM105 (a hit does not import contextlib)
+        list(Call().results(report, -GRACE_S, None, CLEANUP_S))
+    except TimedOut:
+        pass
+    return [
+        Answer(path, absolute(path), reason=str(error), reason_code=error.reason_code)
+        for path in paths
+    ]

@@ -1,0 +1,168 @@
+"""Collects the raw values of settings from the defaults, the file, the environment and options."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from swarmcache.engine.config.keys import (
+    SETTINGS,
+    Key,
+    find_setting,
+    format_key,
+    is_setting,
+    show_value,
+    unknown_key,
+)
+from swarmcache.engine.config.schema import SECTIONS
+from swarmcache.engine.config.toml_file import read_tables
+from swarmcache.errors import ConfigError
+from swarmcache.values.locations import (
+    default_cache_dir,
+    default_socket_candidates,
+    default_state_dir,
+)
+
+Origin = Literal["default", "file", "environment", "option"]
+
+ENVIRONMENT_PREFIX = "SWARMCACHE_"
+CURRENT_DIR = Path()  # resolved lazily, because a job's working directory may be deleted
+
+
+# Settings with a command-line option, for error messages. ``load`` accepts any setting.
+OPTION_NAMES: dict[Key, str] = {
+    ("cluster", "tracker"): "--tracker",
+    ("cluster", "secret_file"): "--secret-file",
+    ("tracker", "listen"): "--listen",
+    ("tracker", "state_dir"): "--state-dir",
+    ("daemon", "listen"): "--listen",
+    ("daemon", "advertise"): "--advertise",
+    ("daemon", "socket"): "--socket",
+    ("cache", "dir"): "--cache-dir",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """A raw value. ``place`` names its origin in messages; relative paths start at ``base``."""
+
+    value: object
+    place: str
+    base: Path
+    origin: Origin = "option"
+
+
+def from_defaults(uid: int) -> dict[Key, Given]:
+    """The defaults that depend on the user. The schema has the others."""
+    defaults = {
+        ("daemon", "socket"): default_socket_candidates(uid)[0],
+        ("cache", "dir"): default_cache_dir(uid),
+        ("tracker", "state_dir"): default_state_dir(uid),
+    }
+    return {key: Given(value, "default", Path("/"), "default") for key, value in defaults.items()}
+
+
+def from_file(file: Path, *, ignore_unknown: bool = False) -> dict[Key, Given]:
+    """The values in a settings file. Raises ConfigError.
+
+    ``ignore_unknown``: leave out the tables and keys that this release does not have.
+    """
+    tables = read_tables(file)
+    if ignore_unknown:
+        known = {name: table for name, table in tables.items() if name in SECTIONS}
+        values = [(key, value) for key, value in _flatten(known, str(file)) if is_setting(key)]
+    else:
+        values = list(_flatten(tables, str(file)))
+
+    base = Path(os.path.abspath(file)).parent
+    return {key: Given(value, str(file), base, "file") for key, value in values}
+
+
+def _flatten(tables: Mapping[str, Any], place: str) -> Iterator[tuple[Key, object]]:
+    """Yield each value of the file's tables with its key. Raises ConfigError."""
+    for section, table in tables.items():
+        if section not in SECTIONS:
+            raise unknown_key((section,), place)
+        if not isinstance(table, dict):
+            raise ConfigError(
+                f"{place}: {section} = {show_value(table)}: expected a table [{section}]"
+            )
+        for name, value in table.items():
+            if section != "file_servers":
+                yield (section, name), value
+            elif isinstance(value, dict):
+                yield from (((section, name, setting), each) for setting, each in value.items())
+            else:
+                raise ConfigError(
+                    f"{place}: {format_key((section, name))} = {show_value(value)}: "
+                    f"expected a table [{format_key((section, name))}]"
+                )
+
+
+def from_environment(environ: Mapping[str, str]) -> dict[Key, Given]:
+    """Read settings from the environment, ignoring empty variables. Raises ConfigError."""
+    found = {}
+    for variable, text in sorted(environ.items()):
+        if not variable.startswith(ENVIRONMENT_PREFIX) or not text:
+            continue
+        place = f"environment variable {variable}"
+        if "__" not in variable:
+            _refuse_single_underscore(variable, place)
+            continue
+
+        names = variable.removeprefix(ENVIRONMENT_PREFIX).split("__")
+        lower = [name.lower() for name in names]
+        if lower[0] == "file_servers":  # file server names keep their case
+            lower[1:-1] = names[1:-1]
+        key = _key(lower, place, "__")
+        # The colon of "${NAME:-default}" separates nothing.
+        value = re.split(r":(?!-[^{]*\})", text) if find_setting(key, place).is_list else text
+        found[key] = Given(value, place, CURRENT_DIR, "environment")
+    if socket := environ.get("SWARMCACHE_SOCKET"):
+        place = "environment variable SWARMCACHE_SOCKET"
+        found["daemon", "socket"] = Given(socket, place, CURRENT_DIR, "environment")
+    return found
+
+
+def without_settings(environ: Mapping[str, str]) -> dict[str, str]:
+    """The environment without the variables of settings, which a server does not share."""
+    return {name: text for name, text in environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
+
+
+def ignored_variables(environ: Mapping[str, str]) -> list[str]:
+    """The variables that only share the prefix, as environment modules and Kubernetes set them."""
+    names = {name for name in environ if name.startswith(ENVIRONMENT_PREFIX) and "__" not in name}
+    return sorted(names - {"SWARMCACHE_CONFIG", "SWARMCACHE_SOCKET"})
+
+
+def _refuse_single_underscore(variable: str, place: str) -> None:
+    """Raise ConfigError if the variable would be a setting with two underscores in place of one."""
+    for section, settings in SETTINGS.items():
+        table = f"{section}__default" if section == "file_servers" else section
+        for name in settings:
+            meant = f"{ENVIRONMENT_PREFIX}{table}__{name}".upper()
+            if variable == meant.replace("__", "_"):
+                raise ConfigError(f"{place}: there is no such setting; did you mean {meant}?")
+
+
+def from_options(options: Mapping[str, object]) -> dict[Key, Given]:
+    found = {}
+    for dotted, value in options.items():
+        if value is not None:
+            key = _key(dotted.split("."), f"option {dotted}", ".")
+            found[key] = Given(value, f"option {OPTION_NAMES.get(key, dotted)}", CURRENT_DIR)
+    return found
+
+
+def _key(names: list[str], place: str, separator: str) -> Key:
+    """Build a key from its components. A file server's name may contain the separator."""
+    if len(names) >= 3 and names[0] == "file_servers":
+        server = separator.join(names[1:-1])
+        return (names[0], "default" if server == "DEFAULT" else server, names[-1])
+    if len(names) != 2:
+        raise unknown_key(tuple(names), place)
+    return tuple(names)

@@ -1,0 +1,304 @@
+"""Moves the bytes of downloads: chunks and tiny files from peers, ranges from the file server.
+
+Invariant: every effect ends in an event, whatever fails. Otherwise a chunk would stay in flight,
+or a reader count as hung, forever.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, closing
+from functools import lru_cache
+from functools import partial as bind
+
+from swarmcache import errors
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, DIGEST_BYTES, SmallFile
+from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.sources.reader import SourceReader
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.node import events
+from swarmcache.engine.logic.node.fetching import Fetching
+from swarmcache.engine.net.chunk_client import (
+    ChunkFetcher,
+    FetchCut,
+    FileCorrupt,
+    Section,
+    Timing,
+    threads_per_pipeline,
+)
+from swarmcache.engine.net.data import ChunkRequest
+from swarmcache.engine.net.link import address_of
+from swarmcache.engine.wire.directories import EntryUnreadable
+from swarmcache.errors import BadMessage, LocalError, NoThread, SwarmcacheError
+from swarmcache.system.service.buffers import drop_tracebacks
+from swarmcache.system.service.executor import ThreadPool
+from swarmcache.values.ids import VersionId
+
+log = logging.getLogger(__name__)
+
+BATCH_THREADS = 2  # one receives while the other writes; more would only contend for the GIL
+SOURCE_ERRORS = errors.SourceChanged | errors.SourceFailed | errors.LeaseExpired
+
+OnStored = Callable[[Sequence[VersionId]], None]  # gets the version ids of a batch's new replicas
+
+
+@lru_cache(1024)  # parsing an address for every chunk shows in profiles
+def _host_of(node: str) -> str:
+    return address_of(node).host
+
+
+def read_failure(effect: events.ReadRange, error: BaseException) -> events.RangeReadFailed:
+    """The event for a read that has raised an error."""
+    lease = (effect.version_id, effect.lease_id)
+    if not isinstance(error, SwarmcacheError):
+        log.error("cannot read a range", exc_info=error)
+        return events.RangeReadFailed(*lease, f"internal error: {error}")
+    drop_tracebacks(error)
+    changed = isinstance(error, errors.SourceChanged)
+    unreadable = isinstance(error, EntryUnreadable)
+    return events.RangeReadFailed(*lease, str(error), changed, unreadable)
+
+
+class ChunkIO:
+    """The connections and threads that all kinds of transfer share."""
+
+    def __init__(self, context: Context, reader: SourceReader) -> None:
+        self._context = context
+        self._submit = context.submit
+        self.reader = reader
+        transfer = context.config.transfer
+        self._fetcher = ChunkFetcher(
+            context.keyring,
+            context.address.node.encode(),
+            threads=threads_per_pipeline(len(os.sched_getaffinity(0)), transfer.uploads_max),
+            buffers_bytes_max=transfer.buffers_max_bytes,
+            download_rate_max_bytes_per_s=transfer.download_rate_max_bytes_per_s,
+        )
+        self._batch_threads = ThreadPool(BATCH_THREADS, "batch")
+
+    def close(self) -> None:
+        """Abort the fetches and wait for their threads."""
+        self._fetcher.close()
+        self._batch_threads.shutdown()
+
+    # --- chunks from peers ----------------------------------------------------------------------
+
+    def fetch(
+        self,
+        effect: events.FetchChunk,
+        write: Callable[[memoryview], None],
+        digest_of: Callable[[memoryview], bytes] | None = None,
+        *,
+        keeps: bool = False,
+    ) -> None:
+        """Start to fetch a span that fits one buffer; the outcome is submitted as an event.
+
+        ``write`` stores the verified bytes, in a thread. ``digest_of`` computes the digests to
+        compare with those of the effect. ``keeps``: ``write`` keeps the buffer after it returns.
+        """
+        whole = Section(effect.length_bytes, effect.digest, write)
+        self.fetch_sections(effect, [whole], digest_of, keeps=keeps)
+
+    def fetch_sections(
+        self,
+        effect: events.FetchChunk,
+        sections: Sequence[Section],
+        digest_of: Callable[[memoryview], bytes] | None,
+        *,
+        keeps: bool = False,
+        on_cut: Callable[[int], None] | None = None,
+    ) -> None:
+        """``fetch`` for a span of any length, which is verified and stored in these sections.
+
+        ``on_cut``: as in ``ChunkFetcher.fetch``.
+        """
+        late = events.SpanLate(effect.version_id, effect.chunk, effect.address.node)
+        try:
+            future = self._fetcher.fetch(
+                (_host_of(effect.address.node), effect.address.data_port),
+                effect.pipeline,
+                ChunkRequest(effect.version_id, effect.chunk, effect.held_chunks, effect.count),
+                sections,
+                effect.deadline_s,
+                effect.stall_s,
+                digest_of=digest_of,
+                keeps=keeps,
+                on_progress=self.progress_report(effect),
+                on_late=bind(self._context.submit_from_thread, late),
+                on_cut=on_cut,
+            )
+        except BadMessage as error:
+            node = effect.address.node
+            log.info("no chunk from %s: %s", node, error)
+            self._submit(events.PeerUnreachable(effect.version_id, effect.chunk, node, str(error)))
+            return
+        loop = self._context.loop
+        future.add_done_callback(
+            lambda _: loop.call_soon_threadsafe(self._chunk_ended, effect, sections, future)
+        )
+
+    def progress_report(self, effect: events.FetchChunk) -> Callable[[], None]:
+        """A function with which a thread reports that this span has come further."""
+        progressed = events.SpanProgressed(effect.version_id, effect.address.node)
+        return bind(self._context.submit_from_thread, progressed)
+
+    def cut(self, effect: events.CutPipeline) -> None:
+        peer = (_host_of(effect.address.node), effect.address.data_port)
+        self._fetcher.cut(peer, effect.version_id, effect.pipeline)
+
+    def keep_waiting(self, effect: events.KeepWaiting) -> None:
+        peer = (_host_of(effect.address.node), effect.address.data_port)
+        self._fetcher.keep_waiting(peer, effect.version_id)
+
+    def _chunk_ended(
+        self, effect: events.FetchChunk, sections: Sequence[Section], future: Future[Timing]
+    ) -> None:
+        """Turn the outcome of a fetch into events for the state machine."""
+        if future.cancelled():
+            return
+        node = effect.address.node
+        chunk, error = (effect.version_id, effect.chunk, node), future.exception()
+        if isinstance(error, SwarmcacheError):
+            drop_tracebacks(error)
+        match error:
+            case None:
+                self._context.traffic.received_bytes[node] += effect.length_bytes
+                self._submit(events.ChunkArrived(*chunk, False, *future.result()))
+            case FetchCut():
+                written = sections[: error.sections]
+                count = sum(len(section.digests) for section in written) // DIGEST_BYTES
+                size_bytes = sum(section.length_bytes for section in written)
+                self._context.traffic.received_bytes[node] += size_bytes
+                self._submit(events.SpanCut(*chunk, count, size_bytes))
+            case errors.ChunkCorrupt():
+                self._submit(events.ChunkCorrupt(*chunk))
+            case errors.ChunkAbsent():
+                self._submit(events.ChunkAbsent(*chunk))
+            case errors.PeerBusy():
+                self._submit(events.PeerBusy(*chunk))
+            case errors.RemoteError():
+                log.info("no chunk from %s: %s", node, error)
+                self._submit(events.PeerUnreachable(*chunk, str(error)))
+            case LocalError():
+                self._submit(events.WriteFailed(effect.version_id, str(error), error.reason_code))
+                self._submit(events.PeerUnreachable(*chunk, str(error)))
+            case _:
+                log.error("cannot fetch a chunk", exc_info=error)
+                self._submit(events.PeerUnreachable(*chunk, f"internal error: {error}"))
+
+    # --- ranges from the file server ------------------------------------------------------------
+
+    def read_range(
+        self,
+        effect: events.ReadRange,
+        read: Callable[[Fetching], tuple[int, float]],
+        release: Callable[[], object],
+        submit: Callable[[events.NodeEvent], None],
+    ) -> None:
+        """Call ``read`` in a thread. It returns the bytes read and the time taken.
+
+        Whatever fails, ``release`` and then ``submit`` with the outcome follow, in any thread.
+        """
+        fetching = self._context.state.fetching(effect.version_id)
+        assert fetching is not None, "reading a file that is not wanted"
+        version_id, lease_id = effect.version_id, effect.lease_id
+
+        def run() -> tuple[int, float]:
+            try:
+                return read(fetching)
+            finally:
+                release()
+
+        def ended(future: Future[tuple[int, float]]) -> None:
+            if future.cancelled():
+                return
+            if (error := future.exception()) is None:
+                read_bytes, elapsed_s = future.result()
+                self._context.traffic.read_bytes += read_bytes
+                submit(events.RangeReadDone(version_id, lease_id, read_bytes, elapsed_s))
+                return
+            if isinstance(error, SwarmcacheError) and not isinstance(error, SOURCE_ERRORS):
+                submit(events.WriteFailed(version_id, str(error), error.reason_code))
+            submit(read_failure(effect, error))
+
+        # The bulkhead is the file server, not the user: the first requester's reads may hang while
+        # others need the file. All private mounts of one user count as one file server.
+        bulkhead = fetching.version.home or fetching.file_server
+        try:
+            self._context.threads.read.submit(bulkhead, fetching.interest.user, run, then=ended)
+        except NoThread as error:
+            release()
+            self._submit(read_failure(effect, error))
+
+    # --- batches of tiny files from peers ------------------------------------------------------
+
+    def fetch_files(self, effect: events.FetchFiles, stored: OnStored) -> None:
+        """Start to fetch tiny files from a peer; ``stored`` gets the ids of the new replicas.
+
+        One thread reserves, receives, verifies and publishes a batch, which saves hand-offs.
+        """
+        users = self._context.pending.users(effect.request)
+        try:
+            future = self._batch_threads.submit(self._fetch_batch, effect, users)
+        except NoThread as error:
+            self._submit(events.FilesNotKept(effect.fetch, effect.address.node, str(error)))
+        else:
+            loop = self._context.loop
+            future.add_done_callback(
+                lambda _: loop.call_soon_threadsafe(self._batch_ended, effect, future, stored)
+            )
+
+    def _fetch_batch(self, effect: events.FetchFiles, users: Sequence[User]) -> events.FilesArrived:
+        installed: list[VersionId] = []
+        size_bytes = 0
+        address = (address_of(effect.address.node).host, effect.address.data_port)
+        chunk_size_bytes = self._context.config.transfer.chunk_size_bytes or CHUNK_SIZE_MIN_BYTES
+        with ExitStack() as stack:
+            user = users[0].name if users else ""
+            batches = self._context.cache.begin_batch(effect.versions, chunk_size_bytes, user)
+            for batch in batches:
+                stack.enter_context(closing(batch))
+
+            def install(files: list[SmallFile]) -> None:
+                nonlocal size_bytes
+                for batch in batches:
+                    installed.extend(batch.install(files, users))
+                size_bytes = sum(len(file.data) for file in files)
+
+            versions = [version for batch in batches for version in batch.versions]
+            if wanted := [(version.version_id, version.size_bytes) for version in versions]:
+                timeouts = (effect.deadline_s, effect.stall_s)
+                self._fetcher.fetch_files(address, wanted, install, *timeouts)
+        return events.FilesArrived(effect.fetch, effect.address.node, installed, size_bytes)
+
+    def _batch_ended(
+        self, effect: events.FetchFiles, future: Future[events.FilesArrived], stored: OnStored
+    ) -> None:
+        """Turn the outcome of a batch into an event for the state machine."""
+        if future.cancelled():
+            return
+        node = effect.address.node
+        batch = (effect.fetch, node)
+        match error := future.exception():
+            case None:
+                arrived = future.result()
+                self._submit(arrived)
+                self._context.traffic.received_bytes[node] += arrived.size_bytes
+                stored(arrived.version_ids)
+            case FileCorrupt():
+                self._submit(events.FilesCorrupt(*batch, error.version_id))
+            case errors.PeerBusy():
+                self._submit(events.HolderBusy(*batch))
+            case errors.RemoteError():
+                log.info("small files from %s: %s", node, error)
+                self._submit(events.HolderFailed(*batch, str(error)))
+            case LocalError():
+                if not isinstance(error, errors.NoSpace):  # which the following ``get`` reports
+                    log.info("cannot store small files: %s", error)
+                self._submit(events.FilesNotKept(*batch, str(error)))
+            case _:  # the files are then fetched one by one
+                log.error("cannot fetch small files", exc_info=error)
+                self._submit(events.FilesNotKept(*batch, f"internal error: {error}"))

@@ -1,0 +1,206 @@
+"""The files of batches: tiny ones come from one holder, and the others are downloaded as groups.
+
+Invariant: a file version is fetched either on its own or in a batch, never both concurrently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from swarmcache.engine.logic.groups import BaseGroup, Group, group_id
+from swarmcache.engine.logic.node import events as ev
+from swarmcache.engine.logic.node.batches import Batches, BatchEvent, batchable
+from swarmcache.engine.logic.node.downloads import Downloads
+from swarmcache.engine.logic.node.events import NodeEffect
+from swarmcache.engine.logic.node.fetching import Fetching
+from swarmcache.engine.logic.node.groups import Groups
+from swarmcache.engine.logic.node.leases import Leases
+from swarmcache.engine.logic.node.phases import Phase
+from swarmcache.engine.logic.node.session import Session
+from swarmcache.engine.logic.node.stalls import why_stalled
+from swarmcache.engine.logic.node.torrents import Torrents
+from swarmcache.engine.wire import control
+from swarmcache.values.ids import NO_VERSION, VersionId
+
+
+class BatchedFiles:
+    """Connects the node's batches and groups with its downloads.
+
+    A file in a batch or a group counts as pending I/O, which blocks its own download.
+    """
+
+    def __init__(
+        self, downloads: Downloads, session: Session, torrents: Torrents, leases: Leases
+    ) -> None:
+        self._downloads = downloads
+        self._wanted = downloads.wanted
+        self._pending_io = downloads.pending_io
+        self._session = session
+        self._torrents = torrents
+        self._leases = leases
+        self.batches = Batches()
+        self.groups = Groups(torrents.is_seeded)
+
+    def awaited(self, version_id: VersionId) -> Fetching | None:
+        """The download that brings a file: that of its group, or else its own."""
+        group = self._wanted.get(self.groups.group_of(version_id) or NO_VERSION)
+        return group or self._wanted.get(version_id)
+
+    # --- batches ----------------------------------------------------------------------------------
+
+    def want(self, event: ev.FilesWanted, now_s: float, effects: list[NodeEffect]) -> None:
+        """Start a batch. The client requests files that are already being fetched one by one."""
+        fresh = {
+            each.version_id: each  # a client may name a file twice
+            for each in event.versions
+            if each.version_id not in self._wanted and each.version_id not in self._pending_io
+        }
+        file_server = event.file_server if self._session.serves_groups else ""
+        capacity = max(self.batches.capacity - self.groups.awaited_count, 0)
+        wanted = batchable(list(fresh.values()), grouped=bool(file_server))[:capacity]
+        if not wanted or not self._session.connected:
+            effects.append(ev.AnswerFiles(event.request))
+            return
+        for version in wanted:
+            self._pending_io.begin(version.version_id)
+        self.batches.want(replace(event, versions=wanted, file_server=file_server), now_s, effects)
+
+    def fetch_ended(self, event: BatchEvent, now_s: float, effects: list[NodeEffect]) -> None:
+        if isinstance(event, ev.FilesArrived):
+            self._torrents.unreachable.reached(event.node, data_port=True)
+            self._torrents.busy.received(event.node, now_s)
+            count = len(event.version_ids)
+            # ``Downloads.want`` has counted the files that a download waits for.
+            self._session.count_misses(
+                sum(file_id not in self._wanted for file_id in event.version_ids)
+            )
+            self._session.count_chunks(count, event.size_bytes)
+            self._session.send(control.Replicas(event.version_ids), effects)
+        elif isinstance(event, ev.FilesCorrupt):
+            self._torrents.distrust(event.node, event.version_id, now_s, effects)
+            self._session.send(control.ReportCorrupt(event.version_id, event.node), effects)
+        self.batches.fetch_ended(event, now_s, effects)
+        self._leave_batches(now_s, effects)
+
+    def holders_received(
+        self, message: control.HeldBy, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Pass the tracker's reply to its batch, and start a download for each new group."""
+        avoided = set(self._torrents.distrusted(now_s))
+        outages = self._torrents.unreachable.current(now_s)
+        avoided.update(node for node, outage in outages.items() if outage.data_port)
+        for group, batch in self.batches.holders_received(message, avoided, now_s, effects):
+            if group.version_id in self._pending_io or self._leases.reads(group.version_id):
+                # An earlier attempt has not ended yet, or its read hangs.
+                self.batches.group_ended(group.version_id, now_s, effects)
+                for member_id in group.member_ids:
+                    self._downloads.end_io(member_id, effects)
+                continue
+            self.groups.open(group)
+            wanted = ev.CopyWanted(
+                group, batch.file_server, batch.user, group.layout.chunk_size_bytes
+            )
+            self._downloads.begin_unrequested(wanted, True, now_s, effects)
+        self._leave_batches(now_s, effects)
+
+    def cancel(self, request: int, now_s: float, effects: list[NodeEffect]) -> None:
+        """End a batch and its groups. Files that others have requested become single downloads."""
+        for version_id in self.batches.cancel(request, now_s, effects):
+            if self._wanted[version_id].phase is not Phase.PUBLISHING:
+                self._downloads.abandon(version_id, "the request was cancelled", now_s, effects)
+        self._leave_batches(now_s, effects)
+
+    def tracker_lost(self, now_s: float, effects: list[NodeEffect]) -> None:
+        self.batches.tracker_lost(now_s, effects)
+        self._leave_batches(now_s, effects)
+
+    def _leave_batches(self, now_s: float, effects: list[NodeEffect]) -> None:
+        """Complete or unblock the downloads that were waiting for files in a batch."""
+        for version_id, arrived in self.batches.take_ended().items():
+            if arrived:
+                self._downloads.answer_blocked(version_id, now_s, effects)
+            self._downloads.end_io(version_id, effects)
+
+    # --- groups -----------------------------------------------------------------------------------
+
+    def chunks_received(
+        self, version_id: VersionId, chunks: Iterable[int], now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """If these chunks are of a group, their files are now replicas."""
+        for member_id in self.groups.received(version_id, chunks):
+            self._session.count_misses(member_id not in self._wanted)  # see ``fetch_ended``
+            self._downloads.answer_blocked(member_id, now_s, effects)
+            self._downloads.end_io(member_id, effects)
+
+    def group_ended(
+        self, group: BaseGroup, complete: bool, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """The download of a group is published or abandoned."""
+        if complete or group.version_id not in self._pending_io:
+            self.close_group(group.version_id, effects)
+        if complete:
+            self.groups.serve(group.version_id, group.member_ids, now_s)
+        if isinstance(group, Group):
+            self.batches.group_ended(group.version_id, now_s, effects)
+
+    def close_group(self, version_id: VersionId, effects: list[NodeEffect]) -> None:
+        """Announce the files of a group that has ended, and unblock those that have not arrived.
+
+        Announcing them earlier would make a node that comes late form another group.
+        """
+        if not self.groups.is_open(version_id):
+            return
+        arrived, missing = self.groups.close(version_id)
+        if arrived:
+            self._session.send(control.Replicas(arrived), effects)
+        for member_id in missing:
+            self._downloads.end_io(member_id, effects)
+
+    def serve_group(
+        self, message: control.ServeGroup, now_s: float, effects: list[NodeEffect]
+    ) -> None:
+        """Serve cached files or packs as a group, as the tracker asks."""
+        member_ids = message.member_ids
+        version_id = group_id(member_ids)
+        is_downloading = self.groups.is_open(version_id) or version_id in self._wanted
+        if member_ids and not is_downloading:
+            self.groups.serve(version_id, member_ids, now_s)
+            effects.append(ev.KeepGroup(version_id, member_ids, message.packs))
+            # A ``Leave`` may be under way.
+            self._session.send(control.Replicas([version_id]), effects)
+
+    def forget_groups(self, ids: list[VersionId], now_s: float, effects: list[NodeEffect]) -> None:
+        for version_id in ids:
+            effects.append(ev.ForgetGroup(version_id))
+            self._torrents.drop_replica(version_id, now_s, effects)
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def tick(self, now_s: float, effects: list[NodeEffect]) -> None:
+        self.batches.tick(now_s, effects)
+        self._leave_batches(now_s, effects)
+        self.forget_groups(self.groups.take_expired(now_s), now_s, effects)
+
+    def time_out(self, fetching: Fetching, now_s: float, effects: list[NodeEffect]) -> bool:
+        """Abandon the download if it is a stalled group, and return whether it was.
+
+        All requests that wait for the group's files get the original path.
+        """
+        version_id = fetching.version.version_id
+        if fetching.phase is Phase.BLOCKED and (
+            self.awaited(version_id) is not fetching or self.batches.is_open(version_id)
+        ):
+            fetching.progress.made(now_s)  # its group or batch has timeouts of its own
+
+        group = fetching.version
+        if not isinstance(group, Group) or not fetching.is_abandoned(now_s):
+            return False
+        reason, code = why_stalled(fetching, self._session, self._torrents, now_s)
+        missing = [each for each in group.member_ids if self.awaited(each) is fetching]
+        self.batches.group_timed_out(group.version_id, missing, reason, code)
+        for member_id in missing:
+            self._downloads.abandon(member_id, reason, now_s, effects, code)
+        self._downloads.abandon(group.version_id, reason, now_s, effects)
+        return True

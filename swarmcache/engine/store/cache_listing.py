@@ -1,0 +1,211 @@
+"""Lists what one cache directory stores, and removes or pins what a command selects.
+
+``CacheListing`` covers the replicas, and ``directories/store/catalog.py`` the directories.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.eviction.remover import Remover
+from swarmcache.engine.store.index.rows import Entry, Surveyed
+from swarmcache.engine.wire.snapshot import is_synthetic
+from swarmcache.values.ids import CopyId, VersionId, as_version_ids
+
+YOUNG_HINT = "--unused-for 0 removes it"
+
+
+class Removal(Enum):
+    """The outcome of an attempt to remove a replica."""
+
+    GONE = "the file is gone"
+    UNLINKED = "the user's link is gone; others have theirs"
+    PINNED = "it is pinned, and stays"
+    ABSENT = "there is none, or none for this user"
+
+
+@dataclass(frozen=True, slots=True)
+class Forgotten:
+    """The number and size of the replicas removed, and those that stay, each with the reason.
+
+    ``were_pinned``: the removed ones that had pins, which the caller removes from all disks.
+    """
+
+    dropped: int
+    dropped_bytes: int
+    kept: list[tuple[Surveyed, str]]
+    were_pinned: Sequence[VersionId] = ()
+
+
+# Called with candidates by id and a time. It evicts the candidates that were not used after that
+# time, and returns the file count and the bytes of each one that it has evicted.
+TakeAway = Callable[[Mapping[CopyId, Surveyed], float], Mapping[CopyId, tuple[int, int]]]
+
+
+def forget_among(
+    pages: Iterable[list[Surveyed]],
+    take_away: TakeAway,
+    unused_s: float | None,
+    min_age_s: float,
+    *,
+    force: bool,
+) -> Iterator[Forgotten]:
+    """Remove the files or directories that are unused for ``unused_s`` (None: ``min_age_s``).
+
+    Those in use stay, and without ``force`` pinned ones. Slow. Raises LocalError.
+    """
+    for page in pages:
+        newest_s = time.time() - (min_age_s if unused_s is None else unused_s)
+        kept: list[tuple[Surveyed, str]] = []
+        going: dict[CopyId, Surveyed] = {}
+        for copy in page:
+            if copy.last_used_s > newest_s:
+                if unused_s is None:
+                    kept.append((copy, f"it was used within cache.min_age ({YOUNG_HINT})"))
+            elif copy.pinned and not force:
+                kept.append((copy, "it is pinned"))
+            else:
+                going[copy.version_id] = copy
+
+        gone = take_away(going, newest_s)
+        kept += [(copy, "it is in use") for key, copy in going.items() if key not in gone]
+        # Snapshots and packs are not reported, because their directory is.
+        kept = [(copy, why) for copy, why in kept if not is_synthetic(copy.path)]
+        files = sum(count for count, _ in gone.values())
+        size_bytes = sum(size for _, size in gone.values())
+        were_pinned = as_version_ids(key for key in gone if going[key].pinned)
+        yield Forgotten(files, size_bytes, kept, were_pinned)
+
+
+class CacheListing:
+    """Lists, removes and pins replicas. Thread-safe."""
+
+    def __init__(self, registry: Registry, remover: Remover, min_age_s: float) -> None:
+        self._store = store = registry.replicas
+        self._editor = registry.editor
+        self._root = store.root.path
+        self._index = store.index
+        self._remover = remover
+        self._min_age_s = min_age_s
+
+    def entries(self, path: bytes, user: User | None = None) -> Iterator[list[Entry]]:
+        """The replicas that a path selects, in pages that are each quick to read.
+
+        ``path``: a source, a cached copy, or a directory of either. ``user``: list only what this
+        user is charged for; None lists everything.
+        """
+        name = self.owner_of(path)
+        below = self.source_path(path)
+
+        if user is not None:
+            if name not in (None, user.name):
+                return
+            name = user.name
+        for page in self._index.entries(below, name=name, uid=user.uid if user else None):
+            outdated = self._index.outdated.among([entry.replica.version_id for entry in page])
+            yield [self._current(entry, outdated) for entry in page]
+
+    def source_path(self, path: bytes) -> bytes:
+        """The path without ``<cache.dir>/<user>``. One outside the cache stays as it is."""
+        if self.owner_of(path) is not None:
+            return b"/" + path[len(self._root) + 1 :].partition(b"/")[2]
+        return b"/" if path == self._root else path
+
+    def owner_of(self, path: bytes) -> str | None:
+        """The name of the user whose directory contains the path; None outside the cache."""
+        above = self._root + b"/"
+        if not path.startswith(above):
+            return None
+        return path[len(above) :].partition(b"/")[0].decode(errors="replace")
+
+    def _current(self, entry: Entry, outdated: set[VersionId]) -> Entry:
+        """The entry with its root, its mark and its latest time of use."""
+        replica = entry.replica
+        last_used_s = self._store.last_used_s(replica.version_id)
+        if last_used_s > replica.last_used_s:
+            replica = dataclasses.replace(replica, last_used_s=last_used_s)
+        is_outdated = replica.version_id in outdated
+        return dataclasses.replace(entry, replica=replica, root=self._root, outdated=is_outdated)
+
+    def survey(self, wanted: Callable[[bytes], bool]) -> Iterator[list[Surveyed]]:
+        """All replicas whose source path is ``wanted``, in pages, some of which may be empty."""
+        for page in self._index.survey():
+            yield [self._with_use(row) for row in page if wanted(row.path)]
+
+    def forget(
+        self, wanted: Callable[[bytes], bool], unused_s: float | None, *, force: bool = False
+    ) -> Iterator[Forgotten]:
+        """Remove the replicas whose source path is ``wanted``, by the rules of ``forget_among``."""
+
+        def take_away(going: Iterable[CopyId], newest_s: float) -> dict[CopyId, tuple[int, int]]:
+            removed = self._remover.take_away(
+                as_version_ids(going), newest_s, time.time(), even_pinned=force
+            )
+            return {replica.version_id: (1, replica.stamp.size_bytes) for replica in removed}
+
+        return forget_among(self.survey(wanted), take_away, unused_s, self._min_age_s, force=force)
+
+    def _with_use(self, found: Surveyed) -> Surveyed:
+        """The row with its latest time of use."""
+        used_s = max(self._store.last_used_s(VersionId(found.version_id)), found.last_used_s)
+        return dataclasses.replace(found, last_used_s=used_s)
+
+    def removal(self, version_id: VersionId, user: User | None, even_pinned: bool) -> Removal:
+        """What ``remove`` would do."""
+        links = self._index.links(version_id)
+        if user is not None and user not in links:
+            if links or user.name not in self._index.charged([version_id]).get(version_id, ()):
+                return Removal.ABSENT
+            # There is no link, but the user is charged for the file and so counts as having one.
+            links = [user]
+        if self._index.find(version_id) is None:
+            return Removal.ABSENT
+        pinned_by = self._index.pinned_by(version_id)
+        if not even_pinned and (pinned_by if user is None else user.uid in pinned_by):
+            return Removal.PINNED
+        is_last_user = user is None or (links == [user] and set(pinned_by) <= {user.uid})
+        return Removal.GONE if is_last_user else Removal.UNLINKED
+
+    def remove(
+        self, version_id: VersionId, user: User | None = None, even_pinned: bool = False
+    ) -> Removal:
+        """Remove a replica and its pins for one user, or (None) for all.
+
+        The file itself is deleted once no user has a link to it or a pin on it.
+        """
+        with self._store.lock:
+            removal = self.removal(version_id, user, even_pinned)
+            replica = self._index.find(version_id)
+            if replica is None or removal in (Removal.ABSENT, Removal.PINNED):
+                return removal
+            self._index.unpin(version_id, None if user is None else user.uid)
+            if user is None or removal is Removal.GONE:
+                for linked in self._index.links(version_id):
+                    self._editor.rescue_edit(replica, linked)
+                self._store.drop(replica)
+            else:
+                self._editor.unlink(replica, user)
+            return removal
+
+    def unlink_outdated(self, version_id: VersionId, user: User) -> None:
+        """Remove a user's link unless they pinned it.
+
+        The replica stays, first in line for eviction.
+        """
+        with self._store.lock:
+            replica = self._index.find(version_id)
+            if replica is not None and self.removal(version_id, user, False) is not Removal.PINNED:
+                self._editor.unlink(replica, user, outdated=True)
+
+    def pin(self, version_id: VersionId, uid: int) -> bool:
+        """Pin a file version until the same user unpins it; returns whether it is cached."""
+        self._store.uses.note_used(version_id, time.time())  # stops an eviction that has chosen it
+        with self._store.lock:  # excludes a concurrent removal
+            self._index.pin(version_id, uid)
+            return self._index.find(version_id) is not None

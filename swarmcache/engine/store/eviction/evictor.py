@@ -1,0 +1,371 @@
+"""Eviction in one cache directory: decides what goes, and in which order, to make room.
+
+Outdated copies go first (``outdated.py``). All other victims are chosen and checked for use
+(``victims.py``) before one is removed (``remover.py``), and none is unless they free enough.
+
+The small files of a directory go to the trash. What is there counts as freed when victims are
+chosen, and just enough of it is removed afterwards.
+
+A victim that is opened between its choice and removal is spared, and another is chosen. If there
+is no other, the earlier victims were evicted in vain. That takes an open of an old file within a
+window of milliseconds.
+
+A new copy is open during its background fsync, so it may not be evictable at once, even with a
+``min_age`` of 0.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+
+from swarmcache.chunks import FileVersion
+from swarmcache.directories.store.additions import Additions
+from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.logic.eviction import Candidate
+from swarmcache.engine.store.eviction.idle_partials import IdlePartials
+from swarmcache.engine.store.eviction.outdated import OutdatedCopies
+from swarmcache.engine.store.eviction.remover import Goal, Remover
+from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.space import Demand, Measure
+from swarmcache.errors import NoSpace
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
+
+log = logging.getLogger(__name__)
+
+STREAM_REQUEST_MAX_S = 60.0  # from a streaming request to its hold, with a wide margin
+
+
+class Evictor:
+    """Evicts the replicas of one cache directory. Thread-safe; passes are serialised."""
+
+    def __init__(self, registry: Registry, remover: Remover) -> None:
+        self._registry, self._remover = registry, remover
+        self._store = store = registry.replicas
+        self._index, self._uses, self._account = store.index, store.uses, store.partials.account
+        self._partials = IdlePartials(store)
+        self._outdated = OutdatedCopies(registry)
+        self._additions = Additions(registry)
+
+    def recount(self, *, even_quiet: bool = True) -> None:
+        """Update the charges of the directories, before they decide on an eviction.
+
+        ``even_quiet``: see ``Additions.count``. Raises LocalError.
+        """
+        self._registry.charges.settle()
+        self._additions.count(even_quiet=even_quiet)
+
+    def why_young(self) -> str:
+        """What protects the young copies, for messages."""
+        if self._store.hooks.job_start_s is not None:
+            return "were given to this job"
+        return f"were used within cache.min_age ({self._account.limits.min_age_s:g} s)"
+
+    def admit_unrequested(self, *versions: FileVersion) -> None:
+        """Check that files which a job has written may be cached. Raises NoSpace, LocalError.
+
+        Such files may be evicted until the job asks for them. A cache that ends with its job may
+        fill the disk, so there they leave half of that to the job's own output.
+        """
+        hooks = self._store.hooks
+        if hooks.job_start_s is None:
+            return
+
+        size_bytes = sum(version.size_bytes for version in versions)
+        left_bytes = self._account.room_bytes() - size_bytes
+        if not hooks.is_kept and left_bytes < self._account.usage_max_bytes() // 2:
+            raise NoSpace("the rest of the disk is left to the job")
+        for version in versions:
+            hooks.streamed[version.version_id] = time.monotonic()
+
+    def oldest_replicas(self) -> list[tuple[float, VersionId]]:
+        """The last uses and version ids of the first candidates. Raises LocalError."""
+        page = next(self._index.eviction_pages(self._store.newest_evictable_s()), [])
+        return [(used_s, version_id) for used_s, version_id, _ in page]
+
+    def ask_elsewhere(self, version_ids: Sequence[VersionId]) -> None:
+        """Find out which of these replicas other nodes have, for the searches that follow."""
+        if self._store.hooks.count_elsewhere is not None:
+            self._store.hooks.count_elsewhere(version_ids)
+
+    def victims_for(self, demand: Demand) -> list[Candidate]:
+        """The copies that would be evicted for ``demand``, apart from ``_last_resort``.
+
+        Evicts nothing. Slow. Raises NoSpace if they are not enough, LocalError.
+        """
+        account, victims = self._account, []
+        self._registry.charges.settle()
+        over_bytes = max(0, account.over_user_limit(demand))
+        if over_bytes:
+            goal = Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
+            victims += self._choose(
+                Search(self._registry, measure=goal.measure), over_bytes, goal, ()
+            )
+
+        missing_bytes, bytes_measure = account.missing_bytes(demand)
+        shortfalls = [(missing_bytes - over_bytes, bytes_measure), account.missing_files(demand)]
+        for shortfall, measure in shortfalls:
+            in_packs = sum(measure.of(size) for _, size in self._registry.packs.spare.sizes())
+            missing = shortfall - in_packs - self._registry.trash.amount(measure, "")
+            if missing > 0:
+                goal = Goal(measure, demand)
+                victims += self._choose(Search(self._registry, measure=measure), missing, goal, ())
+        return victims
+
+    def make_room(
+        self,
+        wanted: int,
+        measure: Measure = Measure.DISK_BYTES,
+        outdated: Sequence[VersionId] = (),
+        demand: Demand | None = None,
+    ) -> None:
+        """Evict copies that amount to ``wanted``.
+
+        The outdated copies that nothing uses go first. Packs that were unpacked follow, whatever
+        their age, and the old ones among ``outdated``, the other versions of the demanded file. For
+        a user's ``demand``, the copies of users above the share go next.
+
+        Young ``outdated`` replicas go only as a last resort, since a job may be about to open one.
+        So do streamed ones that are no longer held. Slow. Raises NoSpace, which says what protects
+        the rest, or LocalError if the disk fails.
+        """
+        goal = Goal(measure, demand, for_space=True)
+        for version_id in outdated:
+            self._store.hooks.evictions.outdated(version_id)
+        with self._remover.pass_lock:
+            wanted -= self._evict_outdated(wanted, goal)
+            packs = self._spare_packs(wanted, measure)
+            former = [key for key in outdated if wanted > 0 and not self.is_protected(key)]
+            try:
+                wanted -= self._evict_at_any_age([*packs, *former], wanted, goal)
+                self._make_room(wanted, goal)
+            except NoSpace:
+                if not self._last_resort([*outdated, *packs], wanted, goal):
+                    raise
+
+    def remove_superseded(self) -> None:
+        """Remove the superseded replicas and outdated extractions that nothing uses.
+
+        What goes to the trash stays there. Slow. Raises LocalError.
+        """
+        for page in self._index.outdated.unlinked_pages(superseded=True):
+            with (
+                self._remover.pass_lock
+            ):  # per page, so that a download that needs space can get in
+                self._evict_outdated_replicas(page, Goal())
+        unreachable = self._outdated.unreachable_extractions()
+        if extractions := self._outdated.without_additions(unreachable):
+            with self._remover.pass_lock:
+                self._evict_outdated_extractions(extractions, Goal())
+
+    def _evict_outdated(self, wanted: int, goal: Goal) -> int:
+        """Evict outdated copies that nothing uses, and return the amount freed outside the trash.
+
+        Replicas that are not superseded go only as far as ``wanted`` requires.
+        """
+        marks, freed = self._index.outdated, 0
+        for page in marks.unlinked_pages(superseded=True):
+            freed += self._evict_outdated_replicas(page, goal)
+            if freed >= wanted:
+                return freed
+
+        freed += self._evict_outdated_extractions(self._outdated.unreachable_extractions(), goal)
+        for page in marks.unlinked_pages(superseded=False):
+            if freed + self._registry.trash.amount(goal.measure, goal.limited) >= wanted:
+                break
+            freed += self._evict_outdated_replicas(page, goal)
+        return freed
+
+    def _evict_outdated_replicas(self, version_ids: Sequence[VersionId], goal: Goal) -> int:
+        """Evict those of a few outdated replicas that nothing uses; returns the amount freed."""
+        going = self._outdated.unreachable_replicas(list(self._remover.not_kept(version_ids, goal)))
+        self._outdated.mark_unpacked(going)
+        return goal.amount(
+            self._remover.evict(going, math.inf, leaves_links=False, if_outdated=True)
+        )
+
+    def _evict_outdated_extractions(self, directory_ids: list[DirectoryId], goal: Goal) -> int:
+        """Evict those that are not in use, and return the amount freed outside the trash."""
+        trash, newest_s, freed = self._registry.trash, self._store.newest_evictable_s(), 0
+        in_trash = trash.amount(goal.measure, goal.limited)
+        for key in set(directory_ids) - self._registry.in_use(directory_ids):
+            cached = self._registry.get(key)
+            if cached and cached.record.outdated and goal.limited in ("", cached.record.user.name):
+                freed += self._remover.evict_directory(
+                    key, newest_s, replace(goal, for_space=False)
+                )
+        return max(0, freed + in_trash - trash.amount(goal.measure, goal.limited))
+
+    def _spare_packs(self, wanted: int, measure: Measure) -> list[VersionId]:
+        """The ids of just enough unpacked packs to free ``wanted``, or else of all."""
+        packs = []
+        total = 0
+        for version_id, stored_bytes in self._registry.packs.spare.sizes():
+            if total >= wanted:
+                break
+            packs.append(version_id)
+            total += measure.of(stored_bytes)
+        return packs
+
+    def lower_charge(
+        self, demand: Demand, wanted_bytes: int, outdated: Sequence[VersionId]
+    ) -> None:
+        """``make_room`` among the idle copies of the user of a demand, who is at the limit.
+
+        Of a replica that others have too, only the user's link goes.
+        """
+        goal = Goal(Measure.CHARGED_BYTES, demand, limited=demand.user)
+        with self._remover.pass_lock:
+            wanted_bytes -= self._evict_outdated(wanted_bytes, goal)
+            try:
+                self._make_room(wanted_bytes, goal)
+            except NoSpace:
+                if not self._last_resort(outdated, wanted_bytes, goal):
+                    raise
+
+    def _last_resort(self, outdated: Sequence[VersionId], wanted: int, goal: Goal) -> bool:
+        """Make room with outdated and streamed replicas too; False if they free nothing."""
+        expendable = [*outdated, *self._idle_streamed(wanted, goal)]
+        freed = self._evict_at_any_age(expendable, wanted, goal)
+        if freed:
+            self._make_room(wanted - freed, goal)
+        return bool(freed)
+
+    def _idle_streamed(self, wanted: int, goal: Goal) -> Iterator[VersionId]:
+        """Streamed replicas that are not in use, oldest first, until they free ``wanted``."""
+        for batch in batches(list(self._store.hooks.streamed), FILES_MAX):
+            self._forget_streamed(set(batch) - self._index.find_all(batch).keys())
+            replicas = self._remover.not_kept(batch, goal)
+            with self._store.unused(list(replicas)) as unused:
+                idle = [key for key in batch if key in unused]
+            for version_id in idle:
+                yield version_id
+                wanted -= goal.measure.of(replicas[version_id].stored_bytes)
+                if wanted <= 0:
+                    return
+
+    def _forget_streamed(self, absent: Iterable[VersionId]) -> None:
+        """Drop the marks of evicted replicas, unless a request may be fetching them again."""
+        before_s = time.monotonic() - STREAM_REQUEST_MAX_S
+        for version_id in absent:
+            requested_s = self._store.hooks.streamed.get(version_id, math.inf)
+            if requested_s < before_s and not self._uses.held(version_id):
+                self._store.hooks.streamed.pop(version_id, None)
+
+    def is_protected(self, version_id: VersionId) -> bool:
+        """Whether a replica is pinned or young. Raises LocalError."""
+        newest_s = self._store.newest_evictable_s()
+        used = self._uses.used_s(version_id) > newest_s
+        return used or bool(self._index.wanted([version_id], newest_s))
+
+    def _evict_at_any_age(self, version_ids: Sequence[VersionId], wanted: int, goal: Goal) -> int:
+        """Evict these replicas unless they are pinned or in use, and return the amount freed.
+
+        Raises NoSpace, and evicts none, if they and the ordinary candidates together are not
+        enough.
+        """
+        replicas = self._remover.not_kept(version_ids, goal)
+        going: set[VersionId] = set()
+        for batch in batches(replicas, FILES_MAX):
+            with self._store.unused(batch) as unused:
+                going |= unused
+
+        rest = wanted - goal.amount(replicas[version_id] for version_id in going)
+        rest -= self._registry.trash.amount(goal.measure, goal.limited)
+        if going and rest > 0:
+            # A dry run, which raises NoSpace if the rest cannot be freed.
+            self._choose(Search(self._registry, measure=goal.measure), rest, goal, going)
+        taken = self._remover.take_from(goal.limited, list(going), math.inf)
+        self._remover.log_replicas(taken, goal)
+        return goal.amount(taken)
+
+    def _make_room(self, wanted: int, goal: Goal) -> None:
+        """Choose and evict victims in rounds until ``wanted`` is freed. Raises NoSpace."""
+        spared: set[CopyId] = set()  # not chosen twice, so that the loop ends
+        trash = self._registry.trash
+        wanted -= trash.amount(goal.measure, goal.limited)
+        while wanted > 0:
+            began_s = time.monotonic()
+            search = Search(self._registry, measure=goal.measure)
+            victims = self._choose(search, wanted, goal, spared)
+            spared.update(victim.copy_id for victim in victims)
+            wanted -= self._of_remains(goal)
+
+            old = [victim.copy_id for victim in victims if not victim.young]
+            freed = self._evict_victims(old, search.newest_s, goal, own_only=bool(goal.limited))
+
+            # Young victims were chosen for a user's share or limit, and need only be idle.
+            young = [victim.copy_id for victim in victims if victim.young]
+            freed += self._evict_victims(young, search.idle_s, goal, own_only=True)
+
+            wanted += self._of_remains(goal) - freed
+            # Only for debugging: a full cache does it for every new file.
+            log.debug("evicted %d %s in %.3f s", freed, goal.measure, time.monotonic() - began_s)
+
+        # ``wanted`` is now zero or negative. What was freed beyond it may stay in the trash.
+        trash.shrink_to(-wanted, goal.measure, goal.limited)
+
+    def _of_remains(self, goal: Goal) -> int:
+        """The amount that the links in place of evicted copies take."""
+        return sum(
+            goal.measure.of(size_bytes, copies)
+            for user, copies, size_bytes in self._registry.claims.usage()
+            if goal.limited in ("", user)
+        )
+
+    def _evict_victims(
+        self, ids: Sequence[CopyId], newest_s: float, goal: Goal, *, own_only: bool
+    ) -> int:
+        """Evict the chosen partial files, directories and replicas, and return the amount freed.
+
+        Copies used after ``newest_s`` stay. ``own_only``: see ``Remover.evict_directory``.
+        """
+        freed = 0
+        for version_id in as_version_ids(ids):
+            if (freed_bytes := self._partials.evict(version_id)) is not None:
+                freed += goal.measure.of(freed_bytes)
+
+        directory_ids = set(filter(self._registry.get, map(DirectoryId, ids)))
+        for directory_id in directory_ids:
+            freed += self._remover.evict_directory(directory_id, newest_s, goal, own_only=own_only)
+
+        replica_ids = [VersionId(key) for key in ids if key not in directory_ids]
+        taken = self._remover.take_from(goal.limited, replica_ids, newest_s)
+        self._remover.log_replicas(taken, goal)
+        return freed + goal.amount(taken)
+
+    def _choose(
+        self, search: Search, wanted: int, goal: Goal, skip: Collection[CopyId]
+    ) -> list[Candidate]:
+        """Choose victims that are not in use. Raises NoSpace if there are not enough.
+
+        The claimed copies that no links may replace go last, and only for their own job.
+        """
+        try:
+            return self._choose_guarded(search, wanted, goal, skip)
+        except NoSpace:
+            asker = self._store.hooks.asker(goal.demand.user) if goal.demand else None
+            if asker is None or asker.job not in search.guard.keepers:
+                raise
+
+        search.guard = Guard(self._registry, asker)
+        return self._choose_guarded(search, wanted, goal, skip)
+
+    def _choose_guarded(
+        self, search: Search, wanted: int, goal: Goal, skip: Collection[CopyId]
+    ) -> list[Candidate]:
+        if goal.demand is not None:
+            skip = {*skip, goal.demand.version.version_id}  # the chunks that it resumes
+            if not goal.demand.is_awaited:  # or two such downloads would evict each other
+                skip.update(list(self._store.partials.open))
+
+        if goal.limited:
+            return search.for_limit(wanted, goal.limited, skip)
+        shares = self._account.shares(goal.demand, wanted, goal.measure)
+        return search.for_space(wanted, shares, self.why_young(), skip)

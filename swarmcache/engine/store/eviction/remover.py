@@ -1,0 +1,325 @@
+"""Removes the copies that the ``Evictor``, the expiry or a command has chosen, if they are idle.
+
+They are removed a few at a time: opens are blocked by a kernel lease, the daemon stops serving
+them, the tracker is notified, and the files are deleted. The store's lock is held for one file at a
+time.
+
+Where a running job has been given a victim, links to the originals take its place, or else only
+that job may evict it (``directories/store/``). The commands that remove copies leave no links.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterable, Sequence
+from concurrent.futures import wait
+from dataclasses import dataclass
+
+from swarmcache.directories.records.record import copies_for
+from swarmcache.directories.store.eviction import DirectoryEviction
+from swarmcache.directories.store.ghost_keys import ghost_keys
+from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.remains import link_missing, replace_replica
+from swarmcache.directories.store.single_files import link_replica
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.index.rows import Replica
+from swarmcache.engine.store.space import Demand, Measure
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import DirectoryId, VersionId
+
+# Timeout for notifying the tracker, which takes milliseconds. If the daemon is stuck, freeing space
+# matters more than an up-to-date tracker.
+NOTIFY_MAX_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """What an eviction is for.
+
+    ``limited``: the user whose charge must fall; empty if the disk's total usage must.
+
+    ``for_space``: the disk is short of room, so the victims count in the ``EvictionLog``.
+
+    ``leaves_links``: false for a command that removes copies.
+    """
+
+    measure: Measure = Measure.DISK_BYTES
+    demand: Demand | None = None
+    limited: str = ""
+    for_space: bool = False
+    leaves_links: bool = True
+
+    def amount(self, replicas: Iterable[Replica]) -> int:
+        return sum(self.measure.of(replica.stored_bytes) for replica in replicas)
+
+
+class Remover:
+    """Removes copies from one cache directory. Thread-safe.
+
+    ``evict``, ``evict_directory`` and ``take_from`` need ``pass_lock``, which serialises passes.
+    """
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._store = store = registry.replicas
+        self._index, self._uses = store.index, store.uses
+        self.directories = DirectoryEviction(registry)
+        self.pass_lock = threading.Lock()
+
+    def take_away(
+        self,
+        version_ids: Iterable[VersionId],
+        newest_s: float,
+        now_s: float,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool = False,
+    ) -> list[Replica]:
+        """Remove and return those replicas that are not in use, pinned or used after ``newest_s``.
+
+        Those in use are marked as used at ``now_s``. Slow. Raises LocalError.
+        """
+        removed: list[Replica] = []
+        for batch in batches(version_ids, FILES_MAX):
+            with self.pass_lock:  # per slice, so that a download that needs space can get in
+                with self._store.unused(batch) as unused:
+                    in_use = set(batch) - unused
+                Search(self._registry).note_use(dict.fromkeys(in_use, now_s))
+                going = [version_id for version_id in batch if version_id not in in_use]
+                removed += self.evict(
+                    going, newest_s, even_pinned=even_pinned, leaves_links=leaves_links
+                )
+        return removed
+
+    def take_from_user(self, user: str, version_ids: Sequence[VersionId], newest_s: float) -> None:
+        """``take_away`` for one user. A replica that others have too only loses that link."""
+        with self.pass_lock:
+            self.take_from(user, version_ids, newest_s, leaves_links=False)
+
+    def take_directories_away(
+        self,
+        directory_ids: Collection[DirectoryId],
+        newest_s: float,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool = False,
+        leaves_trash: bool = False,
+    ) -> list[DirectoryId]:
+        """``take_away`` for cached directories; returns the ids of those that went."""
+        idle = self.directories.without_used(directory_ids)
+        goal = Goal(leaves_links=leaves_links)
+        with self.pass_lock:
+            gone = [
+                key
+                for key in idle
+                if self.evict_directory(key, newest_s, goal, even_pinned=even_pinned)
+            ]
+        if not leaves_trash:
+            self._registry.trash.empty()
+        return gone
+
+    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool:
+        """Evict these cached directories for a user's request, unless one of them has to stay.
+
+        This is for copies that share their files, so that only the last to go frees them.
+        """
+        newest_s = self._store.newest_evictable_s()
+        copies = {copy.directory_id: copy for copy in self.directories.summaries()}
+        guard = self._guard_for(user)
+        for key in directory_ids:
+            if key not in copies or not copies[key].may_go(newest_s):
+                return False
+            if guard.keeps_directory(key):
+                return False
+        if len(self.directories.without_used(directory_ids)) < len(directory_ids):
+            return False
+
+        with self.pass_lock:
+            for directory_id in directory_ids:
+                self.evict_directory(directory_id, newest_s, Goal(for_space=True))
+        self._registry.trash.empty()
+        return True
+
+    def evict_directory(
+        self,
+        directory_id: DirectoryId,
+        newest_s: float,
+        goal: Goal,
+        *,
+        own_only: bool = False,
+        even_pinned: bool = False,
+    ) -> int:
+        """Evict a cached directory with the large files that nothing else keeps; what it freed.
+
+        ``own_only``: large files that other users have too only lose their link.
+        """
+        taken: list[Replica] = []
+
+        def take_large(user: str, version_ids: list[VersionId], used_s: float) -> None:
+            from_user = user if own_only else ""
+            cutoff_s, links = max(newest_s, used_s), goal.leaves_links
+            taken.extend(self.take_from(from_user, version_ids, cutoff_s, leaves_links=links))
+
+        cached = self._registry.get(directory_id)
+        freed = self.directories.evict(
+            directory_id,
+            newest_s,
+            take_large,
+            even_pinned=even_pinned,
+            leaves_links=goal.leaves_links,
+        )
+        if cached is None or freed is None:
+            return 0
+        if goal.limited:  # what the site list pins has not counted against the limit
+            listed = self._registry.listed_replicas()
+            taken = [row for row in taken if row.version_id not in listed]
+        else:  # a link frees no space
+            taken = [row for row in taken if self._index.find(row.version_id) is None]
+        record = cached.record
+        if goal.for_space and record.used_s and not record.superseded:  # a job could have used it
+            self._store.hooks.evictions.evicted(ghost_keys(record), freed.size_bytes, record.used_s)
+            self.log_replicas(taken, goal, record.used_s)
+        return goal.measure.of(freed.size_bytes, copies_for(freed.inodes)) + goal.amount(taken)
+
+    def not_kept(
+        self, version_ids: Sequence[VersionId], goal: Goal | None = None
+    ) -> dict[VersionId, Replica]:
+        """The replicas among these that are not pinned, held or guarded.
+
+        If the goal is a user's limit, only the replicas that this user is charged for.
+        """
+        user = goal.limited if goal else ""
+        guard = self._guard_for(goal.demand.user if goal and goal.demand else "")
+        if user:
+            charged = self._index.charged(version_ids)
+            version_ids = [key for key in version_ids if user in charged.get(key, ())]
+        return {
+            version_id: replica
+            for batch in batches(version_ids, FILES_MAX)
+            for version_id, replica in self._index.find_all(batch).items()
+            if not (self._uses.held(version_id) or self._index.pinned_by(version_id))
+            if not guard.kept_replicas([version_id])
+        }
+
+    def _guard_for(self, user: str) -> Guard:
+        """The guard that lets a job of this user give up its own copies."""
+        return Guard(self._registry, self._store.hooks.asker(user))
+
+    def log_replicas(self, evicted: Iterable[Replica], goal: Goal, used_s: float = 0.0) -> None:
+        """Count replicas in the eviction log, if they were evicted for space.
+
+        ``used_s``: the last use of the directory that held them.
+        """
+        if not goal.for_space:
+            return
+        for replica in evicted:
+            self._store.hooks.evictions.replica_evicted(replica, max(replica.last_used_s, used_s))
+
+    def take_from(
+        self,
+        user: str,
+        version_ids: Sequence[VersionId],
+        newest_s: float,
+        *,
+        leaves_links: bool = True,
+    ) -> list[Replica]:
+        """Evict replicas, and return those that ``user`` is no longer charged for.
+
+        One that others are charged for stays, and only loses the link of ``user``. Without a user,
+        replicas go regardless of their users.
+        """
+        taken: list[Replica] = []
+        for batch in batches(version_ids, FILES_MAX):
+            charged = self._index.charged(batch) if user else {}
+            shared = [key for key in batch if set(charged.get(key, ())) - {user}]
+            own = [key for key in batch if key not in shared]
+            taken += self.evict(own, newest_s, leaves_links=leaves_links)
+            unlinked = (self._unlink(user, key, newest_s, leaves_links) for key in shared)
+            taken += filter(None, unlinked)
+        return taken
+
+    def _unlink(
+        self, name: str, version_id: VersionId, newest_s: float, leaves_links: bool
+    ) -> Replica | None:
+        """Remove a user's link to an idle replica; None if the link stays."""
+        with self._store.lock:
+            users = [user for user in self._index.links(version_id) if user.name == name]
+            replica = self._store.checked(version_id)
+            if replica is None or not users or self._index.wanted([version_id], newest_s):
+                return None
+            used_s = self._uses.used_s(version_id)
+            if used_s > newest_s or self._registry.is_held_for(name, version_id):
+                return None
+            if leaves_links:
+                with self._registry.editor.links.restamping(version_id):
+                    replace_replica(self._registry, replica, users)
+            for user in users:
+                self._registry.editor.unlink(replica, user)
+            if self._uses.used_s(version_id) > used_s:  # a hit takes no lock
+                link_replica(self._registry, replica, users)
+                return None
+        return replica
+
+    def evict(
+        self,
+        version_ids: Sequence[VersionId],
+        newest_s: float,
+        *,
+        even_pinned: bool = False,
+        leaves_links: bool,
+        if_outdated: bool = False,
+    ) -> list[Replica]:
+        """Remove and return those of a few replicas that are still not in use.
+
+        ``if_outdated``: and that no request has taken up again.
+        """
+        leaving: list[VersionId] = []
+        removed: list[Replica] = []
+        unserved: list[tuple[User, bytes]] = []
+        try:
+            with self._store.unused(version_ids) as unused:
+                # ``leave`` stops the daemon from serving a replica, until ``left`` below.
+                leaving += [
+                    version_id
+                    for version_id in version_ids
+                    if version_id in unused and self._uses.leave(version_id, newest_s)
+                ]
+                protected = self._index.wanted(leaving, newest_s, pins=not even_pinned)
+                if if_outdated:
+                    with self._store.lock:  # waits for a lookup that is making a link
+                        protected |= set(leaving) - self._index.outdated.unlinked_among(leaving)
+                here = self._index.listed_among(leaving)  # a copy holds files on other disks too
+                going = [key for key in leaving if key in here and key not in protected]
+
+                # A pack that a copy can still assemble is not lost to the peers.
+                lost = [key for key in going if self._registry.packs.find(key) is None]
+                if lost and self._store.hooks.notify:
+                    wait([self._store.hooks.notify(lost)], NOTIFY_MAX_S)
+                for version_id in going:
+                    if leaves_links:
+                        unserved += self._leave_links(version_id)
+                    replica = self._store.remove_files(version_id)
+                    if replica is not None:
+                        removed.append(replica)
+        finally:
+            # Only now are the files closed and their space free, which the index's log may need.
+            try:
+                self._store.remove_rows(removed)
+            finally:
+                for version_id in leaving:
+                    self._uses.left(version_id)
+
+        for user, path in unserved:
+            link_missing(self._registry, user, path)
+        return removed
+
+    def _leave_links(self, version_id: VersionId) -> list[tuple[User, bytes]]:
+        """Replace the claimed links to a replica; returns those for which there was no room."""
+        replica = self._index.find(version_id)
+        if replica is None or not self._registry.claims.has_any_at(replica.path):
+            return []
+        unserved = replace_replica(self._registry, replica, self._index.links(version_id))
+        return [(user, replica.path) for user in unserved]

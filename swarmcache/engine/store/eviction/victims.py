@@ -1,0 +1,378 @@
+"""Finds what may be evicted from one cache directory, and has ``core`` choose among that.
+
+The candidates are replicas, cached directories and idle partial files (``idle_partials.py``).
+They are read lazily in the order of their last use: from all copies, and from those of each
+user who is above the share. Only a few more are read than are needed, and only the chosen ones are
+checked for use.
+
+Invariant: no victim is pinned, held or kept by the ``Guard``, or was open when it was chosen.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import IntEnum
+from itertools import chain
+
+from swarmcache.directories.store.eviction import DirectoryEviction
+from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.protection import Look
+from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.logic.eviction import Candidate, choose_victims
+from swarmcache.engine.logic.shares import Shares, choose_fairly
+from swarmcache.engine.store.eviction.idle_partials import IdlePartials
+from swarmcache.engine.store.space import Measure
+from swarmcache.errors import NoSpace
+from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.values.batches import batches
+from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
+from swarmcache.values.units import rounded_size
+
+log = logging.getLogger(__name__)
+
+# The policy gets at least this many candidates, if they exist; fewer of each single user.
+CHOICE_MIN = 256
+CHOICE_PER_USER_MIN = 32
+
+Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes on the disk
+
+
+class _Reason(IntEnum):
+    """What protects a copy. If several reasons apply, the highest is reported."""
+
+    NONE = 0
+    YOUTH = 1
+    USE = 2
+    PIN = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """Cached bytes by the reason that protects them. Each byte counts once."""
+
+    young_bytes: int
+    pinned_bytes: int
+    in_use_bytes: int
+
+    def why(self, why_young: str) -> str:
+        """Why not enough can be evicted."""
+        reasons = (
+            (self.young_bytes, why_young),
+            (self.pinned_bytes, "are pinned"),
+            (self.in_use_bytes, "are in use"),
+        )
+        told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size]
+        return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Reads candidates lazily, oldest first, from ``rest`` into ``offered`` for the policy."""
+
+    rest: Iterator[Candidate]
+    wanted: int
+    count_min: int
+    offered: dict[CopyId, Candidate] = field(default_factory=dict)
+
+    def fill(self, skip: Collection[CopyId]) -> None:
+        """Add candidates until they would free ``wanted`` and number at least ``count_min``."""
+        missing = self.wanted - sum(candidate.freed_bytes for candidate in self.offered.values())
+        for candidate in self.rest:
+            if candidate.copy_id not in skip and candidate.copy_id not in self.offered:
+                self.offered[candidate.copy_id] = candidate
+                missing -= candidate.freed_bytes
+                if missing <= 0 and len(self.offered) >= self.count_min:
+                    break
+
+
+class Search:
+    """One search for victims. Methods are slow and raise LocalError.
+
+    Copies used after ``newest_s`` are young, and those used after ``idle_s`` are never candidates.
+    All amounts are in ``measure``, also those of ``core``, whose choice is the same in any unit.
+    """
+
+    def __init__(
+        self, disk: Registry, newest_s: float | None = None, measure: Measure = Measure.DISK_BYTES
+    ) -> None:
+        """Search among the copies last used by ``newest_s``; by default those not young."""
+        now_s = time.time()
+        self._store = store = disk.replicas
+        self._index = store.index
+        self._directories = DirectoryEviction(disk)
+        self.guard = Guard(disk)
+        self.newest_s = store.newest_evictable_s() if newest_s is None else newest_s
+        # The cutoff for young copies that may go for a user's share or limit.
+        self.idle_s = max(self.newest_s, now_s - store.partials.account.limits.users.min_age_s)
+        self._measure = measure
+        self._count_elsewhere = store.hooks.count_elsewhere
+        self._in_use: set[CopyId] = set()  # the copies that this search has found in use
+
+    def for_space(
+        self, wanted: int, shares: Shares, why_young: str, skip: Collection[CopyId] = ()
+    ) -> list[Candidate]:
+        """Victims that free ``wanted``. Raises NoSpace, which says what protects the rest."""
+        others = list(_by_use(self.directories(), self._partials()))
+        _, _, old_bytes, old_count = self._index.kept(self.newest_s)
+        old = self._measure.of(old_bytes, old_count) + sum(other.freed_bytes for other in others)
+        victims: list[Candidate] = []
+        # If all of them together are not enough, skip the scan.
+        if self._may_yield(wanted - old, shares):
+            oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), others)
+            queues = [_Queue(oldest_first, wanted, CHOICE_MIN)]
+            for user in shares.above:
+                most = min(wanted, shares.excess_bytes(user))
+                copies = self._of_user(user, lambda users: shares.above.keys() >= set(users))
+                queues.append(_Queue(copies, most, CHOICE_PER_USER_MIN))
+
+            def choose(candidates: list[Candidate]) -> list[Candidate]:
+                return choose_fairly(candidates, wanted, time.time(), shares)
+
+            victims = self._unused(queues, choose, skip)
+        if not victims:
+            why = self.kept().why(why_young)
+            fair = "; the users above their share have too little that is idle"
+            raise NoSpace(why + fair if shares.above else why)
+        return victims
+
+    def for_limit(self, wanted: int, user: str, skip: Collection[CopyId] = ()) -> list[Candidate]:
+        """Copies that lower a user's charge by ``wanted``. Raises NoSpace."""
+        exempt = self._store.partials.account.exempt_replicas(user)
+
+        def without_exempt(copy: Candidate) -> Candidate:
+            held = self._directories.replicas_of(DirectoryId(copy.copy_id))
+            sizes_bytes = [exempt[key] for key in held if key in exempt]
+            exempt_amount = self._measure.of(sum(sizes_bytes), len(sizes_bytes))
+            return replace(copy, freed_bytes=max(0, copy.freed_bytes - exempt_amount))
+
+        copies = map(without_exempt, self._of_user(user, lambda _: True))
+        queue = _Queue(copies, wanted, CHOICE_PER_USER_MIN)
+
+        def choose(candidates: list[Candidate]) -> list[Candidate]:
+            return choose_victims(candidates, wanted, time.time())
+
+        victims = self._unused([queue], choose, skip)
+        if not victims:
+            raise NoSpace("too many of these copies are pinned, in use or just used")
+        return victims
+
+    def kept(self) -> Kept:
+        """Add up the protected bytes by reason.
+
+        A large file counts under the reason of the directories that hold it, or else under its own.
+        """
+        young_bytes, pinned_bytes, _, old_count = self._index.kept(self.newest_s)
+        sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
+
+        reasons: dict[CopyId, _Reason] = {}
+        for cached in self._directories.summaries():
+            reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
+            if cached.pinned:
+                reason = _Reason.PIN
+            elif cached.held or cached.directory_id in self._in_use:
+                reason = _Reason.USE
+            sizes[reason] += cached.own_bytes
+            for version_id in self._directories.replicas_of(cached.directory_id):
+                reasons[version_id] = max(reason, reasons.get(version_id, reason))
+
+        # Other replicas are in use if they were found open, or if only a hold protects them.
+        in_use = self._in_use.union(self.old_held(old_count))
+        reasons = dict.fromkeys(in_use, _Reason.USE) | reasons
+
+        # Count each unpinned replica under its reason, and no longer as young too.
+        with_reason = (key for key, reason in reasons.items() if reason)
+        for batch in batches(as_version_ids(with_reason), FILES_MAX):
+            pinned = self._index.wanted(batch, math.inf)
+            for version_id, replica in self._index.find_all(batch).items():
+                if version_id not in pinned:
+                    sizes[reasons[version_id]] += replica.stored_bytes
+                    if replica.last_used_s > self.newest_s:
+                        sizes[_Reason.YOUTH] -= replica.stored_bytes
+        return Kept(max(0, sizes[_Reason.YOUTH]), sizes[_Reason.PIN], sizes[_Reason.USE])
+
+    def old_held(self, old_count: int) -> dict[VersionId, int]:
+        """The replicas that only a hold protects, with their bytes on the disk.
+
+        This goes through the holds or through the about ``old_count`` old replicas, whichever are
+        fewer. A call holds each file of its list, and each of them may be refused.
+        """
+        uses = self._store.uses
+        if old_count < uses.held_count():
+            rows = chain.from_iterable(self._index.eviction_pages(self.newest_s))
+            return {key: stored_bytes for _, key, stored_bytes in rows if uses.held(key)}
+
+        found: dict[VersionId, int] = {}
+        for batch in batches(as_version_ids(uses.all_held()), FILES_MAX):
+            protected = self._index.wanted(batch, self.newest_s)
+            for version_id, replica in self._index.find_all(batch).items():
+                if version_id not in protected:
+                    found[version_id] = replica.stored_bytes
+        return found
+
+    def young_excess(self, shares: Shares) -> int:
+        """An upper bound of what users above the share lose besides their old copies."""
+        total = 0
+        for user in shares.above:
+            count, all_bytes, max_bytes = self._index.used_between(user, self.newest_s, self.idle_s)
+            cached_dirs = [copy.freed_bytes for copy in self.directories(user) if copy.young]
+            idle = self._measure.of(all_bytes, count) + sum(cached_dirs)
+            largest = max([self._measure.of(max_bytes), *cached_dirs])
+            total += min(idle, shares.excess_bytes(user) + largest)
+        return total
+
+    def _may_yield(self, wanted: int, shares: Shares) -> bool:
+        """Whether young copies may free this much. Sums their sizes only if it is in doubt."""
+        if wanted <= sum(map(shares.excess_bytes, shares.above)):
+            return True
+        return wanted <= self.young_excess(shares)
+
+    def _unused(
+        self,
+        queues: list[_Queue],
+        choose: Callable[[list[Candidate]], list[Candidate]],
+        skip: Collection[CopyId],
+    ) -> list[Candidate]:
+        """Let the policy ``choose`` from the queues, repeatedly until no victim is in use.
+
+        Returns no victims if there are not enough.
+        """
+        unused: set[CopyId] = set()
+        skip = set(skip)
+        look: Look = {}
+        while True:
+            candidates: dict[CopyId, Candidate] = {}
+            for queue in queues:
+                queue.fill(skip)
+                candidates |= queue.offered
+            count = self._count_elsewhere
+            elsewhere = count(as_version_ids(candidates)) if count else {}
+            victims = choose(
+                [
+                    replace(candidate, replicas_elsewhere=elsewhere.get(VersionId(copy_id), 0))
+                    for copy_id, candidate in candidates.items()
+                ]
+            )
+
+            asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
+            for batch in batches(as_version_ids(asked), FILES_MAX):
+                with self._store.unused(batch) as found:
+                    unused |= found
+            idle = self._directories.without_used(list(map(DirectoryId, asked)), look)
+            unused -= set(asked).difference(idle)
+            in_use = [copy_id for copy_id in asked if copy_id not in unused]
+            if not in_use:
+                return victims
+
+            skip.update(in_use)
+            self._in_use.update(in_use)
+            for copy_id in in_use:
+                for queue in queues:
+                    queue.offered.pop(copy_id, None)
+            # Marking them as used keeps them out of the next searches.
+            self.note_use(dict.fromkeys(as_version_ids(in_use), time.time()))
+
+    # --- candidates, least recently used first ------------------------------------------------
+
+    def directories(self, user: str | None = None) -> list[Candidate]:
+        """The old cached directories, or a user's idle ones.
+
+        Among the old ones, an unfinished copy ranks by the end of its build. Among a user's it
+        ranks by its last use, since it must go before the young copies that a job may still open.
+        """
+        newest_s = self.newest_s if user is None else self.idle_s
+        found = []
+        for cached in self._directories.summaries():
+            if user not in (None, cached.user) or not cached.may_go(newest_s):
+                continue
+            if self.guard.keeps_directory(cached.directory_id):
+                self._in_use.add(cached.directory_id)
+            else:
+                freed = self._measure.of(cached.stored_bytes, cached.copies)
+                copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
+                if user is None:
+                    copy = replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
+                found.append(copy)
+        return sorted(found, key=lambda copy: copy.last_used_s)
+
+    def _partials(self, user: str | None = None) -> list[Candidate]:
+        """The idle partial files, or those of one user. None of them is young."""
+        return [
+            Candidate(
+                partial.version_id,
+                self._measure.of(partial.reserved_bytes),
+                partial.last_used_s,
+                users=partial.users,
+                unfinished=True,
+            )
+            for partial in IdlePartials(self._store).oldest_first()
+            if user is None or user in partial.users
+        ]
+
+    def replicas(self, *, with_users: bool = False) -> Iterator[Candidate]:
+        """The old replicas."""
+        for page in self._index.eviction_pages(self.newest_s):
+            users = self._index.charged([row[1] for row in page]) if with_users else {}
+            yield from self._examine(page, page[-1][0], users, self.newest_s)
+
+    def _of_user(self, user: str, wanted: Callable[[Sequence[str]], bool]) -> Iterator[Candidate]:
+        """A user's idle copies and partial files, except replicas with users not ``wanted``."""
+
+        def replicas() -> Iterator[Candidate]:
+            for page in self._index.eviction_pages(self.idle_s, user):
+                users = self._index.charged([row[1] for row in page])
+                rows = [row for row in page if wanted(users.get(row[1], ()))]
+                yield from self._examine(rows, page[-1][0], users, self.idle_s)
+
+        return _by_use(replicas(), self.directories(user), self._partials(user))
+
+    def _examine(
+        self,
+        rows: Page,
+        page_end_s: float,
+        users: Mapping[VersionId, tuple[str, ...]],
+        newest_s: float,
+    ) -> list[Candidate]:
+        """The rows of a page that are not held and were last used by ``newest_s``.
+
+        If a file's atime is later than its recorded use, the index is updated. If that moves the
+        file beyond the page, it comes with a later one.
+        """
+        uses, read_s, here = self._store.uses, {}, []
+        rows = [row for row in rows if not uses.held(row[1])]
+        guarded = self.guard.kept_replicas([version_id for _, version_id, _ in rows])
+        self._in_use.update(guarded)
+        for last_used_s, version_id, stored_bytes in rows:
+            if version_id in guarded:
+                continue
+            used_s = max(self._store.last_used_s(version_id), last_used_s)
+            if used_s > last_used_s:
+                read_s[version_id] = used_s
+            if used_s <= min(newest_s, page_end_s):
+                freed = self._measure.of(stored_bytes)
+                here.append(self._candidate(version_id, freed, used_s, users.get(version_id, ())))
+        self.note_use(read_s)
+        return sorted(here, key=lambda candidate: candidate.last_used_s)
+
+    def _candidate(
+        self, key: CopyId, freed: int, used_s: float, users: tuple[str, ...]
+    ) -> Candidate:
+        return Candidate(key, freed, used_s, 0, users, used_s > self.newest_s)
+
+    def note_use(self, used_s: Mapping[VersionId, float]) -> None:
+        """Record the last uses of replicas, if the index has room."""
+        if not used_s:
+            return
+        try:
+            self._index.touch(used_s)
+        except NoSpace as error:  # the index cannot grow until something is evicted
+            log.info("%s", error)
+
+
+def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
+    return iter(heapq.merge(*sources, key=lambda candidate: candidate.last_used_s))

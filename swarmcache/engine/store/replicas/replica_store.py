@@ -1,0 +1,330 @@
+"""The replicas of one cache directory: their lock, validation, removal and quarantine.
+
+Removal deletes the links, the files and the row in that order, so it can be repeated after a crash.
+After a disk error ``retry_drops`` repeats it.
+
+A copy that may be corrupt is quarantined: it is no longer served, but its good chunks need not be
+fetched again. It becomes a partial file, and ``take_damaged`` reports it.
+
+Invariant: a replica that has lost a link or a file during removal is DOUBTFUL or has no row.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+
+from swarmcache.chunks import FileVersion, sparse_data_bytes
+from swarmcache.directories.records.table import CopyTable
+from swarmcache.engine.layout.object_files import ObjectFiles, object_name
+from swarmcache.engine.layout.user_tree import User, UserTree
+from swarmcache.engine.store.cache_root import CacheRoot
+from swarmcache.engine.store.chunk_sources import OpenReplicas
+from swarmcache.engine.store.downloads.partial_files import PartialFiles
+from swarmcache.engine.store.eviction_hooks import EvictionHooks
+from swarmcache.engine.store.index.cache_index import CacheIndex
+from swarmcache.engine.store.index.rows import Replica
+from swarmcache.engine.store.replicas.own_reads import OwnReads
+from swarmcache.engine.store.replicas.uses import Uses
+from swarmcache.errors import LocalError, NoSpace
+from swarmcache.system.files.disk_calls import LastUsesLock, Stamp, disk_errors
+from swarmcache.system.files.in_use import UseCheck, may_be_written
+from swarmcache.values.ids import VersionId
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Damaged:
+    """A quarantined copy, now a partial file whose corrupt chunks must be fetched again.
+
+    ``users``: the users who had links to it.
+    """
+
+    version: FileVersion
+    chunk_size_bytes: int
+    users: tuple[User, ...] = ()
+
+
+class ReplicaStore:
+    """Objects, links and index rows, kept consistent under ``lock``. Thread-safe."""
+
+    def __init__(
+        self,
+        root: CacheRoot,
+        index: CacheIndex,
+        tree: UserTree,
+        partials: PartialFiles,
+        copies: CopyTable,
+    ) -> None:
+        self.root = root
+        self.index = index
+        self.tree = tree
+        self.partials = partials
+        self.copies = copies
+        self.hooks = EvictionHooks()  # replaced by those of the node
+        self.objects = ObjectFiles(root.objects_fd)
+        self.sources = OpenReplicas(self.objects)
+        self.uses = Uses()
+        self.use_check = UseCheck(root.partial_fd)
+        self.own_reads = OwnReads()
+        # Guards objects, links and their rows. Usually held for well under 1 ms.
+        self.lock = LastUsesLock()
+        # The quarantined copies whose ctime the cache's job has changed, with their users. Wrong
+        # content in such a copy is that job's edit.
+        self.touched: dict[VersionId, list[User]] = {}
+        self._half_dropped: dict[VersionId, Replica] = {}
+        self._damaged: dict[VersionId, Damaged | None] = {}
+        self._damaged_lock = threading.Lock()
+
+    def checked(self, version_id: VersionId) -> Replica | None:
+        """The replica if it may be served; quarantines a modified one. Needs the lock."""
+        replica = self.index.find(version_id)
+        if replica is None or not replica.trusted:
+            return None
+        if self.uses.leaving(version_id):
+            return None  # eviction may have deleted its files, which is no damage
+        stamp = self.objects.stamp(version_id)
+        if stamp == replica.stamp:
+            return replica
+
+        # In a job's cache with writable copies, an edit by that job is not corruption.
+        since_ns = self.objects.editable_since_ns
+        changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
+        is_by_job = stamp is not None and since_ns is not None and stamp.ctime_ns >= since_ns
+        if changed and is_by_job:
+            self._leave_to_job(version_id)
+            return None
+        # There, it is also normal that the job renames a copy or changes its mode.
+        log.log(
+            logging.WARNING if changed or since_ns is None else logging.INFO,
+            "the copy of %s was modified (%s, expected %s); quarantined",
+            os.fsdecode(replica.path),
+            stamp,
+            replica.stamp,
+        )
+        if is_by_job:
+            self.touched[version_id] = self.index.links(version_id)
+        self.quarantine(replica, is_touched=stamp is not None and not changed)
+        return None
+
+    def _leave_to_job(self, version_id: VersionId) -> None:
+        """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
+        self.sources.withhold(version_id)
+        self.lock.close_later(self.objects.keep(version_id))
+        self.objects.remove(version_id)
+        self.sources.uncache(version_id)
+        self.index.delete(version_id)
+        with self._damaged_lock:
+            self._damaged[version_id] = None
+
+    def knows(self, version_id: VersionId) -> bool:
+        """Whether there is a replica, trusted or not, or a partial file. Raises LocalError."""
+        # Checks the disk, because the index may not list all objects yet.
+        return self.partials.knows(version_id) or self.objects.stamp(version_id) is not None
+
+    def other_versions(self, version: FileVersion) -> list[VersionId]:
+        """The other cached versions of this source. A file at the same path on another file system,
+        such as a user's own mount, is not one of them."""
+        others = self.index.versions_of(version.path).keys() - {version.version_id}
+        found = filter(None, map(self.objects.manifest, others))
+        return [other.version_id for other, _ in found if other.home == version.home]
+
+    # --- removal ----------------------------------------------------------------------------------
+
+    def drop(self, replica: Replica) -> None:
+        """Remove a replica's links, files and row. Needs the lock. Raises LocalError."""
+        self._half_dropped[replica.version_id] = replica
+        with suppress(NoSpace):  # deleting the files needs no space, and frees some
+            self.index.doubt(replica.version_id)
+        self._remove_files(replica)
+        self.sources.uncache(replica.version_id)
+        self.index.delete(replica.version_id)
+        del self._half_dropped[replica.version_id]
+        self.own_reads.interrupt(replica.version_id)
+
+    def drop_if_there(self, version_id: VersionId) -> None:
+        """Remove a replica and all links to it. Raises LocalError."""
+        with self.lock:
+            replica = self.index.find(version_id)
+            if replica is not None:
+                self.drop(replica)
+
+    def retry_drops(self) -> None:
+        """Finish the removals that a disk error interrupted.
+
+        Tries all of them, then raises the first LocalError.
+        """
+        failed: LocalError | None = None
+        with self.lock:
+            for replica in list(self._half_dropped.values()):
+                try:
+                    self.drop(replica)
+                except LocalError as error:
+                    failed = failed or error
+        if failed is not None:
+            raise failed
+
+    def unlink_all(self, replica: Replica, *, twins: bool = True) -> list[User]:
+        """Remove all users' links to a replica, with any ``twins``; returns those users."""
+        users = self.index.links(replica.version_id)
+        for user in users:
+            self.tree.unlink(user, replica.path, replica.stamp.inode)
+        status = self.objects.status(replica.version_id)
+        if status is not None and status.st_nlink > 1:
+            # A rebuilt index may not know all links.
+            users += self.tree.unlink_all(replica.path, Stamp.of(status).inode)
+            for user, path in self.copies.twins_of(replica.version_id) if twins else ():
+                self.tree.unlink(user, path, replica.stamp.inode)
+        return users
+
+    def _remove_files(self, replica: Replica) -> None:
+        self.unlink_all(replica)
+        # Freeing a large file is slow, so it happens after the lock is released.
+        self.lock.close_later(self.objects.keep(replica.version_id))
+        self.objects.remove(replica.version_id)
+        self.root.removed_files += 1
+
+    # --- quarantine -------------------------------------------------------------------------------
+
+    def quarantine(self, replica: Replica, *, is_touched: bool = False) -> None:
+        """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError.
+
+        ``is_touched``: only its ctime has changed, as when a job removes one of its names. Its
+        further names then stay during the check, and so do the links of several users.
+        """
+        version_id = replica.version_id
+        self.sources.withhold(version_id)
+        stamp = self.objects.stamp(version_id)
+        users = self.index.links(version_id)
+        if not is_touched or len({user.uid for user in users}) < 2:
+            users = self.unlink_all(replica, twins=not is_touched)
+        # Nothing can be salvaged from a replaced or resized file.
+        same_file = stamp is not None and (stamp.inode, stamp.size_bytes) == (
+            replica.stamp.inode,
+            replica.stamp.size_bytes,
+        )
+        taken_back = self.take_back(version_id) if same_file else None
+        if taken_back is None:
+            self.drop(replica)
+        else:
+            taken_back = dataclasses.replace(taken_back, users=tuple(users))
+        with self._damaged_lock:
+            self._damaged[version_id] = taken_back
+
+    def take_back(self, version_id: VersionId) -> Damaged | None:
+        """Turn an object into a resumable partial file; None if that is not possible.
+
+        A crash leaves either a DOUBTFUL row with its object, or a partial file. Raises LocalError.
+        """
+        if self.objects.stamp(version_id) is None:
+            return None  # the usual case for a new download, which must not wait for the lock
+        name = object_name(version_id)
+        with self.lock, disk_errors(f"move {name} to the partial files"):
+            half_dropped = self._half_dropped.get(version_id)
+            if half_dropped is not None:  # else ``retry_drops`` would drop its successor
+                self.drop(half_dropped)
+                return None
+            status = self.objects.status(version_id)
+            decoded = self.objects.manifest(version_id)
+            if status is None or decoded is None or status.st_size != decoded[0].size_bytes:
+                return None
+            if may_be_written(name, self.objects.fd):
+                return None  # a writer could change chunks after they are verified
+
+            version, manifest = decoded
+            version = dataclasses.replace(version, data_bytes=sparse_data_bytes(status))
+            self.index.doubt(version_id)
+            if not self.partials.adopt(version, manifest, (name, self.objects.fd)):
+                return None
+            self.objects.remove_manifest(version_id)
+            self.index.delete(version_id)
+            self.sources.uncache(version_id)
+            return Damaged(version, manifest.layout.chunk_size_bytes)
+
+    def lose(self, version_id: VersionId) -> None:
+        """Drop an already announced copy, and report it in ``take_damaged``. Raises LocalError."""
+        with self._damaged_lock:
+            self._damaged[version_id] = None
+        self.drop_if_there(version_id)
+
+    def report_damaged(self, damaged: Damaged) -> None:
+        """Have ``take_damaged`` report a partial file that was a copy."""
+        with self._damaged_lock:
+            self._damaged[damaged.version.version_id] = damaged
+
+    def take_damaged(self) -> dict[VersionId, Damaged | None]:
+        """The copies quarantined or lost since the last call and not yet repaired, by version id.
+        The value is None if nothing could be salvaged."""
+        with self._damaged_lock:
+            damaged, self._damaged = self._damaged, {}
+        return damaged
+
+    def is_damaged(self, version_id: VersionId) -> bool:
+        """Whether ``take_damaged`` will report it."""
+        return version_id in self._damaged
+
+    def users_of_damaged(self, version_id: VersionId) -> Sequence[User]:
+        """The users who had links to a quarantined copy."""
+        with self._damaged_lock:
+            damaged = self._damaged.get(version_id)
+        return () if damaged is None else damaged.users
+
+    def repaired(self, version_id: VersionId) -> None:
+        """Forget the damage to a copy that has been published again."""
+        self.touched.pop(version_id, None)
+        with self._damaged_lock:
+            self._damaged.pop(version_id, None)
+
+    # --- for the evictor --------------------------------------------------------------------------
+
+    def newest_evictable_s(self) -> float:
+        """The cutoff for eviction: copies used after this time are *young*, and normally stay."""
+        if self.hooks.job_start_s is not None:
+            return self.hooks.job_start_s
+        return time.time() - self.partials.account.limits.min_age_s
+
+    def last_used_s(self, version_id: VersionId) -> float:
+        """The last use according to the daemon's memory and the atime; 0 if neither has one."""
+        # A wrong clock may have left an atime in the future.
+        read_s = min(self.objects.read_s(version_id), time.time())
+        return max(self.uses.used_s(version_id), read_s)
+
+    @contextmanager
+    def unused(self, version_ids: Sequence[VersionId]) -> Iterator[set[VersionId]]:
+        """Yield those of at most ``FILES_MAX`` replicas that are not open; see ``UseCheck``."""
+        names = {object_name(version_id): version_id for version_id in version_ids}
+        for version_id in version_ids:
+            self.sources.uncache(version_id)  # stays open if a peer is being served
+        with (
+            self.own_reads.suspended(version_ids),
+            disk_errors("find out which files are in use"),
+            self.use_check.unused(list(names), self.objects.fd) as unused,
+        ):
+            yield {names[name] for name in unused}
+
+    def remove_files(self, version_id: VersionId) -> Replica | None:
+        """Remove a replica's links and files, and return its row; None if it has none."""
+        with self.lock:
+            replica = self.index.find(version_id)
+            if replica is not None:
+                self._half_dropped[version_id] = replica
+                self._remove_files(replica)
+            return replica
+
+    def remove_rows(self, replicas: Sequence[Replica]) -> None:
+        """Remove the rows that ``remove_files`` returned."""
+        with self.lock:
+            self.index.delete_all(replicas)
+            for replica in replicas:
+                self._half_dropped.pop(replica.version_id, None)
+        try:
+            self.index.database.shorten_log()
+        except NoSpace as error:  # the next call will have more space
+            log.info("%s", error)

@@ -1,0 +1,127 @@
+"""What one cache directory offers to peers: its replicas, packs and partial files."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+
+from swarmcache.chunks import ChunkLayout, Manifest, SmallFile
+from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.layout.manifest_files import SUFFIX
+from swarmcache.engine.store.chunk_sources import ChunkSource
+from swarmcache.engine.store.index.rows import Replica
+from swarmcache.engine.store.replicas.replica_store import Damaged
+from swarmcache.system.files.disk_calls import SharedFile, Stamp, disk_errors
+from swarmcache.values.ids import VersionId
+
+
+class Serving:
+    """Lists, opens and reads what peers may fetch. Thread-safe."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._store = store = registry.replicas
+        self._index, self._objects = store.index, store.objects
+
+    def replicas(self) -> Iterator[VersionId]:
+        """Version ids of all verified replicas, and of the packs that copies can supply."""
+        assembled = (pack for pack in self._registry.packs.ids() if not self._is_trusted(pack))
+        return chain(self._index.trusted_ids(), assembled)
+
+    def _is_trusted(self, version_id: VersionId) -> bool:
+        replica = self._index.find(version_id)
+        return replica is not None and replica.trusted
+
+    def manifest(self, version_id: VersionId) -> Manifest | None:
+        """The chunk digests of a replica; None if it is absent or its manifest is corrupt."""
+        decoded = self._objects.manifest(version_id)
+        return decoded[1] if decoded else self._registry.packs.manifest(version_id)
+
+    def take_damaged(self) -> dict[VersionId, Damaged | None]:
+        """``ReplicaStore.take_damaged``, plus None for each pack that is no longer served."""
+        return dict.fromkeys(self._registry.packs.take_withdrawn()) | self._store.take_damaged()
+
+    def open_source(self, version_id: VersionId) -> ChunkSource | None:
+        """Open a replica or partial file to serve its chunks; the caller closes it.
+
+        None if there is neither. Raises LocalError if the disk fails.
+        """
+        partial = self._store.partials.open.get(version_id)
+        if partial is not None and partial.file.retain():
+            file = _read_only(partial.file) if partial.version.executable else partial.file
+            return ChunkSource(file, partial.layout, partial.has)
+        if pack := self._registry.open_pack(version_id):  # which saves a query for each
+            return pack
+        replica = self._index.find(version_id)
+        if replica is None:
+            return None
+        source = self._open_replica(replica)
+        if source is not None and replica.trusted:
+            with disk_errors("stat a replica"):
+                if Stamp.of(os.fstat(source.fd)) == replica.stamp:
+                    return source
+        if source is not None:
+            source.close()
+        # The file differs from its row: it was modified, or another thread is linking it.
+        with self._store.lock:
+            checked = self._store.checked(version_id)
+            source = self._open_replica(checked) if checked else None
+        return source
+
+    def _open_replica(self, replica: Replica) -> ChunkSource | None:
+        layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)
+        with disk_errors("open a replica"), suppress(FileNotFoundError):
+            return self._store.sources.open(replica.version_id, layout)
+        return None
+
+    def read_files(self, version_ids: Sequence[VersionId]) -> list[SmallFile]:
+        """Read the single-chunk replicas among these, to serve them to a peer.
+
+        Raises LocalError if the disk fails.
+        """
+        found = self._index.find_all(version_ids)
+        # In the order of the request, which is usually the order in which they were written.
+        replicas = [found[key] for key in dict.fromkeys(version_ids) if key in found]
+        replicas = [replica for replica in replicas if _is_served_whole(replica)]
+
+        self._objects.read_ahead((replica.version_id for replica in replicas), SUFFIX)
+        self._objects.read_ahead(each.version_id for each in replicas if each.stamp.size_bytes)
+        return list(filter(None, map(self._read_file, replicas)))
+
+    def _read_file(self, replica: Replica) -> SmallFile | None:
+        """Read a replica whole; None if it differs from its index row; see ``open_source``."""
+        size_bytes = replica.stamp.size_bytes
+        manifest = self.manifest(replica.version_id)
+        with disk_errors("read a replica"):
+            try:
+                fd = self._objects.open(replica.version_id)
+            except FileNotFoundError:
+                return None
+            try:
+                data = os.read(fd, size_bytes)
+                as_expected = Stamp.of(os.fstat(fd)) == replica.stamp
+            finally:
+                os.close(fd)
+        if manifest is None or not as_expected or len(data) != size_bytes:
+            return None
+        return SmallFile(replica.version_id, manifest.digests[0], data)
+
+
+def _read_only(file: SharedFile) -> SharedFile:
+    """Exchange one use of a writable file for a read-only descriptor. Raises LocalError.
+
+    An upload may outlast the download, and Linux does not execute a file that is open for writing.
+    """
+    try:
+        with disk_errors("open a partial file"):
+            return SharedFile(os.open(f"/proc/self/fd/{file.fd}", os.O_RDONLY | os.O_CLOEXEC))
+    finally:
+        file.release()
+
+
+def _is_served_whole(replica: Replica) -> bool:
+    """Whether ``read_files`` serves a replica: it is trusted, and a single chunk."""
+    layout = ChunkLayout(replica.stamp.size_bytes, replica.chunk_size_bytes)
+    return replica.trusted and layout.chunk_count == 1

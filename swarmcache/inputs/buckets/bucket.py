@@ -1,0 +1,221 @@
+"""The requests to one bucket, each repeated for as long as its failure may pass."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any, TypeVar
+
+from swarmcache.engine.wire.relay import ObjectVersion
+from swarmcache.errors import SourceChanged, SwarmcacheError
+from swarmcache.inputs.buckets.bucket_settings import bucket_variables
+from swarmcache.inputs.buckets.connection import Connection
+from swarmcache.inputs.buckets.failures import RequestFailed, failure_of
+from swarmcache.inputs.buckets.fast_reads import PART_BYTES, FastReads, Trial
+from swarmcache.inputs.buckets.objects import tag_of, version_from
+from swarmcache.inputs.buckets.outages import OUTAGE_MAX_S, Outage
+from swarmcache.inputs.buckets.owners import NameOwner
+
+PAUSE_FIRST_S = 0.05
+PAUSE_MAX_S = 4.0
+WAKE_S = 0.25  # how often a pause calls ``on_wait``
+# After a refusal the settings are read again, unless they are younger than this. botocore renews
+# only the keys that it has obtained itself, not those in a file.
+SETTINGS_KEPT_S = 10.0
+_GONE = (404, 416)  # the object is removed, or has become shorter
+_OTHER_RANGE = "the endpoint sent another range than the requested one"
+_LISTING_FIELDS = frozenset({"Contents", "IsTruncated", "KeyCount", "Name"})
+
+Result = TypeVar("Result")
+# Called with the last failure while a request waits to be repeated. It may raise to end the wait.
+OnWait = Callable[[str], None]
+
+# By pid. A forked child must not touch its parent's connections, or a lock that was held.
+_buckets: dict[int, tuple[threading.Lock, dict[str, Bucket]]] = {}
+
+
+def bucket_named(name: str) -> Bucket:
+    """The bucket of this name by the current variables. Raises RequestFailed."""
+    variables = bucket_variables(os.environb)
+    lock, buckets = _buckets.setdefault(os.getpid(), (threading.Lock(), {}))
+    with lock:
+        former = buckets.get(name)
+        if former is not None and former.variables == variables:
+            return former
+
+        buckets[name] = Bucket(name, variables)
+        if former is not None:
+            former.close_idle_connections()
+        return buckets[name]
+
+
+class Bucket:
+    """A bucket at its ``endpoint``. Thread-safe. Its methods raise SourceUnreadable."""
+
+    def __init__(self, name: str, variables: dict[bytes, bytes]) -> None:
+        self.name = name
+        self.variables = variables
+        self._connection = Connection(name)
+        self._renewing = threading.Lock()
+        self._trial = Trial()
+        self.endpoint = self._connection.endpoint
+        self.owner = NameOwner(self.endpoint, name, self._connection.identity)
+
+    def head(self, key: str, on_wait: OnWait) -> ObjectVersion:
+        """The current version of an object."""
+        found = self._request(lambda it: it.client.head_object(Bucket=self.name, Key=key), on_wait)
+        return version_from(found, "ContentLength")
+
+    def list_page(self, on_wait: OnWait, **parameters: object) -> dict[str, Any]:
+        """The reply to one ListObjectsV2 with these parameters."""
+
+        def request(connection: Connection) -> Any:
+            reply = connection.client.list_objects_v2(Bucket=self.name, **parameters)
+            if _LISTING_FIELDS.isdisjoint(reply):  # botocore accepts any 200, as a gateway's page
+                raise RequestFailed("the endpoint's reply is no listing", is_transient=True)
+            return reply
+
+        page: dict[str, Any] = self._request(request, on_wait)
+        return page
+
+    def read(
+        self,
+        key: str,
+        version: ObjectVersion,
+        offset: int,
+        size_bytes: int,
+        on_wait: OnWait,
+        outage: Outage,
+    ) -> Iterator[memoryview]:
+        """Yield a range of one version in parts. Raises SourceChanged too."""
+        end = offset + size_bytes
+        has_only_obstore_failed = False
+        if self._trial.allows_attempt:
+            reads = self._request(lambda it: it.fast_reads(), on_wait)
+            has_only_obstore_failed = True  # until it gives data, or botocore fails too
+            for part in _get_fast(reads, key, version, offset, end):
+                self._trial.note_success()
+                outage.note_data()
+                has_only_obstore_failed = False
+                offset += len(part)
+                yield part
+
+        retries = _Retries(self, on_wait, outage)
+        while offset < end:
+            connection = self._connection
+            try:
+                for part in self._get(connection, key, version, offset, end):
+                    if has_only_obstore_failed:
+                        self._trial.note_lone_failure()
+                        has_only_obstore_failed = False
+                    offset += len(part)
+                    outage.note_data()
+                    retries = _Retries(self, on_wait, outage)
+                    yield part
+            except RequestFailed as failure:
+                has_only_obstore_failed = False
+                if failure.status in _GONE:
+                    raise SourceChanged("the object was replaced or removed") from None
+                retries.after(failure, connection)
+
+    def renew(self, refused: Connection) -> bool:
+        """Read the settings again after a refusal, and return whether there are newer ones."""
+        with self._renewing:
+            is_old = time.monotonic() >= refused.made_s + SETTINGS_KEPT_S
+            if self._connection is refused and is_old:
+                renewed = Connection(self.name)
+                self.close_idle_connections()
+                self._connection = renewed if renewed.endpoint == self.endpoint else refused
+            return self._connection is not refused
+
+    def close_idle_connections(self) -> None:
+        self._connection.client.close()
+
+    def _request(self, attempt: Callable[[Connection], Result], on_wait: OnWait) -> Result:
+        """Make attempts until one succeeds."""
+        retries = _Retries(self, on_wait, Outage())
+        while True:
+            connection = self._connection
+            try:
+                return attempt(connection)
+            except Exception as error:
+                failure = failure_of(error, self.endpoint)
+            retries.after(failure, connection)
+
+    def _get(
+        self, connection: Connection, key: str, version: ObjectVersion, offset: int, end: int
+    ) -> Iterator[memoryview]:
+        """Yield the parts of one GET by botocore. Raises RequestFailed, SourceChanged."""
+        try:
+            wanted = f"bytes={offset}-{end - 1}"
+            found = connection.client.get_object(Bucket=self.name, Key=key, Range=wanted)
+            with closing(found["Body"]) as body:
+                _require_version(found.get("ETag"), version)
+                begins_right = "ContentRange" in found or not offset
+                if not begins_right or found.get("ContentLength") != end - offset:
+                    raise RequestFailed(_OTHER_RANGE)
+                yield from (memoryview(part) for part in body.iter_chunks(PART_BYTES))
+        except SwarmcacheError:
+            raise
+        except Exception as error:
+            raise failure_of(error, self.endpoint) from None
+
+
+def _get_fast(
+    reads: FastReads, key: str, version: ObjectVersion, offset: int, end: int
+) -> Iterator[memoryview]:
+    """Yield the parts of one GET by obstore until it fails. Raises RequestFailed, SourceChanged."""
+    reply = reads.get(key, offset, end - offset)
+    if reply is None:
+        return
+
+    _require_version(reply.etag, version)
+    for part in reply.parts:
+        offset += len(part)
+        if offset > end:
+            raise RequestFailed(_OTHER_RANGE)
+        yield part
+
+
+class _Retries:
+    """The failures of one request in a row, which are part of an ``outage``."""
+
+    def __init__(self, bucket: Bucket, on_wait: OnWait, outage: Outage) -> None:
+        self._bucket = bucket
+        self._on_wait = on_wait
+        self._outage = outage
+        self._began_s = time.monotonic()
+        self._counter = itertools.count()
+        self._has_renewed = False
+
+    def after(self, failure: RequestFailed, connection: Connection) -> None:
+        """Return when the request should be repeated, or else raise its failure."""
+        if failure.is_refusal and not failure.is_transient and not self._has_renewed:
+            self._has_renewed = True
+            if self._bucket.renew(connection):
+                return
+        if failure.status in (401, 403) and not connection.signs:
+            raise RequestFailed(f"{failure} to a request without keys", failure.status)
+        if not failure.is_transient:
+            raise failure
+        now_s = time.monotonic()
+        lasted_s = max(self._outage.note_failure(now_s), now_s - self._began_s)
+        if lasted_s >= OUTAGE_MAX_S:
+            endpoint = self._bucket.endpoint
+            raise RequestFailed(f"{endpoint} is down for {OUTAGE_MAX_S:g} s: {failure}")
+
+        longest_s = min(PAUSE_FIRST_S * 2 ** next(self._counter), PAUSE_MAX_S)
+        resume_s = time.monotonic() + random.uniform(longest_s / 2, longest_s)
+        while (left_s := resume_s - time.monotonic()) > 0:
+            time.sleep(min(left_s, WAKE_S))
+            self._on_wait(str(failure))
+
+
+def _require_version(etag: str | None, version: ObjectVersion) -> None:
+    if tag_of(etag) != version.tag:
+        raise SourceChanged("the object was replaced")

@@ -1,0 +1,186 @@
+"""A prefix as the source of a directory: its listing is the scan, and each file is one GET."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+
+from swarmcache.directories.client.packs import Pack
+from swarmcache.directories.client.trees import Work
+from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
+from swarmcache.engine.client.calls.workers import TaskGroup
+from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests
+from swarmcache.engine.wire.directories import EntryUnreadable, Scan
+from swarmcache.engine.wire.relay import Claim, ObjectVersion
+from swarmcache.engine.wire.snapshot import Entry, Snapshot, encode_snapshot
+from swarmcache.errors import (
+    NotCached,
+    SourceChanged,
+    SourceFailed,
+    SourceUnreadable,
+    SwarmcacheError,
+)
+from swarmcache.inputs.buckets.inventory import Inventory
+from swarmcache.inputs.buckets.limits import affordable_requests
+from swarmcache.inputs.buckets.listing import pages, start_of_keys, version_with_data
+from swarmcache.inputs.buckets.objects import entries_of, prefix_of, version_in
+from swarmcache.inputs.buckets.relays import open_relay
+from swarmcache.inputs.buckets.urls import BucketUrl, ListedUrl
+from swarmcache.system.clock import now_s
+
+
+class Prefix:
+    """An open prefix or selection: the ``Tree`` of a session, whose ``fd`` is a relay.
+
+    The first key that cannot be read becomes the ``failure`` of the URL, and ends the request.
+    """
+
+    fd = -1
+    listed_count = 0
+
+    def __init__(self, url: BucketUrl) -> None:
+        """Raises SourceUnreadable."""
+        self._url = url
+        self._prefix = prefix_of(url.key)
+        self.path = url.source_path
+        self._slow_reads = SlowRequests()
+        self.fd = open_relay(Claim(self.path))
+
+    def __del__(self) -> None:
+        if self.fd >= 0:
+            os.close(self.fd)
+
+    @property
+    def further_threads_max(self) -> int:
+        if self._slow_reads.count >= SLOW_SMALL_MAX:
+            return 0
+        return SMALL_PER_REQUEST * affordable_requests()
+
+    def is_at(self, asked: bytes) -> bool:
+        return True
+
+    def scan(self, task: Scan, work: Work) -> bytes:
+        if self._url.failure is not None:
+            raise self._url.failure
+        try:
+            return encode_snapshot(self._entries(task, work))
+        except SourceUnreadable as error:
+            self._url.failure = SourceUnreadable(str(error))
+            raise
+        except NotCached as error:
+            self._url.failure = NotCached(str(error), reason_code=error.reason_code)
+            raise
+        finally:
+            self.listed_count = 0
+
+    def read_pack(self, pack: Pack, per_task: int, work: Work) -> memoryview:
+        """Read the rest of a pack. It has one slot, and so at most ``THREADS_REMOTE`` requests."""
+        offsets = deque(pack.unread)
+
+        def read_files() -> None:
+            try:
+                while (offset := _take(offsets)) is not None:
+                    self._read_file(pack, offset, work)
+            finally:
+                offsets.clear()  # a failure ends the other threads too
+
+        group = TaskGroup(work.workers)
+        for _ in range(min(len(offsets), THREADS_REMOTE)):
+            group.submit(read_files)
+        group.wait()
+        return pack.data
+
+    def name_of(self, entry: Entry) -> bytes:
+        return self._url.below(entry.name, version_in(entry))
+
+    def cause_of_failure(self, entry: Entry, name: bytes) -> type[SourceChanged | SourceFailed]:
+        assert isinstance(name, ListedUrl)
+        if name.failure is not None:
+            return type(self._unreadable(entry, name.failure))
+        return SourceChanged if name.has_changed else SourceFailed
+
+    def _entries(self, task: Scan, work: Work) -> list[Entry]:
+        """List the prefix, and return the entries of its copy."""
+        inventory = self._list(task.capacity_bytes, work)
+
+        # Ceph lists an object that Swift has stored in segments as empty.
+        former = Snapshot(task.former).entries() if task.former and inventory.has_empty else ()
+        corrected = self._versions_with_data(inventory.doubtful_keys(former), work)
+
+        entries = entries_of(self._prefix, inventory.objects(corrected))
+        if self._url.patterns and not entries:
+            raise SourceUnreadable("no object matches its patterns")
+        return entries
+
+    def _list(self, capacity_bytes: int | None, work: Work) -> Inventory:
+        bucket, patterns = self._url.bucket, self._url.patterns
+        inventory = Inventory(self._prefix, patterns)
+        start = start_of_keys(bucket, self._prefix, patterns)
+
+        work.gate()
+        for page in pages(bucket, start, lambda _: work.require_open()):
+            self.listed_count += len(page.items)
+            inventory.add(page.items)
+            if not page.is_last:  # the daemon's refusal of a whole listing tells more
+                inventory.require_fit(capacity_bytes)
+            work.gate()
+        return inventory
+
+    def _versions_with_data(self, keys: list[str], work: Work) -> dict[str, ObjectVersion]:
+        """Ask for objects that are listed as empty, and return the versions of those with data."""
+        found = {}
+
+        def ask(batch: list[str]) -> None:
+            for key in batch:
+                work.gate()
+                version = version_with_data(self._url.bucket, key, lambda _: work.require_open())
+                if version is not None:
+                    found[key] = version
+
+        group = TaskGroup(work.workers)
+        for batch in work.workers.batches(keys, 1):
+            group.submit(ask, batch)
+        group.wait()
+        return found
+
+    def _read_file(self, pack: Pack, offset: int, work: Work) -> None:
+        entry = pack.unread[offset]
+        key = self._prefix + entry.name.decode()
+        work.gate()
+
+        began_s = now_s()
+        parts = self._url.bucket.read(
+            key,
+            version_in(entry),
+            0,
+            entry.size_bytes,
+            lambda _: work.require_open(),
+            self._url.outage,
+        )
+        position = offset
+        try:
+            for part in parts:
+                pack.data[position : position + len(part)] = part
+                position += len(part)
+                work.step()
+        except SourceChanged as error:
+            raise SourceChanged(f"{key!r} in it changed after the listing") from error
+        except SourceUnreadable as error:
+            raise self._unreadable(entry, error) from error
+
+        del pack.unread[offset]
+        self._slow_reads.note(now_s() - began_s, now_s())
+
+    def _unreadable(self, entry: Entry, cause: SwarmcacheError) -> EntryUnreadable:
+        """Note that a key cannot be read. The daemon then asks for a new scan, which fails."""
+        reason = f"the key {self._prefix + entry.name.decode()!r}: {cause}"
+        self._url.failure = SourceUnreadable(reason)
+        return EntryUnreadable(reason)
+
+
+def _take(offsets: deque[int]) -> int | None:
+    """The next offset, or None if all are taken. Thread-safe."""
+    try:
+        return offsets.popleft()
+    except IndexError:
+        return None

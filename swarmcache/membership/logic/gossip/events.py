@@ -1,0 +1,96 @@
+"""The events and effects of the gossip state machine."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import TypeAlias
+
+from swarmcache.membership.logic.gossip.records import NodeStatus
+
+# The timeout of ``TryConnect``: a thousand round trips of a cluster network.
+CONNECT_S = 1.0
+
+# --- events -------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class DatagramReceived:
+    """An authenticated payload. ``sender_id``: the ``node_id`` from its envelope."""
+
+    sender_id: bytes
+    payload: bytes
+
+
+@dataclass(slots=True)
+class StatusMeasured:
+    """This node's current status. It is published early if it has changed significantly."""
+
+    status: NodeStatus
+
+
+@dataclass(slots=True)
+class SeedsKnown:
+    """Addresses of nodes that are probably alive, from the tracker or the peers file. The more
+    often they come, the sooner a partition heals."""
+
+    addresses: list[str]
+
+
+class ConnectOutcome(Enum):
+    """``REFUSED``: the host is up but nothing listens. ``UNKNOWN``: no response."""
+
+    ACCEPTED = 1
+    REFUSED = 2
+    UNKNOWN = 3
+
+
+@dataclass(slots=True)
+class ConnectTried:
+    """The result of ``TryConnect``."""
+
+    node: str
+    outcome: ConnectOutcome
+
+
+@dataclass(slots=True)
+class Leaving:
+    """The daemon is shutting down. Send the returned datagrams, then stop."""
+
+
+@dataclass(slots=True)
+class TimePassed:
+    """The time given by ``wake_at_s`` has been reached."""
+
+
+GossipEvent: TypeAlias = (
+    DatagramReceived | StatusMeasured | SeedsKnown | ConnectTried | Leaving | TimePassed
+)
+
+# --- effects ------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class SendDatagram:
+    """Send this to the UDP port of ``address``, an advertised ``host:port``."""
+
+    address: str
+    payload: bytes
+
+
+@dataclass(slots=True)
+class TryConnect:
+    """Connect to a node's control port within ``CONNECT_S``, and close immediately."""
+
+    node: str
+
+
+@dataclass(slots=True)
+class MembersChanged:
+    """The nodes that have become alive, and those that have died or left."""
+
+    alive: list[str]
+    dead: list[str]
+
+
+GossipEffect: TypeAlias = SendDatagram | TryConnect | MembersChanged

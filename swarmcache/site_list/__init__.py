@@ -1,0 +1,1 @@
+"""The daemon's part in the site list. ``logic/keeper.py`` makes the decisions."""

@@ -1,1 +1,0 @@
-"""What protects a copy from eviction, and how its files are replaced and removed."""

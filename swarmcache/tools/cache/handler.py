@@ -1,0 +1,291 @@
+"""Handles requests about this node's cache: ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``.
+
+root and the daemon's user see and change everything; other users only what they are charged for.
+Paths are expanded page by page, with backpressure from the client. Listing a million files
+therefore takes no more memory than listing a hundred, and delays neither lookups nor downloads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
+
+from swarmcache.chunks import FileVersion
+from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.handlers.read_access import DENIED, OPENS_MAX, ReadAccess
+from swarmcache.engine.daemon.local.dispatch import cancel_on_disconnect
+from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
+from swarmcache.engine.daemon.transfers.files import FileTransfers
+from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.groups import Group
+from swarmcache.engine.wire.local import AboutCache, CachedFile, Ls, Outcome, Pin, Rm, Unpin, Verify
+from swarmcache.errors import LocalError
+from swarmcache.tools.cache.selection import Selection
+from swarmcache.tools.cache.stored import FETCHED, GONE, Outcomes, Stored
+from swarmcache.tools.cache.stored_files import Verifier
+from swarmcache.tools.cache.unfinished import UnfinishedFiles
+from swarmcache.values.ids import VersionId
+from swarmcache.values.units import rounded_size
+from swarmcache.values.views import behind_view
+
+# Running requests; further ones queue. Each may buffer a page of answers, which is up to 2 MB.
+REQUESTS_MAX = 32
+REQUESTS_PER_USER_MAX = 4
+WAITING_PER_USER_MAX = 256  # more than a user has jobs on a node; up to 64 KiB each
+OUTCOMES_MAX = 256  # sent at once
+PINNED_ENOUGH = "users may pin at most half of the cache, not counting what site.paths takes"
+
+
+class CacheHandler:
+    """Handles ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``."""
+
+    def __init__(
+        self, context: Context, transfers: FileTransfers, maintenance: Maintenance
+    ) -> None:
+        self._context = context
+        self._cache = context.cache
+        self._state = context.state
+        self._transfers = transfers
+        self._verifier = Verifier(maintenance)
+        self._limiter = _Limiter()
+        self._verify_limiter = _Limiter()  # separate, since a verification may take hours
+        self._requests: Counter[int] = Counter()  # running or queued, by uid
+
+    async def handle(self, connection: LocalConnection, request: AboutCache, _: list[int]) -> None:
+        uid = connection.user.uid
+        if self._requests[uid] >= WAITING_PER_USER_MAX:
+            raise LocalError("too many requests about the cache at once")
+        if isinstance(request, Unpin) and request.all_users and not is_admin(connection.user):
+            raise LocalError("only root may remove the pins of other users")
+        cancel_on_disconnect(connection)
+        limiter = self._verify_limiter if isinstance(request, Verify) else self._limiter
+        access = ReadAccess(self._context, connection)
+        is_forced = isinstance(request, Rm) and request.force
+        unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=is_forced)
+        self._requests[uid] += 1
+        try:
+            async with limiter.admit(uid):
+                async for path in self._paths(request, connection.user, access):
+                    if isinstance(request, Ls) and request.prefixes:
+                        await self._send_starting_with(connection, path)
+                        continue
+
+                    found = False
+                    if isinstance(request, Rm) and _removes_unfinished(request):
+                        found = await _remove_unfinished(connection, unfinished, path)
+                    found |= await self._apply(connection, request, path, access)
+                    if isinstance(request, Rm) and _removes_unfinished(request):
+                        found |= await self._remove_remains(connection.user, path)
+                    if isinstance(request, Ls):
+                        await _note_unfinished(connection, unfinished, path)
+
+                    # After ``verify``, a corrupt file is already being fetched again.
+                    if request.paths and not (found and isinstance(request, Verify)):
+                        connection.send(*self._not_cached(path, connection.user, found=found))
+        finally:
+            self._requests[uid] -= 1
+
+    async def _remove_remains(self, user: User, path: bytes) -> bool:
+        """Remove the links that eviction has left for running jobs; True if there were any."""
+        owner = None if is_admin(user) else user
+        return await self._context.on_disk(self._cache.remove_remains, behind_view(path), owner)
+
+    async def _send_starting_with(self, connection: LocalConnection, prefix: bytes) -> None:
+        find = self._cache.trees.copies_starting_with
+        paths = await self._context.on_disk(find, prefix, connection.user)
+        connection.send(*(Outcome(path, True) for path in paths))
+        await connection.drained()
+
+    async def _paths(
+        self, request: AboutCache, user: User, access: ReadAccess
+    ) -> AsyncIterator[bytes]:
+        """Yield the paths of a request. The access checks of consecutive pins overlap."""
+        paths = request.paths or [b"/"]
+        needs_access = isinstance(request, Pin) and user.uid != 0
+
+        for start in range(0, len(paths), OPENS_MAX):
+            batch = paths[start : start + OPENS_MAX]
+            if needs_access and len(batch) > 1:
+                await access.check_ahead(await self._first_sources(request, user, batch))
+
+            for path in batch:
+                yield path
+
+    async def _first_sources(
+        self, request: AboutCache, user: User, paths: Sequence[bytes]
+    ) -> list[bytes]:
+        """The sources on the first page of each path, which for a file is the only one."""
+        sources = []
+        for path in paths:
+            selection = Selection(self._context, self._verifier, user, request, behind_view(path))
+            page = await anext(selection.pages(), None)
+            if page is not None:
+                sources += [source for item in page.items for source in item.sources]
+        return sources
+
+    async def _apply(
+        self, connection: LocalConnection, request: AboutCache, path: bytes, access: ReadAccess
+    ) -> bool:
+        """Apply the request to every copy at or below a path; True if there was any."""
+        user = connection.user
+        path = behind_view(path)
+        if isinstance(request, Rm) and request.inodes is not None:
+            return await self._context.on_disk(self._unlink_outdated, path, request.inodes, user)
+        found = False
+        async for page in Selection(self._context, self._verifier, user, request, path).pages():
+            found = found or bool(page.items)
+            match request:
+                case Ls():
+                    whole = request.directories
+                    await _send(connection, page.describe(with_users=user.uid == 0, whole=whole))
+                case Rm():
+                    for item in page.items:
+                        await _send(connection, _remove(item, request))
+                case Pin() | Unpin():
+                    await _send(connection, self._change_pins(page.items, request, user, access))
+                case Verify():
+                    for item in page.items:
+                        await _send(connection, item.verify())
+        return found
+
+    def _not_cached(self, path: bytes, user: User, *, found: bool) -> list[Outcome]:
+        """Outcomes for the downloads that this user may see at a path, or else "not cached"."""
+        below = path.rstrip(b"/") + b"/"
+        fetched = [
+            Outcome(version.path, False, FETCHED)
+            for version in self._fetched_for(user)
+            if version.path == path or version.path.startswith(below)
+        ]
+        return fetched if found or fetched else [Outcome(path, False, "not cached")]
+
+    def _fetched_for(self, user: User) -> list[FileVersion]:
+        """The files that are being downloaded and that this user may see.
+
+        A cancelled download is none of them, although it stays open for a while.
+        """
+        found: dict[VersionId, FileVersion] = {}
+        for fetching in self._state.running_downloads():
+            version = fetching.version
+            grouped = isinstance(version, Group) and user.name in fetching.interest.users
+            if grouped or is_admin(user) or user.uid in self._transfers.uids(version.version_id):
+                for file in version.members if isinstance(version, Group) else [version]:
+                    if self._state.batched_files.awaited(file.version_id) is not None:
+                        found[file.version_id] = file
+        return list(found.values())
+
+    def _unlink_outdated(self, path: bytes, inodes: list[int], user: User) -> bool:
+        """Replace the user's copy by a link to its source, if it has one of these inodes.
+
+        Returns whether there is a replica at the path. Runs in a thread.
+        """
+        self._cache.trees.unlink_outdated(path, inodes, user)
+        return any(self._cache.entries(path, None if is_admin(user) else user))
+
+    async def _change_pins(
+        self, items: Sequence[Stored], request: Pin | Unpin, user: User, access: ReadAccess
+    ) -> Outcomes:
+        """Pin or unpin the items, and yield the outcomes in pages. Pinning needs read access."""
+        if isinstance(request, Pin):
+            denied = await access.denied([path for item in items for path in item.sources])
+            refusals = await self._context.on_disk(self._pin, items, user, denied)
+        else:
+            uid = None if request.all_users else user.uid
+            refusals = await self._context.on_disk(_unpin, items, uid)
+        outcomes: list[Outcome] = []
+        for item, refusal in zip(items, refusals, strict=True):
+            async for page in item.outcomes(refusal):
+                outcomes += page
+                if len(outcomes) >= OUTCOMES_MAX:
+                    yield outcomes
+                    outcomes = []
+        yield outcomes
+
+    def _pin(self, items: Sequence[Stored], user: User, denied: set[VersionId]) -> list[str]:
+        """Pin the items; return for each why it was refused, or "". Runs in a thread."""
+        refusals = []
+        pinnable_bytes = math.inf if is_admin(user) else self._cache.pinnable_bytes()
+        for item in items:
+            if not denied.isdisjoint(item.sources):
+                refusals.append(DENIED)
+            elif (added_bytes := item.unpinned_bytes()) > max(pinnable_bytes, 0):
+                refusals.append(PINNED_ENOUGH)
+            elif item.pin(user.uid):
+                pinnable_bytes -= added_bytes
+                refusals.append("")
+            else:
+                refusals.append(GONE)
+        return refusals
+
+
+def _unpin(items: Sequence[Stored], uid: int | None) -> list[str]:
+    """Remove a user's pins, or (None) all pins; return an empty refusal for each item."""
+    for item in items:
+        item.unpin(uid)
+    return [""] * len(items)
+
+
+def _removes_unfinished(request: Rm) -> bool:
+    """Whether a request also removes unfinished files. A client's own clean-up does not."""
+    return not (request.spare_held or request.denied or request.inodes is not None)
+
+
+def _owner(connection: LocalConnection) -> str | None:
+    """The user whose unfinished files a client may see and remove; None for all users."""
+    return None if is_admin(connection.user) else connection.user.name
+
+
+async def _note_unfinished(
+    connection: LocalConnection, unfinished: UnfinishedFiles, path: bytes
+) -> None:
+    """Name the partial files at or below a path in notes, which ``ls`` prints on stderr."""
+    for partial in await unfinished.listed_at(behind_view(path), _owner(connection)):
+        note = f"an unfinished download takes {rounded_size(partial.reserved_bytes)}"
+        note += " ('swarmcache rm' frees it)"
+        connection.send(Outcome(partial.version.path, True, note, partial.reserved_bytes))
+        await connection.drained()
+
+
+async def _remove_unfinished(
+    connection: LocalConnection, unfinished: UnfinishedFiles, path: bytes
+) -> bool:
+    """Remove the client's unfinished files at or below a path; True if there was any."""
+    removed = await unfinished.remove_at(behind_view(path), _owner(connection))
+    for file in removed:
+        connection.send(Outcome(file.path, True, size_bytes=file.size_bytes))
+    return bool(removed)
+
+
+def _remove(item: Stored, request: Rm) -> Outcomes:
+    if item.is_being_fetched():
+        return item.outcomes(FETCHED)
+    if request.spare_held and item.is_held():
+        return item.outcomes("a client holds it")
+    return item.remove(even_pinned=request.force)
+
+
+async def _send(
+    connection: LocalConnection, pages: AsyncIterator[Sequence[CachedFile | Outcome]]
+) -> None:
+    async for replies in pages:
+        connection.send(*replies)
+        await connection.drained()
+
+
+class _Limiter:
+    """Limits the running requests per user and in total. The rest wait in FIFO order."""
+
+    def __init__(self) -> None:
+        self._of_all = asyncio.Semaphore(REQUESTS_MAX)
+        # By uid. An entry lives while a request holds it or waits for it.
+        self._of_user: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def admit(self, uid: int) -> AsyncIterator[None]:
+        of_user = self._of_user.setdefault(uid, asyncio.Semaphore(REQUESTS_PER_USER_MAX))
+        async with of_user, self._of_all:
+            yield

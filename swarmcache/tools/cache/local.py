@@ -1,0 +1,344 @@
+"""Commands for this node's cache: ``ls``, ``rm``, ``pin``, ``unpin`` and ``verify``."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from swarmcache.engine.client.calls.names import is_hub_name
+from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
+from swarmcache.engine.terminal.output import (
+    ExitStatus,
+    JsonArray,
+    add_exact_path,
+    printing,
+    readable_path,
+    shown_path,
+)
+from swarmcache.engine.terminal.screen import Screen
+from swarmcache.engine.wire import json_output
+from swarmcache.engine.wire.local import (
+    AboutCache,
+    AboutFile,
+    CachedFile,
+    Ls,
+    Outcome,
+    Pin,
+    Rm,
+    Unpin,
+    Verify,
+)
+from swarmcache.errors import LocalError
+from swarmcache.system.console import EXIT_FAILED, report
+from swarmcache.tools.cache.table import FileTable
+from swarmcache.tools.kept_cache import client_of_cache
+
+# The sort order "none" has no key: files are printed as they arrive.
+SORT_KEYS: dict[str, Callable[[CachedFile], tuple[float, bytes]]] = {
+    "used": lambda file: (file.idle_s, file.path),
+    "age": lambda file: (file.age_s, file.path),
+    "size": lambda file: (-file.size_bytes, file.path),
+    "path": lambda file: (0, file.path),
+}
+PATH_HELP = (
+    "The path of a source or of its local copy. A directory, even a deleted one, selects all cached"
+    " files below it. An archive also selects what was unpacked from it."
+)
+_PATH_EXPECTED = "expected a path, not an hf:// name: give the one that 'swarmcache ls -d' shows"
+
+app = typer.Typer()
+
+
+class SortBy(StrEnum):
+    """The sort orders of ``ls``."""
+
+    used = "used"
+    age = "age"
+    size = "size"
+    path = "path"
+    none = "none"
+
+
+Paths = Annotated[list[str], typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)]
+OptionalPaths = Annotated[
+    list[str] | None, typer.Argument(metavar="PATH...", show_default=False, help=PATH_HELP)
+]
+
+
+@app.command()
+def ls(
+    paths: OptionalPaths = None,
+    sort: Annotated[
+        SortBy,
+        typer.Option(
+            help='The order of the lines: "used" (most recently used first), "age" (newest'
+            ' first), "size" (largest first), "path", or "none" (unsorted, printed as they'
+            " arrive)."
+        ),
+    ] = SortBy.used,
+    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="Reverse the order.")] = False,
+    directories: Annotated[
+        bool, typer.Option("--directories", "-d", help="Show a cached directory as one line.")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """List this node's cached files, or those at or below PATH.
+
+    The column "age" is the time since the file was cached, and "used" the time since its last use.
+    "replicas" counts the other nodes that hold it ("-" if the tracker is unreachable). "state"
+    shows whether a process has it open; an "unverified" copy is hashed again before its next use.
+
+    Root sees all files and, under "cached by", the users who asked for them. Other users see only
+    their own. A copy is marked "outdated" once a request has found its original changed or deleted.
+    It is removed when a later version is on the node, and no job, pin or other user has it.
+
+    Where no daemon runs, it lists the cache that "run --keep-cache" has left on this node.
+
+    Unfinished downloads take space too, such as those of a cancelled job. Each is named on stderr.
+
+    On a narrow terminal, some columns are hidden and long paths are shortened. The column "pinned
+    by" names the users who protect a file from eviction; if it is hidden, "state" says "pinned"
+    instead. To see everything, use a pipe: swarmcache ls | less -S
+
+    Exit code 1: nothing is cached at a PATH.
+    """
+
+    replies, request = _Replies(), Ls(real_paths(paths), directories)
+    with ExitStack() as stack:
+        client = stack.enter_context(client_of_cache(socket, config_file))
+        files: Iterable[CachedFile] = replies.files(_ask(client, request))
+        if sort is not SortBy.none:
+            files = sorted(files, key=SORT_KEYS[sort.value], reverse=reverse)
+            stack.close()  # a pager must not keep jobs from a kept cache
+        _print_files(files, as_json=as_json)
+    raise typer.Exit(replies.code)
+
+
+@app.command()
+def rm(
+    paths: Paths,
+    force: Annotated[
+        bool, typer.Option("--force", "-f", help="Also remove pinned and mounted files, at once.")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Remove files from this node's cache, but not their sources.
+
+    Removes your copy. If other users have cached the same file, all copies share its disk space,
+    which is freed only with the last one. Root can name the original's path to remove all users'
+    copies, or the path of one user's copy to remove only that. Processes that have the file open
+    can keep reading it.
+
+    Files that "swarmcache pin" protects are kept, and a directory that a job has mounted is removed
+    only when that job ends. --force overrides both.
+
+    Where no daemon runs, it removes from the cache that "run --keep-cache" has left on this node.
+
+    A download is ended and its space is freed, unless a client still waits for it.
+
+    Exit code 0: all files were or will be removed. 1: a file was not cached or was kept; it is
+    named on stderr, and the others were removed.
+    """
+    request = Rm(real_paths(paths), force)
+    with client_of_cache(socket, config_file) as client:
+        raise typer.Exit(run_request(client, request, as_json=as_json))
+
+
+@app.command()
+def pin(
+    paths: Paths,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Protect cached files from eviction until they are unpinned.
+
+    Each user has their own pins. When the original changes and is cached again, the pin moves to
+    the new copy.
+
+    If you have cached a directory with "get DIR", a pin covers that whole copy. If you have cached
+    its files one by one, "pin DIR" covers those that are cached now, but not later ones.
+
+    Pinned files may take at most half of what the site list leaves of the cache. This limit does
+    not apply to root or to the user who runs the daemon. You must be able to read a file's original
+    to pin it, unless you are root.
+
+    Exit code 1: a file was not cached or could not be pinned; it is named on stderr, and the others
+    were pinned.
+    """
+    _run(Pin(real_paths(paths)), socket, config_file, as_json=as_json)
+
+
+@app.command()
+def unpin(
+    paths: Paths,
+    all_users: Annotated[
+        bool, typer.Option("--all-users", help="Also remove other users' pins (root only).")
+    ] = False,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Remove your pins. A file without a pin is not an error.
+
+    Exit code 1: a file was not cached; it is named on stderr, and the others were unpinned.
+    """
+    _run(Unpin(real_paths(paths), all_users), socket, config_file, as_json=as_json)
+
+
+@app.command()
+def verify(
+    paths: OptionalPaths = None,
+    as_json: JsonOption = False,
+    socket: SocketOption = None,
+    config_file: ConfigOption = None,
+) -> None:
+    """Re-hash all cached files, or only those at or below PATH.
+
+    Prints one line per file, ending in "ok", or in "rotten" if it is corrupt. A corrupt copy is no
+    longer handed out. The daemon repairs it in the background, with chunks from other nodes, and
+    this command does not wait for that. A job that has the copy open keeps reading the corrupt
+    data. Files are hashed one at a time, with low I/O priority.
+
+    Exit code 1: a file was corrupt, or nothing is cached at a PATH.
+    """
+    _run(Verify(real_paths(paths)), socket, config_file, as_json=as_json)
+
+
+def _run(
+    request: AboutCache, socket: Path | None, config_file: Path | None, *, as_json: bool
+) -> None:
+
+    raise typer.Exit(run_request(Client(socket, config_file), request, as_json=as_json))
+
+
+def _print_files(files: Iterable[CachedFile], *, as_json: bool) -> None:
+    with printing(), ExitStack() as stack:
+        if as_json:
+            array = stack.enter_context(JsonArray())
+            for file in files:
+                array.add(file_fields(file))
+        else:
+            screen, table = Screen(), None
+            for file in files:
+                if table is None:
+                    table = FileTable(file, screen.width if screen.is_terminal else None)
+                    print(table.heading())
+                print(table.row(file))
+
+
+def run_request(client: Client, request: AboutCache, *, as_json: bool) -> int:
+    """Send a request, report its failures on stderr, and return the exit code."""
+    replies = _Replies()
+    outcomes = replies.outcomes(_ask(client, request))
+    try:
+        with ExitStack() as stack:
+            if as_json or isinstance(request, Verify):  # other requests print nothing
+                stack.enter_context(printing())
+            array = stack.enter_context(JsonArray()) if as_json else None
+            for outcome in outcomes:
+                if array is not None:
+                    array.add(outcome_fields(outcome))
+                elif outcome.rotten_chunks is not None:
+                    result = "rotten" if outcome.rotten_chunks else "ok"
+                    print(f"{shown_path(outcome.path)}: {result}", flush=True)
+    except (BrokenPipeError, LocalError):
+        if not isinstance(request, Verify):  # verify is only run for its output
+            for _ in outcomes:  # finish the request even though stdout is broken
+                pass
+        raise
+    return replies.code
+
+
+def _ask(client: Client, request: AboutCache) -> Iterator[AboutFile]:
+    """The daemon's replies. It knows only paths, and would call any ``hf://`` name not cached."""
+    answers = ask(client.connections, request)
+    return map(_with_advice, answers)
+
+
+def _with_advice(answer: AboutFile) -> AboutFile:
+    if isinstance(answer, Outcome) and is_hub_name(answer.path):
+        return msgspec.structs.replace(answer, note=_PATH_EXPECTED)
+    return answer
+
+
+class _Replies(ExitStatus):
+    """Splits the daemon's replies into results and per-file errors."""
+
+    def note(self, outcome: Outcome) -> None:
+        """Report an outcome's note, and record a failure."""
+        if not outcome.done:
+            self.code = EXIT_FAILED
+        if outcome.note:
+            report(f"{os.fsdecode(outcome.path)!r}: {outcome.note}")
+
+    def outcomes(self, answers: Iterable[AboutFile]) -> Iterator[Outcome]:
+        """Yield the outcomes, reporting each."""
+        for answer in answers:
+            if isinstance(answer, Outcome):
+                self.note(answer)
+                yield answer
+
+    def files(self, answers: Iterable[AboutFile]) -> Iterator[CachedFile]:
+        """Yield the cached files, reporting all other replies."""
+        for answer in answers:
+            if isinstance(answer, CachedFile):
+                yield answer
+            else:
+                self.note(answer)
+
+
+# --- JSON ----------------------------------------------------------------------------------------
+
+
+def file_fields(file: CachedFile) -> json_output.CachedFile:
+    """Return the JSON object for a cached file."""
+    fields: json_output.CachedFile = {
+        "path": readable_path(file.path),
+        "version_id": file.version_id,
+        "size_bytes": file.size_bytes,
+        "age_s": file.age_s,
+        "idle_s": file.idle_s,
+        "copies": [readable_path(copy) for copy in file.copies],
+        "pinned_by": file.pinned_by,
+        "verified": file.verified,
+        "in_use": file.in_use,
+        "replicas_elsewhere": file.replicas_elsewhere,
+    }
+    add_exact_path(fields, file.path)
+    if file.files is not None:
+        fields["files"] = file.files
+    if file.unpacked:
+        fields["unpacked"] = True
+    if file.outdated:
+        fields["outdated"] = True
+    if file.cached_by is not None:
+        fields["cached_by"] = file.cached_by
+    return fields
+
+
+def outcome_fields(outcome: Outcome) -> json_output.Outcome:
+    """Return the JSON object for an outcome."""
+    fields: json_output.Outcome = {
+        "path": readable_path(outcome.path),
+        "done": outcome.done,
+        "note": outcome.note,
+        "size_bytes": outcome.size_bytes,
+    }
+    add_exact_path(fields, outcome.path)
+    if outcome.rotten_chunks is not None:
+        fields["rotten_chunks"] = outcome.rotten_chunks
+    return fields

@@ -1,0 +1,81 @@
+"""The latest answers of the daemon, for programs that open one file once for each range.
+
+Each read still opens the source and compares it, and the copy too
+(``engine/client/files/marks.py``). Only the request is saved, which costs several times as much.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import NamedTuple
+
+from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.files.marks import Marks, marks_of_file, marks_of_source
+from swarmcache.engine.client.files.source import open_source
+from swarmcache.errors import SourceUnreadable
+
+KEPT_S = 1.0  # then the daemon is asked again, which counts as a use of the copy
+PATHS_MAX = 1024
+
+
+class _Known(NamedTuple):
+    """A copy, with its marks and those that its source had before the request."""
+
+    path: str
+    marks: Marks
+    source_marks: Marks
+
+
+class RecentCopies:
+    """The copies of the paths that one file system has read last. Thread-safe.
+
+    The methods touch the file server, so they must run in a call.
+    """
+
+    def __init__(self) -> None:
+        self._by_path: dict[str, tuple[float, _Known | None]] = {}  # with the time; oldest first
+
+    def get(self, path: str, ask: Callable[[], Answer]) -> Answer:
+        """Ask the daemon. Only a path that is read repeatedly is worth the further open."""
+        asked_s = time.monotonic()
+        source_marks = _marks_at(path) if self._by_path.pop(path, None) else None
+        answer = ask()
+
+        known = None
+        if source_marks and answer.cached:
+            with suppress(OSError):
+                known = _Known(answer.path, marks_of_file(os.stat(answer)), source_marks)
+        self._by_path[path] = (asked_s, known)
+        if len(self._by_path) > 2 * PATHS_MAX:
+            self._by_path = dict(list(self._by_path.items())[-PATHS_MAX:])
+        return answer
+
+    def open(self, path: str) -> tuple[io.FileIO, int] | None:
+        """The open copy and its size, unless it or its source has changed since the last answer."""
+        asked_s, known = self._by_path.get(path, (0.0, None))
+        if known is None or time.monotonic() >= asked_s + KEPT_S:
+            return None
+        if _marks_at(path) != known.source_marks:
+            return None
+
+        with suppress(OSError), ExitStack() as unless_same:
+            file = unless_same.enter_context(io.FileIO(known.path))
+            status = os.fstat(file.fileno())
+            if marks_of_file(status) == known.marks:
+                unless_same.pop_all()
+                return file, status.st_size
+        return None
+
+
+def _marks_at(path: str) -> Marks | None:
+    """The present marks of a source; None if it is no readable file."""
+    try:
+        source = open_source(os.fsencode(path))
+    except SourceUnreadable:
+        return None
+    source.close()
+    return marks_of_source(source)

@@ -1,0 +1,134 @@
+"""Builds the dashboard's document from a view of the tracker, and keeps its history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from swarmcache.engine.logic.node.session import HEARTBEAT_IDLE_S
+from swarmcache.engine.logic.tracker.nodes import Node
+from swarmcache.engine.logic.tracker.site_coverage import has_gap, public_names
+from swarmcache.engine.logic.tracker.view import TrackerView
+from swarmcache.engine.wire.status import SitePath
+from swarmcache.tools.logic.document import Document, FileServerRow, NodeCondition, NodeRow, SiteRow
+from swarmcache.tools.logic.history import History
+from swarmcache.tools.logic.transfers import Transfers
+from swarmcache.tools.logic.warnings import current_warnings
+from swarmcache.values.file_servers import metric_label
+
+# A node counts as not responding after this long without a heartbeat.
+OVERDUE_S = 1.5 * HEARTBEAT_IDLE_S
+
+
+class Overview:
+    """The dashboard's state for one tracker. ``wall_offset_s``: Unix time minus ``now_s``.
+
+    ``show_paths``: the setting ``tracker.show_site_paths``.
+    """
+
+    def __init__(
+        self,
+        cluster: str,
+        version: str,
+        view: TrackerView,
+        wall_offset_s: float,
+        now_s: float,
+        *,
+        show_paths: bool = False,
+    ) -> None:
+        self._show_paths = show_paths
+        self._cluster = cluster
+        self._version = version
+        self._wall_offset_s = wall_offset_s
+        self._started_at_s = now_s + wall_offset_s
+        self._history = History(view.statistics, self._started_at_s)
+        self._transfers = Transfers()
+
+    def record(self, view: TrackerView, now_s: float) -> None:
+        """Extend the history. The cost does not depend on the number of nodes."""
+        self._history.record(view.statistics, now_s + self._wall_offset_s)
+
+    def describe(self, view: TrackerView, now_s: float) -> Document:
+        """The whole document. The cost grows with the number of nodes."""
+        self.record(view, now_s)
+        at_s = now_s + self._wall_offset_s
+        listed = view.site(now_s)
+        nodes = list(self._nodes(view, len(listed), now_s))
+        file_servers = _file_servers(view)
+        recent = self._history.recent()
+        site = dict(zip(public_names(listed, show_paths=self._show_paths), listed, strict=True))
+        return Document(
+            cluster=self._cluster,
+            version=self._version,
+            at_s=at_s,
+            started_at_s=self._started_at_s,
+            periods=self._history.describe(),
+            warnings=current_warnings(view, nodes, file_servers, site, recent, now_s, at_s),
+            file_servers=file_servers,
+            transfers=self._transfers.describe(view),
+            transfer_count=len(view.torrents),
+            nodes=nodes,
+            site=[_site_row(name, path) for name, path in site.items()],
+        )
+
+    def _nodes(self, view: TrackerView, listed_count: int, now_s: float) -> Iterator[NodeRow]:
+        for node in view.nodes:
+            if now_s > node.clock_at_s + OVERDUE_S:
+                condition = NodeCondition.SILENT
+            elif node.disks_lost:
+                condition = NodeCondition.DISK_FAILED
+            elif node.hung:
+                condition = NodeCondition.MOUNT_HANGS
+            elif node.disk_full:
+                condition = NodeCondition.DISK_FULL
+            elif has_gap(node, listed_count):
+                condition = NodeCondition.SITE_GAP
+            elif node.leases or view.torrents.of(node.address.node):
+                condition = NodeCondition.TRANSFERRING
+            else:
+                condition = NodeCondition.IDLE
+            yield self._row(node, condition, node.connected_s)
+        for node, lost_s in view.nodes.lost(now_s):
+            yield self._row(node, NodeCondition.LOST, lost_s)
+
+    def _row(self, node: Node, condition: NodeCondition, since_s: float) -> NodeRow:
+        address, disk = node.address, node.disk
+        return NodeRow(
+            address.node,
+            address.name,
+            address.rack,
+            node.version,
+            condition,
+            int(since_s + self._wall_offset_s),
+            disk.capacity_bytes,
+            disk.free_bytes,
+            disk.used_bytes,
+            disk.file_count,
+        )
+
+
+def _site_row(name: str, path: SitePath) -> SiteRow:
+    """The figures of a listed path, without the nodes' reasons, which may name files."""
+    return SiteRow(
+        name,
+        path["size_bytes"],
+        path["nodes"],
+        path["holders"],
+        path["gaps"],
+        path["oldest_check_s"],
+        path["states"],
+    )
+
+
+def _file_servers(view: TrackerView) -> list[FileServerRow]:
+    """The file servers under their names in the metrics, which sum the mounts of users."""
+    rows: dict[str, FileServerRow] = {}
+    for report in view.statistics["file_servers"]:
+        ledger, label = view.servers[report["name"]].ledger, metric_label(report["name"])
+        row = rows.setdefault(label, FileServerRow(label))
+        row.slots_max += ledger.slots_max
+        row.slots_used += len(ledger.leases)
+        row.waiting += report["waiting"]
+        row.waiting_longest_s = max(row.waiting_longest_s, report["waiting_longest_s"])
+        row.read_bytes += report["read_bytes"]
+    # By label, because the place of a user's mount among the others would hint at its name.
+    return [rows[label] for label in sorted(rows)]

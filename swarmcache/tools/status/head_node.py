@@ -1,0 +1,52 @@
+"""Lets ``status`` and ``replicas`` work on a head node that runs the tracker and no daemon."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from swarmcache.engine.client.connection.local_socket import standing_sockets
+from swarmcache.engine.config import Config, load
+from swarmcache.engine.net.direct import is_this_host, tracker_status
+from swarmcache.engine.wire.status import Cluster
+from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode, RemoteError
+from swarmcache.values.locations import private_secret_dir
+
+
+def ask_tracker_instead(
+    no_daemon: DaemonUnavailable, socket: Path | None, config_file: Path | None
+) -> tuple[Config, Cluster]:
+    """Return the settings and the tracker's status. Raises DaemonUnavailable.
+
+    Scripts use the exit code of ``status`` to check a daemon. So the error stands wherever a daemon
+    is expected: on other hosts, if its socket was named, and if it has left its socket behind.
+    """
+    if socket or os.environ.get("SWARMCACHE_SOCKET"):
+        raise no_daemon
+    try:
+        config = load({}, os.environ, config_file)
+    except ConfigError as error:
+        if no_daemon.reason_code != ReasonCode.NO_DAEMON:  # it has a cause of its own
+            raise no_daemon from None
+        raise DaemonUnavailable(
+            f"{no_daemon.problem}, and the settings are unusable: {error.problem}",
+            remedy=error.remedy,
+        ) from error
+
+    sockets = standing_sockets(None, os.fsencode(config_file) if config_file else None)
+    if any(map(os.path.lexists, sockets)) or not is_this_host(config.cluster.tracker):
+        raise no_daemon
+    if config.cluster.secret_file is None and not os.path.isdir(private_secret_dir(os.geteuid())):
+        raise no_daemon  # this user has never started a tracker here
+    try:
+        return config, tracker_status(config)
+    except ConfigError as error:
+        raise DaemonUnavailable(
+            f"{no_daemon.problem}, and asking the tracker needs the cluster's secret:"
+            f" {error.problem}",
+            remedy=error.remedy or "run this as root or the secret's owner, or on a node",
+        ) from error
+    except RemoteError as error:
+        raise DaemonUnavailable(
+            f"{no_daemon.problem}, and asking the tracker failed: {error}"
+        ) from error
