@@ -68,6 +68,8 @@ _MODULES = {
     "engine.client.holds": ("Hold",),
     "locating.client": ("FileLocations", "Replica"),
     "writeback.run": ("CopyProgress",),
+    # Not public. ``run/processes.py`` asks each node for it, whichever release that has.
+    "values.protocol_numbers": ("NETWORK_PROTOCOL",),
 }
 
 
@@ -75,7 +77,7 @@ if not TYPE_CHECKING:  # type checkers would accept any attribute name
 
     def __getattr__(name: str) -> object:
         """Import a name of ``__all__`` on first use (PEP 562)."""
-        if name not in __all__:
+        if name not in (*__all__, "NETWORK_PROTOCOL"):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         with IMPORTING:
             from importlib import import_module

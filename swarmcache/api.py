@@ -14,7 +14,8 @@ import atexit
 import os
 from collections.abc import Iterable
 
-from swarmcache.engine.client import branches, lanes  # noqa: F401 (a later import could outlast a timeout)
+# A later import of these two could outlast a timeout.
+from swarmcache.engine.client import branches, lanes  # noqa: F401
 from swarmcache.engine.client import daemon_client as client
 from swarmcache.engine.client.answers import Answer, Progress
 from swarmcache.engine.client.calls.names import is_hub_name

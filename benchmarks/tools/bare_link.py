@@ -1,4 +1,4 @@
-"""A node's link to the tracker for load generation: the same frames as ``engine/net/link.py``, written
+"""A node's link to the tracker for load generation: the same frames as ``net/link.py``, written
 straight to the transport.
 
 With the product's link, a simulated node costs as much CPU time as the tracker spends on it. One

@@ -1,4 +1,4 @@
-"""Runs a state machine that lives inside a daemon beside ``NodeState``, like ``system/service/driver.py``.
+"""Runs a state machine that lives inside a daemon beside ``NodeState``, like ``Driver``.
 
 It stops with its daemon, and ends with it.
 """

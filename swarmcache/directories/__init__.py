@@ -1,1 +1,5 @@
-"""TODO"""
+"""Directories that are cached as a whole, and the views that give jobs their own trees of them.
+
+``client/`` scans and reads with the user's rights, ``daemon/`` leads the request, and ``store/``
+writes the copy. ``docs/internals/directories.md`` has the design.
+"""

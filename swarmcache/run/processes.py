@@ -14,7 +14,7 @@ from swarmcache.run import code_archive
 from swarmcache.run.logic.protocol import PROTOCOL, Exited, OtherVersion, encode
 from swarmcache.system.libc import libc
 from swarmcache.system.service.interpreter import python_command
-from swarmcache.values.protocol_numbers import describe_release
+from swarmcache.values.protocol_numbers import UNNUMBERED, describe_release
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can
 # with any number. The swarm ignores them.
@@ -105,16 +105,23 @@ def agent_command() -> list[str]:
         ' trap "kill $agent" TERM; while kill -0 $agent 2>/dev/null; do wait $agent; done;'
         f" echo {exited}"
     )
-    # The coordinator's code compares the numbers, so that the node may have any release.
+    serve = (
+        "import swarmcache.run.agent.supervisor as agent;"
+        " gc.freeze(); gc.enable();"  # as in ``lasting_imports``; forks then share these pages
+        " swarmcache.system.lazy_imports.mark_own_process(); agent.main()"
+    )
+    # The node may have any release, so only ``serve`` uses a module below the top-level package.
     refuse = (
-        "import json; from swarmcache.system.version import software_version;"
-        " print(json.dumps(dict(swarmcache='OtherVersion', version=software_version(),"
-        " protocol=agent.PROTOCOL)), flush=True)"
+        "import importlib.metadata, json;"
+        " found = importlib.metadata.distributions(name='swarmcache');"
+        " version = next((each.version for each in found), '');"
+        " print(json.dumps(dict(swarmcache='OtherVersion', version=version, protocol=protocol)),"
+        " flush=True)"
     )
     start = (
-        "import gc, os; gc.disable(); import swarmcache.run.agent.main as agent;"
-        " gc.freeze(); gc.enable();"  # as in ``lasting_imports``; forks then share these pages
-        f" agent.main() if agent.PROTOCOL == {PROTOCOL} else exec({refuse!r});"
+        "import gc, os; gc.disable(); import swarmcache;"
+        f" protocol = getattr(swarmcache, 'NETWORK_PROTOCOL', {UNNUMBERED});"
+        f" exec({serve!r} if protocol == {PROTOCOL} else {refuse!r});"
         " os._exit(0)"  # the job waits, and nothing is buffered
     )
     if code_archive.is_in_use():

@@ -1,1 +1,1 @@
-"""Small helpers that every layer may use."""
+"""The operating system, as every part uses it: processes, libraries, clocks and locks."""

@@ -1,1 +1,1 @@
-"""TODO"""
+"""Plain values that every part uses, and their text forms: units, paths, ids and defaults."""

@@ -1,2 +1,5 @@
-"""``swarmcache cp``: copies to a file server as the user, under a slot. Start reading at
-``copy``."""
+"""``swarmcache cp``: copies to a file server as the user, under a slot.
+
+``command.py`` has the options, and ``main.py`` the output. ``copy.py`` passes the sources to
+``file_list.py``, or with a directory among them to ``tree/``. Both copy a file with ``file.py``.
+"""

@@ -59,7 +59,7 @@ import ctypes, json, os, sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache import Client
 from swarmcache.system import socket_owners
-import swarmcache.engine.client.files.siblings  # now, since the user may be unable to read this Python
+import swarmcache.engine.client.files.siblings  # now: the user may be unable to read this Python
 socket_owners.SYSTEM_SOCKET, socket, file = sys.argv[1:]
 os.setgroups([])
 assert ctypes.CDLL(None).unshare(0x10000000) == 0  # CLONE_NEWUSER

@@ -17,7 +17,7 @@ def workers_of(pid):
     parents = {}
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if b"file_workers.worker" in (process / "cmdline").read_bytes():
+            if worker.__name__.encode() in (process / "cmdline").read_bytes():
                 fields = (process / "stat").read_text().rpartition(")")[2].split()
                 parents[int(process.name)] = int(fields[1])
     return [each for each, parent in parents.items() if parents.get(parent) == pid]

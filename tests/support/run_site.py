@@ -13,7 +13,7 @@ from tests.support.closing_report import without_other_reads
 
 # Each node's own disk. The hosts of a box share /tmp, and their /var/tmp is a tmpfs.
 SCRATCH, SCRATCH_MIB = "/run/scratch", 128
-RUN_MODULE = re.compile(r"swarmcache\.(commands\.)?run\.")  # in the command line of a process
+RUN_MODULE = re.compile(r"swarmcache\.run\.")  # in the command line of a process
 # Like ssh, runs a shell command on a host with a fresh environment. The host's server listens on a
 # socket in the box's directory.
 SSH = """#!/bin/sh

@@ -11,7 +11,8 @@ from testbed.box import REPOSITORY
 FUNCTION_LINES_MAX = 70
 LINE_COLUMNS_MAX = 100
 
-STATE_MACHINES = ("core", "engine.wire.auth", "engine.store.index.steady_clock")
+# Besides the folders named "logic".
+STATE_MACHINES = ("engine.wire", "engine.store.index.steady_clock")
 IMPURE_BUILTINS = {"__import__", "eval", "exec", "input", "open", "print"}
 # Conda builds its Python for glibc 2.17, which has none of these. RHEL 8 lacks some.
 NOT_PORTABLE = {"copy_file_range", "memfd_create", "pidfd_open", "pidfd_send_signal", "P_PIDFD"}
@@ -24,7 +25,8 @@ HIT_MODULES = {
     "tools.cf.main",
     "tools.cf.output",
     "cli",
-    "client",
+    "engine",
+    "engine.client",
     "engine.client.daemon_client",
     "engine.client.files.exchanges",
     "engine.client.connection.local_socket",
@@ -32,7 +34,7 @@ HIT_MODULES = {
     "engine.client.files.messages",
     "engine.client.request",
     "engine.client.route",
-    "commands",
+    "engine.commands",
     "engine.commands.get.main",
     "engine.commands.fast_parser",
     "errors",
@@ -43,7 +45,8 @@ HIT_MODULES = {
     "system.socket_owners",
     "values.text_files",
 }
-HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES} | sys.stdlib_module_names
+HIT_IMPORTS = {f"swarmcache.{module}" for module in HIT_MODULES - {"engine"}}
+HIT_IMPORTS |= sys.stdlib_module_names
 # Folders of tests with helper modules of their own, and the folders that may import those.
 KITS = {
     "tests.compat": ["tests.compat"],
@@ -68,7 +71,7 @@ def violations(module, source):
     tree = ast.parse(source)
     nodes = list(ast.walk(tree))
     found = {node.attr for node in nodes if isinstance(node, ast.Attribute)} & NOT_PORTABLE
-    if is_within(module, STATE_MACHINES):
+    if "logic" in module.split(".") or is_within(module, STATE_MACHINES):
         called = [node.func for node in nodes if isinstance(node, ast.Call)]
         found |= {each.id for each in called if isinstance(each, ast.Name)} & IMPURE_BUILTINS
         imports = {name for node in nodes for name in imported_by(node)}

@@ -1,1 +1,1 @@
-"""Decisions about cached directories: their snapshots, requests and copies."""
+"""Decisions about cached directories: their requests, packs and copies."""

@@ -1,5 +1,5 @@
-"""The files in which a cache describes its copies: manifests of replicas, records of directories.
+"""What a cache stores about its directories: records, charges, claims and the owners of names.
 
-``engine/store/`` writes them. ``cp`` and ``run`` read them without the daemon, through
+``directories/store/`` writes them. ``cp`` and ``run`` read them without the daemon, through
 ``reader.py``.
 """

@@ -1,1 +1,1 @@
-"""The command line. ``app`` maps each command to the module that implements it."""
+"""The command line: the tables of all commands, what they share, and ``get``."""

@@ -14,23 +14,23 @@ from swarmcache.system.console import fail
 
 # The commands of each module, in the order of the manual. Each module has a typer ``app``.
 COMMANDS = {
-    "run.command": ("run", "exec", "start", "stop"),
-    "get.command": ("get",),
-    "env.command": ("env",),
-    "cp.command": ("cp",),
-    "cache.prefetch": ("prefetch",),
-    "cache.local": ("ls", "rm", "pin", "unpin", "verify"),
-    "cache.locate": ("locate", "hosts", "path"),
-    "cache.cluster": ("replicas", "forget"),
-    "status.command": ("status",),
-    "setup.command": ("setup",),
-    "doctor.command": ("doctor",),
-    "monitoring.command": ("monitoring",),
-    "config": ("config",),
-    "submit.command": ("submit",),
-    "cf.command": ("cf", "install-cf"),
-    "servers": ("daemon", "tracker"),
-    "demo.command": ("demo",),
+    "run.commands.command": ("run", "exec", "start", "stop"),
+    "engine.commands.get.command": ("get",),
+    "inputs.environments.command": ("env",),
+    "writeback.command": ("cp",),
+    "tools.prefetch.command": ("prefetch",),
+    "tools.cache.local": ("ls", "rm", "pin", "unpin", "verify"),
+    "locating.command": ("locate", "hosts", "path"),
+    "tools.cache.cluster": ("replicas", "forget"),
+    "tools.status.command": ("status",),
+    "tools.setup.command": ("setup",),
+    "tools.doctor.command": ("doctor",),
+    "tools.monitoring.command": ("monitoring",),
+    "tools.config": ("config",),
+    "tools.submit.command": ("submit",),
+    "tools.cf.command": ("cf", "install-cf"),
+    "tools.servers": ("daemon", "tracker"),
+    "tools.demo.command": ("demo",),
 }
 # The sections of ``--help``.
 GROUPS = {
@@ -78,7 +78,7 @@ def build_app(command: str | None = None) -> typer.Typer:
 
 def _commands_of(module: str) -> typer.Typer:
     """The ``app`` of a module, in which ``PlainUsage`` replaces typer's default class."""
-    commands: typer.Typer = import_module(f"swarmcache.engine.commands.{module}").app
+    commands: typer.Typer = import_module(f"swarmcache.{module}").app
     for command in commands.registered_commands:
         if command.cls is TyperCommand:
             command.cls = PlainUsage

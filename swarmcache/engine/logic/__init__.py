@@ -1,1 +1,1 @@
-"""State machines and policies: every decision, with no I/O, clock or randomness of its own."""
+"""The engine's state machines and policies, with no I/O, clock or randomness of their own."""

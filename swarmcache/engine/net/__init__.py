@@ -1,1 +1,1 @@
-"""Network I/O: control links, the chunk data plane, UDP and HTTP servers."""
+"""Network I/O: control links, the chunk data plane and HTTP servers."""

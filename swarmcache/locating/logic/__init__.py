@@ -1,1 +1,1 @@
-"""TODO"""
+"""The state machine of ``locate``."""

@@ -1,1 +1,1 @@
-"""TODO"""
+"""The state machines of gossip, of failover and of shared swarms."""

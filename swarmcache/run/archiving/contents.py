@@ -47,7 +47,6 @@ _PARTS = {
         "swarmcache.system.service.start_up",
     ),
     code_archive.DAEMON: (
-        "swarmcache.run.agent.main",
         "swarmcache.engine.wire.noise",
         "swarmcache.run.plan_sealing",
         "swarmcache.run.agent.*",
@@ -55,8 +54,12 @@ _PARTS = {
         "swarmcache.run.watch.*",
     ),
 }
-# Few jobs need this, and it imports the client of the Hugging Face Hub, which is large.
-_LEFT_OUT = ("swarmcache.run.hub",)
+_LEFT_OUT = (
+    "swarmcache.run.hub",  # few jobs need it, and the client of the Hugging Face Hub is large
+    "swarmcache.run.plan_sealing",  # few coordinators need it
+    "swarmcache.inputs.environments.command",  # this and the next are ``swarmcache env``
+    "swarmcache.inputs.environments.main",
+)
 _TIMESTAMP_STEP_S = 1.0  # Lustre and SFTP have whole seconds
 
 

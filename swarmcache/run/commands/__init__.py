@@ -1,7 +1,4 @@
-"""The command lines of ``run``, ``exec``, ``start`` and ``stop``.
-
-The package ``swarmcache.run`` does their work.
-"""
+"""The command lines of ``run``, ``exec``, ``start`` and ``stop``."""
 
 import time
 

@@ -392,7 +392,7 @@ class Coordinator:
         self._has_tracker = True
         if len(hello.offers) < 2:
             return self._to_all(messages.Join(hello.tracker))
-        from swarmcache.engine.logic.networks import Trial  # noqa: PLC0415
+        from swarmcache.engine.logic.networks import Trial
 
         # The nodes that wait for its end must not count as silent.
         self._trial = Trial(hello.offers, hello.tracker, now_s + self._silence_max_s / 2)

@@ -13,7 +13,7 @@ if __name__ == "__main__":
     sys.path.append(package_parent)  # -S leaves out site-packages
 
     # Execute the archive's reader by its path. An import would also read the packages above it.
-    file = f"{package_parent}/swarmcache/base/code_archive.py"
+    file = f"{package_parent}/swarmcache/run/code_archive.py"
     reader: dict = {"__name__": "code_archive", "__file__": file}  # type: ignore[type-arg]
     code = SourceFileLoader("code_archive", file).get_code("code_archive")
     exec(code or "", reader)  # noqa: S102

@@ -1,5 +1,5 @@
 # The wrapper of sbatch, qsub and bsub. The new job outlives this job's copies and swarm, so it gets
-# the variables of the caller of "run". /core/run/changed_variables.py describes their record.
+# the variables of the caller of "run". ../logic/changed_variables.py describes their record.
 . "${0%/*}/../pass_on.bash"
 . "${0%/*}/../real_program.bash"
 . "${0%/*}/../binds.bash"

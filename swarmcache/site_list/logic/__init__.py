@@ -1,1 +1,1 @@
-"""The site list: the paths of ``site.paths``, which each daemon keeps cached and pinned."""
+"""The decisions about the site list. Start reading at ``keeper.py``."""

@@ -1,1 +1,1 @@
-"""File system access: system calls, hung disks, users' directories, and which files are in use."""
+"""Files and mounts: system calls, hung disks, and which files are in use."""

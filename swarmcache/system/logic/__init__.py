@@ -1,1 +1,1 @@
-"""TODO"""
+"""Policies for threads and file modes, without I/O."""

@@ -1,1 +1,1 @@
-"""Infrastructure of the tracker and the daemon: state machine driver, threads, logs, signals."""
+"""What long-running processes need: the driver of state machines, threads, buffers and logs."""

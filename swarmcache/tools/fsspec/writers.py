@@ -37,7 +37,7 @@ else:
 _SPOOL_BUFFER_BYTES = 128 * 1024  # makes up for the Python code in ``_Spool.write``
 # Referred to from here, so that the garbage collector does not close them before their buffers.
 _raw_files: set[object] = set()
-_log = logging.getLogger("swarmcache.tools.fsspec")
+_log = logging.getLogger("swarmcache.filesystem")
 
 
 class WriteFailed(CopyFailed, OSError):

@@ -1,1 +1,1 @@
-"""What the web dashboard shows, computed without I/O. Start reading at ``overview``."""
+"""The tools' decisions, without I/O: what the dashboard shows, and where ``prefetch`` copies."""

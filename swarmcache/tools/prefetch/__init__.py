@@ -1,1 +1,1 @@
-"""TODO"""
+"""``swarmcache prefetch``: the command, and the daemon's part in it."""

@@ -19,7 +19,8 @@ PROGRAM = [
     sys.executable,
     "-c",
     "from swarmcache.inputs.buckets import limits; limits.affordable_requests = lambda: 48\n"
-    "from swarmcache.engine.daemon.sources import reader; reader.memory_limit_bytes = lambda: 64 << 30\n"
+    "from swarmcache.engine.daemon.sources import reader\n"
+    "reader.memory_limit_bytes = lambda: 64 << 30\n"
     + COMMAND[-1].replace("import main; sys.exit(main())", "import run; run()"),
 ]
 OBJECTS = {f"set/{number:04}": b"%04d" % number * 2000 for number in range(1500)}

@@ -513,7 +513,7 @@ def test_a_hit_imports_no_slow_modules(daemon: ScriptedDaemon, source: Path) -> 
         capture_output=True,
         text=True,
         check=True,
-        cwd=Path(client_module.__file__).parents[2],
+        cwd=Path(client_module.__file__).parents[3],
     )
 
     assert found.stdout.strip() == "[]"

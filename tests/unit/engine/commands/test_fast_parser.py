@@ -47,7 +47,7 @@ def passed_by_typer(name, arguments):
 
     module = next(module for module, names in app.COMMANDS.items() if name in names)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(f"swarmcache.engine.commands.{module}.prepare_{name}", record)
+        patch.setattr(f"swarmcache.{module}.prepare_{name}", record)
         DECLARED[name].main(arguments, standalone_mode=False)
     return {key: str(it) if isinstance(it, os.PathLike) else it for key, it in passed.items()}
 
