@@ -13,8 +13,7 @@ from contextlib import closing, suppress
 from functools import cache
 from itertools import chain
 
-from swarmcache.directories.client.get import DirectoryAnswer
-from swarmcache.engine.client.answers import Answer, NewCopy
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer, NewCopy
 from swarmcache.engine.client.batches import looking_ahead, opened_sources
 from swarmcache.engine.client.connection.cache_client import ask
 from swarmcache.engine.client.connection.local_socket import Connections

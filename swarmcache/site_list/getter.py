@@ -17,8 +17,8 @@ from contextlib import closing
 import msgspec
 
 from swarmcache.chunks import sparse_data_bytes
-from swarmcache.directories.client.get import DirectoryAnswer, NoRoomAnswer
-from swarmcache.engine.client.answers import Answer, Progress
+from swarmcache.directories.client.get import NoRoomAnswer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer, Progress
 from swarmcache.engine.client.connection.local_socket import Connections, reason_of
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.request import Request

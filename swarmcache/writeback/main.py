@@ -12,7 +12,7 @@ from swarmcache.engine.client.calls.names import is_hub_name
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, is_unsupported_url
 from swarmcache.engine.terminal.meter import Meter
-from swarmcache.engine.terminal.tally import CopyTally
+from swarmcache.engine.terminal.tally import Figures, name_text
 from swarmcache.errors import UsageError
 from swarmcache.system.console import EXIT_NOT_COPIED, BadOption, report
 from swarmcache.system.service.start_up import collect_garbage_rarely
@@ -21,6 +21,7 @@ from swarmcache.writeback.copy import CopyOutcome, CopyProgress, copy_files
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache.engine.client.daemon_client import AnyPath
+    from swarmcache.writeback.copy import CopyProgress
 
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
@@ -141,3 +142,26 @@ class _Bar:
     def clear(self) -> None:
         if self._meter is not None:
             self._meter.clear()
+
+
+class CopyTally:
+    """The files of a ``cp``."""
+
+    def __init__(self) -> None:
+        self._files: dict[tuple[int, bytes], tuple[int, int]] = {}  # size, and bytes done
+        self._size_bytes = self._done_bytes = 0
+
+    def add(self, progress: CopyProgress) -> Figures:
+        """Take the latest progress of one file, and return the figures of the whole command."""
+        key = (progress.index, progress.source)
+        size_bytes, done_bytes = self._files.get(key, (0, 0))
+        self._files[key] = (progress.size_bytes, progress.done_bytes)
+        self._size_bytes += progress.size_bytes - size_bytes
+        self._done_bytes += progress.done_bytes - done_bytes
+        waiting = f"waiting for a slot of {progress.waiting_for}" if progress.waiting_for else ""
+        return Figures(
+            name_text(os.fsdecode(progress.source), len(self._files)),
+            self._done_bytes,
+            self._size_bytes,
+            waiting or "to the file server",
+        )

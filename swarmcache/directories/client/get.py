@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.session import DaemonLost, Session
-from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer
 from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.exchanges import ATTEMPTS_MAX, reported
@@ -36,51 +36,7 @@ from swarmcache.errors import (
 if TYPE_CHECKING:
     from swarmcache.directories.client.trees import Tree
 
-NAMED_MAX = 20  # entries that a warning names one by one
 _GLOB_HEADER_BYTES = 3  # in msgpack
-
-
-class DirectoryAnswer(Answer):
-    """The answer for a directory. ``originals``: the entries that link to the source, and why.
-
-    It is not ``cached`` if a quota has room for none of the directory.
-    """
-
-    __slots__ = (
-        "file_count",
-        "left_out_bytes",
-        "new_elsewhere",
-        "originals",
-        "relies_on_site_list",
-        "scan_s",
-        "scanned_s",
-        "snapshot",
-    )
-
-    file_count: int
-    new_elsewhere: list[Answer]  # see ``Agent``
-    originals: list[tuple[bytes, str]]
-    snapshot: bytes  # empty unless it was requested
-    left_out_bytes: int  # because of a quota
-    scan_s: float  # how long the request waited for its snapshot
-    scanned_s: float  # when the scan of the copy began, by ``time.monotonic``
-    relies_on_site_list: bool  # see ``Done``
-
-    def at(self, path: bytes) -> DirectoryAnswer:
-        other = DirectoryAnswer(b"", path)
-        for name in (*Answer.__slots__, *DirectoryAnswer.__slots__):
-            setattr(other, name, getattr(self, name))
-        return other
-
-    def complaints(self) -> list[str]:
-        lines = [
-            f"{os.path.join(self.asked, os.fsdecode(name))!r}: {reason};"
-            " the copy has a link to the original"
-            for name, reason in self.originals[:NAMED_MAX]
-        ]
-        if more := len(self.originals) - len(lines):
-            lines.append(f"{self.asked!r}: {more} more entries are links to the original")
-        return [*super().complaints(), *lines]
 
 
 class NoRoomAnswer(Answer):

@@ -193,7 +193,7 @@ def _check_each(root: Root, pack: Pack, paths: list[bytes], gate: Callable[[], N
 
 
 def _compare(entry: Entry, status: os.stat_result) -> None:
-    if not matches(entry, status):
+    if not matches(entry.marks, status):
         raise _changed(entry)
 
 

@@ -92,7 +92,7 @@ class FileTree:
         try:
             fd = os.open(name, FILE)
             try:
-                return SourceFailed if matches(entry, os.fstat(fd)) else SourceChanged
+                return SourceFailed if matches(entry.marks, os.fstat(fd)) else SourceChanged
             finally:
                 os.close(fd)
         except OSError as error:

@@ -15,9 +15,8 @@ from swarmcache.directories.daemon.channel import Channel
 from swarmcache.directories.daemon.driver import Directories
 from swarmcache.directories.daemon.get import DirectoryGet
 from swarmcache.directories.daemon.unneeded import Unneeded
-from swarmcache.directories.records.record import CachedDirectory, Record, Scope
+from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.registry import Registry
-from swarmcache.disk import Cache
 from swarmcache.engine.daemon.local.call_holds import CallHold
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.daemon.local.source_waits import examine_limit
@@ -30,7 +29,6 @@ from swarmcache.system.clock import now_s
 from swarmcache.system.files.disk_calls import SharedFile
 from swarmcache.system.service.buffers import drop_tracebacks
 from swarmcache.values.paths import is_within, with_ancestors
-from swarmcache.values.views import behind_view
 
 log = logging.getLogger(__name__)
 
@@ -169,7 +167,7 @@ class DirectoryHandler:
         if redirect := await self._redirect_if_unfinished(path, user):
             return redirect
 
-        found = directory_around(cache, path, user)
+        found = cache.trees.around(path, user)
         if found is None:  # it may have the links that stand for an evicted copy
             await self._context.give_directory(connection, path)
         else:
@@ -215,14 +213,6 @@ class DirectoryHandler:
         reason = "this copy is unfinished: get its original"
         code = ReasonCode.COPY_UNUSABLE
         return Fallback(reason, reason_code=code, original=original, writable=writable)
-
-
-def directory_around(
-    cache: Cache, path: bytes, user: User
-) -> tuple[Registry, CachedDirectory] | None:
-    """The user's innermost cached directory at or above a path of the cache. Does not block."""
-    found = (cache.trees.cached_at(each, user) for each in with_ancestors(behind_view(path)))
-    return next(filter(None, found), None)
 
 
 def _session_socket(fd: int) -> socket.socket | None:

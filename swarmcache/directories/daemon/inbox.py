@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import weakref
 
-from swarmcache.directories.logic.pack_groups import READ_MAX_BYTES
+from swarmcache.engine.logic.groups import READ_MAX_BYTES
 from swarmcache.engine.wire.snapshot import PACKS_IN_FLIGHT
 from swarmcache.errors import SourceFailed
 from swarmcache.system.files.disk_calls import punch_hole

@@ -16,13 +16,12 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
+from swarmcache.engine.logic.waits import UNRESPONSIVE_S
 from swarmcache.errors import LeaseExpired, SourceFailed
 
 TICK_S = 0.25
 # How far ahead a client may read. A node's lease always has 1.5 s left while the tracker answers.
 GRANT_S = 1.0
-# A client that is silent for this long loses its leases, and after ``SILENCE_MAX_S`` its session.
-UNRESPONSIVE_S = 3.0
 SILENCE_MAX_S = 30.0
 
 

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmcache.chunks import CHUNK_SIZE_MAX_BYTES, FileVersion
+from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic.group_layout import Fragment, GroupLayout, part_count
-from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.groups import READ_MAX_BYTES, PackGroup
 from swarmcache.engine.wire.snapshot import Entry, Segment
 
-READ_MAX_BYTES = CHUNK_SIZE_MAX_BYTES  # see ``reads_of``
 READ_FILES_MAX = 256  # with more, listing the files again costs more than a further read
 
 

@@ -15,7 +15,7 @@ from itertools import accumulate
 
 from blake3 import blake3
 
-from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, FileVersion, Manifest
+from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, ChunkLayout, Manifest
 from swarmcache.directories.logic.subpacks import donor_key, with_data
 from swarmcache.directories.records.record import UNHASHED, CachedDirectory
 from swarmcache.directories.store.file_digests import checksum_of, read_and_hash
@@ -23,12 +23,7 @@ from swarmcache.directories.store.spare_replicas import SpareReplicas
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.store.chunk_sources import ChunkSource, MemorySource
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
-from swarmcache.engine.wire.snapshot import (
-    SYNTHETIC_PREFIX,
-    Segment,
-    is_of_a_directory,
-    packed_among,
-)
+from swarmcache.engine.wire.snapshot import Segment, packed_among
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.buffers import own_buffer
 from swarmcache.values.ids import Digest, VersionId
@@ -271,8 +266,3 @@ def read_from_copy(
 def pack_layout(size_bytes: int) -> ChunkLayout:
     """A pack is a single chunk."""
     return ChunkLayout(size_bytes, max(size_bytes, CHUNK_SIZE_MIN_BYTES))
-
-
-def is_pack(version: FileVersion) -> bool:
-    name = version.path.rpartition(b"/")[2]
-    return name.startswith(SYNTHETIC_PREFIX + b"pack-") and is_of_a_directory(version)

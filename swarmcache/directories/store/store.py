@@ -41,8 +41,9 @@ from swarmcache.engine.wire.snapshot import DirectorySource, Snapshot, packed_am
 from swarmcache.errors import DiskFailed, NoSpace
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES
 from swarmcache.values.ids import Digest, DirectoryId, VersionId
-from swarmcache.values.paths import is_below
+from swarmcache.values.paths import is_below, with_ancestors
 from swarmcache.values.units import rounded_size
+from swarmcache.values.views import behind_view
 
 __all__ = ["Build", "DirectoryStore", "FinishedCopy"]
 
@@ -222,6 +223,11 @@ class DirectoryStore:
                 cached = disk.get(directory_id(user, copy_path[len(top) :]))
                 return None if cached is None else (disk, cached)
         return None
+
+    def around(self, path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
+        """The user's innermost cached directory at or above a path of the cache. Does not block."""
+        found = (self.cached_at(each, user) for each in with_ancestors(behind_view(path)))
+        return next(filter(None, found), None)
 
     def copy_path(self, root: bytes, user: User) -> bytes:
         """Where the copy of a directory is, or would go now."""

@@ -6,6 +6,7 @@ Imported on every cache hit: see ``local_socket.py``.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable, SwarmcacheError
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from typing import Any
 
     OnProgress = Callable[["Progress"], None] | None
+
+NAMED_MAX = 20  # entries that a warning names one by one
 
 
 class Answer(str):
@@ -229,3 +232,46 @@ class Progress:
         self.recovered_bytes = max(0, answer.size_bytes - fetched_bytes)
         self.waiting_for, self.waiting_for_slot = "", False
         self.disk_work_done = 0
+
+
+class DirectoryAnswer(Answer):
+    """The answer for a directory. ``originals``: the entries that link to the source, and why.
+
+    It is not ``cached`` if a quota has room for none of the directory.
+    """
+
+    __slots__ = (
+        "file_count",
+        "left_out_bytes",
+        "new_elsewhere",
+        "originals",
+        "relies_on_site_list",
+        "scan_s",
+        "scanned_s",
+        "snapshot",
+    )
+
+    file_count: int
+    new_elsewhere: list[Answer]  # see ``Agent``
+    originals: list[tuple[bytes, str]]
+    snapshot: bytes  # empty unless it was requested
+    left_out_bytes: int  # because of a quota
+    scan_s: float  # how long the request waited for its snapshot
+    scanned_s: float  # when the scan of the copy began, by ``time.monotonic``
+    relies_on_site_list: bool  # see ``Done``
+
+    def at(self, path: bytes) -> DirectoryAnswer:
+        other = DirectoryAnswer(b"", path)
+        for name in (*Answer.__slots__, *DirectoryAnswer.__slots__):
+            setattr(other, name, getattr(self, name))
+        return other
+
+    def complaints(self) -> list[str]:
+        lines = [
+            f"{os.path.join(self.asked, os.fsdecode(name))!r}: {reason};"
+            " the copy has a link to the original"
+            for name, reason in self.originals[:NAMED_MAX]
+        ]
+        if more := len(self.originals) - len(lines):
+            lines.append(f"{self.asked!r}: {more} more entries are links to the original")
+        return [*super().complaints(), *lines]

@@ -15,7 +15,7 @@ from collections import deque
 from contextlib import ExitStack, suppress
 from itertools import chain, count
 
-from swarmcache.engine.client.answers import Answer, MountedAnswer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
 from swarmcache.engine.client.calls.threads import GRACE_S, TimedOut, call
 from swarmcache.engine.client.connection.local_socket import (
     REPLY_MAX_BYTES,
@@ -195,7 +195,6 @@ class Holder:
         if not answer.cached or not os.path.isdir(answer):
             return None
         with IMPORTING:
-            from swarmcache.directories.client.get import DirectoryAnswer
             from swarmcache.engine.client.listing import Listing
 
         hold = self.take_unit(answer, timeout_s)

@@ -42,6 +42,7 @@ PARTS_MIN = 16
 # How long a request waits for a file that another node's group is to bring. The group may be large
 # or that node slow, so the file is then read a second time.
 CLAIM_WAIT_S = 30.0
+READ_MAX_BYTES = CHUNK_SIZE_MAX_BYTES  # the packs that a client reads in one task
 
 
 def group_id(member_ids: Iterable[VersionId], *, split: bool = False) -> VersionId:

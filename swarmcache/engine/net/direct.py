@@ -117,3 +117,15 @@ def _secret_owner(config: Config) -> int | None:
         if config.cluster.secret_file is not None:
             return os.stat(config.cluster.secret_file).st_uid
     return None
+
+
+def is_head(config: Config) -> bool:
+    """Whether this machine is to run a tracker that serves other machines."""
+    tracker = config.cluster.tracker
+    return not (tracker.is_loopback and config.tracker.listen.is_loopback) and is_this_host(tracker)
+
+
+def daemon_traces(config: Config) -> list[str]:
+    """The files that show that a daemon has run on this machine."""
+    used = [each for each in config.cache.dirs if os.path.lexists(each / ".swarmcache")]
+    return [str(path) for path in (config.daemon.socket, *used) if os.path.lexists(path)]

@@ -11,7 +11,7 @@ from swarmcache.values.quantities import rounded_size
 
 if TYPE_CHECKING:
     from swarmcache.engine.client.answers import Progress
-    from swarmcache.writeback.copy import CopyProgress
+
 
 NAME_COLUMNS_MAX = 28
 
@@ -66,7 +66,7 @@ class GetTally:
         """
         if (unpacked_bytes := getattr(progress, "unpacked_bytes", None)) is not None:
             details = f"unpacking: {getattr(progress, 'done_files', 0):,} files"
-            name = _name_text(progress.asked, 1)
+            name = name_text(progress.asked, 1)
             return Figures(name, unpacked_bytes, progress.size_bytes, details)
 
         key = (progress.index, progress.asked)
@@ -81,7 +81,7 @@ class GetTally:
         total_files = sum(total for _, total in self._entries.values())
         files_text = f"{done_files:,} of {total_files:,} files, " if total_files else ""
         return Figures(
-            _name_text(progress.asked, len(self._files), "paths" if self._entries else "files"),
+            name_text(progress.asked, len(self._files), "paths" if self._entries else "files"),
             sum(self._all[1:]),  # the bytes from all origins
             self._all.size_bytes or None,  # unknown during the scan of a directory
             files_text + _sources_text(self._all, progress),
@@ -90,30 +90,7 @@ class GetTally:
         )
 
 
-class CopyTally:
-    """The files of a ``cp``."""
-
-    def __init__(self) -> None:
-        self._files: dict[tuple[int, bytes], tuple[int, int]] = {}  # size, and bytes done
-        self._size_bytes = self._done_bytes = 0
-
-    def add(self, progress: CopyProgress) -> Figures:
-        """Take the latest progress of one file, and return the figures of the whole command."""
-        key = (progress.index, progress.source)
-        size_bytes, done_bytes = self._files.get(key, (0, 0))
-        self._files[key] = (progress.size_bytes, progress.done_bytes)
-        self._size_bytes += progress.size_bytes - size_bytes
-        self._done_bytes += progress.done_bytes - done_bytes
-        waiting = f"waiting for a slot of {progress.waiting_for}" if progress.waiting_for else ""
-        return Figures(
-            _name_text(os.fsdecode(progress.source), len(self._files)),
-            self._done_bytes,
-            self._size_bytes,
-            waiting or "to the file server",
-        )
-
-
-def _name_text(asked: str, count: int, noun: str = "files") -> str:
+def name_text(asked: str, count: int, noun: str = "files") -> str:
     """The label of the progress: a short name for one path, or the number of several."""
     if count > 1:
         return f"{count} {noun}"

@@ -516,3 +516,8 @@ def with_originals(
                 yield Entry(entry.name, Kind.ORIGINAL, mtime_ns=mtime_ns, target=reason.encode())
 
     return Snapshot(encode_snapshot(entries(), snapshot.sparse, snapshot.orders))
+
+
+def is_pack(version: FileVersion) -> bool:
+    name = version.path.rpartition(b"/")[2]
+    return name.startswith(SYNTHETIC_PREFIX + b"pack-") and is_of_a_directory(version)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
-from swarmcache.engine.client.answers import Answer, MountedAnswer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
 from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.request import Held, Request
@@ -125,7 +125,6 @@ def get_environment(asked: bytes, get: GetPart, unneeded: Sequence[bytes] = ()) 
 def _names_in_copy(asked: bytes, get: GetPart, unneeded: list[bytes]) -> set[bytes]:
     """The names in the snapshot of a directory's copy. Raises OSError."""
     with IMPORTING:
-        from swarmcache.directories.client.get import DirectoryAnswer
         from swarmcache.engine.wire.snapshot import Snapshot
 
     copy = get(asked, unneeded, with_snapshot=True)

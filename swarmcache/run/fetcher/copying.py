@@ -17,8 +17,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from swarmcache.directories.client.get import DirectoryAnswer
-from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.route import DIRECTORIES_IN_FLIGHT
 from swarmcache.engine.wire.directories import Quota

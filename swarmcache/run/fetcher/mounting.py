@@ -16,8 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from swarmcache.directories.client.get import DirectoryAnswer
-from swarmcache.engine.client.answers import Answer, MountedAnswer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Snapshot
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError

@@ -18,9 +18,8 @@ from typing import Any
 import uvloop
 
 from swarmcache.engine.config import load
-from swarmcache.engine.daemon.job_options import JobOptions
 from swarmcache.engine.wire.auth import ClusterKey, Keyring
-from swarmcache.peer import Daemon
+from swarmcache.peer import Daemon, JobOptions
 from swarmcache.run.workspace.kept_cache import FILES_NAME, inspecting
 
 _SOCKET_NAME = "inspection.sock"

@@ -16,14 +16,13 @@ import uvloop
 
 from swarmcache.engine.config import Config, load
 from swarmcache.engine.config.loading import load_with_origins
-from swarmcache.engine.daemon.job_options import JobOptions
 from swarmcache.engine.logic.networks import Interface
 from swarmcache.engine.net import lifecycle
 from swarmcache.engine.net.http import serving_on
 from swarmcache.errors import LocalError
 from swarmcache.membership.logic import sharing
 from swarmcache.membership.meeting_place import MeetingPlace
-from swarmcache.peer import Daemon
+from swarmcache.peer import Daemon, JobOptions
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.reports import send, send_problem

@@ -11,10 +11,7 @@ import os
 import stat
 import struct
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from swarmcache.engine.wire.snapshot import Entry
+from typing import NamedTuple
 
 _AT_SYMLINK_NOFOLLOW = 0x100
 _AT_EMPTY_PATH = 0x1000
@@ -95,7 +92,8 @@ def refresh_attributes(path: bytes, dir_fd: int) -> None:
             os.close(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=dir_fd))
 
 
-def matches(entry: Entry, status: os.stat_result) -> bool:
-    """Whether a source file still has an entry's size, mtime, ctime and (if recorded) inode."""
-    inode = status.st_ino if entry.inode else 0
-    return entry.marks == (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode)
+def matches(marks: tuple[int, int, int, int], status: os.stat_result) -> bool:
+    """Whether a source file still has this size, mtime, ctime and (unless it is 0) inode."""
+    *_, recorded_inode = marks
+    inode = status.st_ino if recorded_inode else 0
+    return marks == (status.st_size, status.st_mtime_ns, status.st_ctime_ns, inode)

@@ -17,6 +17,7 @@ from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.config import Config
 from swarmcache.engine.config.loading import Loaded, load_with_origins
 from swarmcache.engine.daemon.local.socket_directory import check_socket_directory
+from swarmcache.engine.net.direct import daemon_traces, is_head
 from swarmcache.engine.wire.status import Document
 from swarmcache.errors import (
     BadMessage,
@@ -43,7 +44,7 @@ from swarmcache.tools.doctor.encryption_checks import (
     check_tracker_encryption,
 )
 from swarmcache.tools.doctor.findings import Finding, NoInstallation, Note, Report, name_list
-from swarmcache.tools.doctor.head_checks import check_head, daemon_traces, is_head
+from swarmcache.tools.doctor.head_checks import check_head
 from swarmcache.tools.doctor.job_checks import check_job, check_namespaces, check_run
 from swarmcache.tools.doctor.mount_checks import check_mounts
 from swarmcache.tools.doctor.running_checks import check_running_settings

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
-
 from swarmcache.engine.config import Config
-from swarmcache.engine.net.direct import is_this_host, tracker_status
+from swarmcache.engine.net.direct import tracker_status
 from swarmcache.engine.wire.status import Cluster
 from swarmcache.errors import AuthenticationFailed, ConfigError, RemoteError
 from swarmcache.tools.doctor.cluster_checks import check_rejected, check_secret, connect_error
@@ -17,18 +15,6 @@ from swarmcache.tools.doctor.encryption_checks import (
 )
 from swarmcache.tools.doctor.findings import Finding, Found, Note, error_finding, name_list
 from swarmcache.tools.doctor.mount_checks import check_hung_nodes
-
-
-def is_head(config: Config) -> bool:
-    """Whether this machine is to run a tracker that serves other machines."""
-    tracker = config.cluster.tracker
-    return not (tracker.is_loopback and config.tracker.listen.is_loopback) and is_this_host(tracker)
-
-
-def daemon_traces(config: Config) -> list[str]:
-    """The files that show that a daemon has run on this machine."""
-    used = [each for each in config.cache.dirs if os.path.lexists(each / ".swarmcache")]
-    return [str(path) for path in (config.daemon.socket, *used) if os.path.lexists(path)]
 
 
 def check_head(config: Config) -> Found:

@@ -11,9 +11,8 @@ from typing import Any
 
 import pytest
 
-from swarmcache.directories.client.get import DirectoryAnswer
 from swarmcache.engine.client import route
-from swarmcache.engine.client.answers import Answer
+from swarmcache.engine.client.answers import Answer, DirectoryAnswer
 from swarmcache.engine.client.connection.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.request import Request, get_files

@@ -20,7 +20,6 @@ from functools import partial
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.handler import directory_around
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.handlers.read_ahead import ReadAhead
@@ -32,6 +31,7 @@ from swarmcache.engine.daemon.local.source_waits import (
     late,
     no_response,
 )
+from swarmcache.engine.daemon.progress import progress_of, waiting_for
 from swarmcache.engine.daemon.sources.adoption import adopted_version
 from swarmcache.engine.daemon.sources.examiner import SourceFile
 from swarmcache.engine.daemon.sources.relayed import source_for
@@ -65,7 +65,6 @@ from swarmcache.errors import (
     SwarmcacheError,
 )
 from swarmcache.system.clock import now_s
-from swarmcache.tools.status.handler import progress_of, waiting_for
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.views import behind_view
 
@@ -118,7 +117,7 @@ class GetHandler:
     ) -> None:
         """Protect the copy of a directory from eviction for a client, if it is cached."""
         answer: Answer = Original("it is not cached")
-        if (found := directory_around(self._cache, request.path, connection.user)) is not None:
+        if (found := self._cache.trees.around(request.path, connection.user)) is not None:
             disk, cached = found
             held = self.holds.add(connection, request.hold, cached.record.directory_id)
             if disk.note_used(cached):  # after the hold, or it may be evicted in between

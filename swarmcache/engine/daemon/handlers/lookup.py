@@ -26,6 +26,7 @@ from swarmcache.engine.daemon.credentials import ClientFile, side_by_side_as
 from swarmcache.engine.daemon.handlers.get import PROGRESS_S
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.daemon.local.source_waits import LATE_S
+from swarmcache.engine.daemon.progress import progress_of
 from swarmcache.engine.daemon.sources.adoption import adopted_version
 from swarmcache.engine.daemon.sources.examiner import SourceFile
 from swarmcache.engine.daemon.sources.relayed import source_for
@@ -35,7 +36,6 @@ from swarmcache.engine.logic.node.events import AnswerFiles, RequestCancelled, R
 from swarmcache.engine.wire.local import Found, LookUp, Progress
 from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import LocalError, NoThread, SwarmcacheError
-from swarmcache.tools.status.handler import progress_of
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ import struct
 from dataclasses import dataclass
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.logic.grants import UNRESPONSIVE_S
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.engine.daemon.sources.claims import as_socket
 from swarmcache.engine.daemon.sources.reader import Source, SourceAccess
+from swarmcache.engine.logic.waits import UNRESPONSIVE_S
 from swarmcache.engine.wire.relay import CHANGED, FINE, QUESTION, REASON_MAX_BYTES, is_bucket_path
 from swarmcache.errors import SourceChanged, SourceFailed
 

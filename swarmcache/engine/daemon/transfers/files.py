@@ -22,7 +22,6 @@ from itertools import chain
 from typing import Any
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.store.packs import is_pack
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import ClientFile
 from swarmcache.engine.daemon.sources.claims import client_has_room
@@ -43,6 +42,7 @@ from swarmcache.engine.store.chunk_sources import ChunkSource
 from swarmcache.engine.store.downloads.partial import EditedByJob, Partial
 from swarmcache.engine.store.replicas.replica_store import Damaged
 from swarmcache.engine.wire.relay import is_bucket_path
+from swarmcache.engine.wire.snapshot import is_pack
 from swarmcache.errors import DiskFailed, LeaseExpired, LocalError, SourceFailed, SwarmcacheError
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import Digest, VersionId

@@ -10,11 +10,11 @@ from typing import Protocol
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.packs import PackTransfers
-from swarmcache.directories.store.packs import is_pack
 from swarmcache.engine.daemon.transfers.groups import GroupTransfers
 from swarmcache.engine.logic.groups import Group, PackGroup
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.store.chunk_sources import ChunkSource
+from swarmcache.engine.wire.snapshot import is_pack
 from swarmcache.values.ids import VersionId
 
 

@@ -7,7 +7,7 @@ In a group of packs, ``torrent.pack_ends`` has the chunks in which a pack ends.
 from __future__ import annotations
 
 from swarmcache.chunks import full_mask
-from swarmcache.directories.logic.pack_groups import READ_MAX_BYTES
+from swarmcache.engine.logic.groups import READ_MAX_BYTES
 from swarmcache.engine.logic.tracker.torrents import Member, Torrent
 from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES
 from swarmcache.values.file_servers import BUCKET_SERVER_PREFIX

@@ -3,8 +3,9 @@
 import math
 
 from swarmcache.directories.logic import grants
-from swarmcache.directories.logic.grants import GRANT_S, SILENCE_MAX_S, TICK_S, UNRESPONSIVE_S
+from swarmcache.directories.logic.grants import GRANT_S, SILENCE_MAX_S, TICK_S
 from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S
+from swarmcache.engine.logic.waits import UNRESPONSIVE_S
 from swarmcache.errors import LeaseExpired, SourceFailed
 
 AHEAD_S = 500.0  # of the client's clock

@@ -9,6 +9,7 @@ from blake3 import blake3
 
 from swarmcache.directories.client.large_progress import LargeProgress
 from swarmcache.engine.client.answers import Progress
+from swarmcache.engine.daemon.progress import progress_of
 from swarmcache.engine.daemon.transfers import disk_progress, files
 from swarmcache.engine.daemon.transfers.disk_progress import DiskProgress
 from swarmcache.engine.logic.node.events import (
@@ -22,7 +23,6 @@ from swarmcache.engine.terminal.tally import GetTally
 from swarmcache.engine.wire.local import encode_answer
 from swarmcache.run.fetcher.progress import NodeProgress
 from swarmcache.system.service.executor import ThreadPool
-from swarmcache.tools.status.handler import progress_of
 from swarmcache.writeback.daemon.replica_copy import ReplicaCopy, Waits
 from tests.support.disk_helpers import CHUNK_BYTES, a_file
 from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting

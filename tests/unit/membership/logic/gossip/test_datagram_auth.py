@@ -1,7 +1,7 @@
 """Authentication and replay protection of datagrams, also across restarts.
 
 For a longer fuzzing run:
-``DATAGRAMS=10000000 pytest tests/unit/membership/logic/gossip/test_datagram_auth.py -k generated -s``.
+``DATAGRAMS=10000000 pytest -k generated -s`` on this file.
 """
 
 from __future__ import annotations
