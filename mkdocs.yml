@@ -99,10 +99,12 @@ nav:
       - Compatibility tests: internals/compatibility.md
       - Internals:
           - Architecture: internals/architecture.md
+          - Threads: internals/threads.md
           - Torrents: internals/torrents.md
           - Leases and failover: internals/leases-and-failover.md
           - Storage: internals/storage.md
           - Snapshots and packs: internals/directories.md
+          - The life of a run: internals/run.md
           - Recursive copies: internals/recursive-copy.md
           - Gossip: internals/gossip.md
           - Protocols: internals/protocols.md

@@ -45,14 +45,14 @@ def test_output_that_differs_from_the_json_page_is_found(host, expected):
 
 
 def test_the_diagram_of_a_download_is_up_to_date():
-    page = (DOCS / "internals/architecture.md").read_text()
+    page = (DOCS / "internals/torrents.md").read_text()
 
     assert f"```text\n{diagram()}\n```" in page, "see: python -m tests.support.download_diagram"
 
 
 def test_the_files_to_read_first_exist():
     page = (DOCS / "internals/architecture.md").read_text()
-    section = page.partition("## Where to begin")[2].partition("\n## ")[0]
+    section = page.partition("### Where to begin")[2].partition("\n## ")[0]
     names = re.findall(r"(?m)^\| \d \| `(.+?)` \|", section)
 
     assert names

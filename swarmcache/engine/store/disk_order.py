@@ -1,4 +1,4 @@
-"""Asks a node's disks what they would evict for a new copy, and has ``core`` order them.
+"""Asks a node's disks what they would evict for a new copy, and has ``logic`` order them.
 
 Nothing is evicted or reserved here, so the order is advice: the caller tries the disks one by one.
 """

@@ -1,6 +1,6 @@
 """The phases of a download, and the table of all transitions between them.
 
-The diagram in ``docs/internals/architecture.md`` is drawn from this table.
+The diagram in ``docs/internals/torrents.md`` is drawn from this table.
 
 Invariant: a download changes its phase only by a step that the table lists for that phase.
 """

@@ -1,4 +1,4 @@
-"""Finds what may be evicted from one cache directory, and has ``core`` choose among that.
+"""Finds what may be evicted from one cache directory, and has ``logic`` choose among that.
 
 The candidates are replicas, cached directories and idle partial files (``idle_partials.py``).
 They are read lazily in the order of their last use: from all copies, and from those of each
@@ -95,7 +95,7 @@ class Search:
     """One search for victims. Methods are slow and raise LocalError.
 
     Copies used after ``newest_s`` are young, and those used after ``idle_s`` are never candidates.
-    All amounts are in ``measure``, also those of ``core``, whose choice is the same in any unit.
+    All amounts are in ``measure``, also those of ``logic``, whose choice is the same in any unit.
     """
 
     def __init__(
