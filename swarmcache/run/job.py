@@ -1,4 +1,5 @@
 """Runs the user's COMMAND as a child process, and passes signals and the exit status through."""
+# replaced.
 
 from __future__ import annotations
 
@@ -8,15 +9,14 @@ import resource
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, suppress
 from typing import NamedTuple
 
 from swarmcache.run.logic.programs import shell_candidates
-from swarmcache.run.logic.signals import Forwarding
-from swarmcache.run.processes import JOB_SIGNALS, die_with
+from swarmcache.run.logic.signals import Forwarding, Placement
+from swarmcache.run.processes import HELPER_VARIABLE, JOB_SIGNALS, die_with
 from swarmcache.run.task.program import explain_missing_command, report_failure, start_first
-from swarmcache.run.witnesses import Witnesses, placement_of
 from swarmcache.system.console import EXIT_NOT_FOUND
 
 _AWAITED = {*JOB_SIGNALS, signal.SIGTERM, signal.SIGCHLD}
@@ -87,17 +87,17 @@ def run_job(
             explain_missing_command(command)
         return Ending(status)
 
-    with closing(Witnesses()) as witnesses, meanwhile():
+    with closing(_Witnesses()) as witnesses, meanwhile():
         return _wait_for(child, witnesses)
 
 
-def _wait_for(child: subprocess.Popen[bytes], witnesses: Witnesses) -> Ending:
+def _wait_for(child: subprocess.Popen[bytes], witnesses: _Witnesses) -> Ending:
     """Until the command exits, forward the signals that have not reached it too."""
     forwarding, received = Forwarding(), set()
     while (status := child.poll()) is None:
         for number, placement in witnesses.take_signals():
             forwarding.witness(number, placement, time.monotonic())
-        for number in forwarding.due(placement_of(child.pid), time.monotonic()):
+        for number in forwarding.due(_placement_of(child.pid), time.monotonic()):
             with suppress(PermissionError):  # it is a setuid program
                 os.kill(child.pid, number)
 
@@ -121,3 +121,62 @@ def die_of(number: int) -> None:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
     os.kill(os.getpid(), number)
+
+
+class _Witnesses:
+    """The witnesses of ``logic/signals.py``: processes that die of each signal, and are replaced.
+
+    There is one for each placement. Each is a ``cat`` of a pipe, so it ends with this process.
+    Without one, as at the limit on processes, all signals are forwarded.
+    """
+
+    def __init__(self) -> None:
+        self._input, self._input_end = os.pipe()
+        self._processes: dict[Placement, subprocess.Popen[bytes]] = {}
+        for placement in Placement:
+            self._start(placement)
+
+    def take_signals(self) -> Iterator[tuple[int, Placement]]:
+        """The signals that witnesses have got since the last call."""
+        for placement, process in list(self._processes.items()):
+            status = process.poll()
+            if status is not None:
+                del self._processes[placement]
+            if status is not None and status < 0:
+                self._start(placement)
+                yield -status, placement
+
+    def close(self) -> None:
+        os.close(self._input)
+        os.close(self._input_end)
+        for process in self._processes.values():
+            process.kill()
+            process.wait()
+
+    def _start(self, placement: Placement) -> None:
+        with suppress(OSError):
+            self._processes[placement] = subprocess.Popen(
+                ["cat"],
+                env={"PATH": f"{os.defpath}:{os.environ.get('PATH', '')}", HELPER_VARIABLE: "1"},
+                cwd="/",
+                stdin=self._input,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                process_group=0 if placement is Placement.SESSION else None,
+                start_new_session=placement is Placement.JOB,
+                preexec_fn=_expose_to_signals,  # noqa: PLW1509 (it takes no lock)
+            )
+
+
+def _expose_to_signals() -> None:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    for number in (*JOB_SIGNALS, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _placement_of(child: int) -> Placement:
+    """That of a child which has not been reaped."""
+    if os.getpgid(child) == os.getpgrp():
+        return Placement.GROUP
+    return Placement.SESSION if os.getsid(child) == os.getsid(0) else Placement.JOB

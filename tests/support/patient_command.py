@@ -12,8 +12,8 @@ PATIENT = shlex.join(PATIENT_WORDS)
 
 _WAIT_MAX_S = 60
 _IN_AGENT = (
-    "from swarmcache.run.agent import observer_process; from swarmcache.run.observer import main;"
-    f" observer_process._RESULT_MAX_S = {_WAIT_MAX_S};"
+    "from swarmcache.run.agent import children; from swarmcache.run.observer import main;"
+    f" children._RESULT_MAX_S = {_WAIT_MAX_S};"
     f" main._GUESSING_MAX_S = main._FINISHING_MAX_S = {_WAIT_MAX_S / 4}; "
 )
 

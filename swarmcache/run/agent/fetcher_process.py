@@ -17,7 +17,7 @@ from functools import partial
 from typing import BinaryIO
 
 from swarmcache.inputs.buckets.bucket_settings import bucket_variables
-from swarmcache.run.agent.child import fork_apart
+from swarmcache.run.agent.children import fork_apart
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.lifetime import HEARTBEAT_S
 from swarmcache.run.logic.protocol import Fetch, Input, Ready

@@ -1,7 +1,6 @@
 """Builds the code archive, which ``code_archive.py`` reads.
 
     building.py         in the coordinator: has one job of a crowd build it
-    directory.py        the changes in the user's directory of archives
     contents.py         the program that collects the modules
     shared_objects.py   the part of an extension module that is archived
 

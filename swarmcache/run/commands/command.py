@@ -12,7 +12,7 @@ from swarmcache.engine.commands.options import (
     execute,
     timeout_option,
 )
-from swarmcache.run.commands.grouped_options import GroupedOptions
+from swarmcache.engine.commands.usage import PlainUsage
 from swarmcache.run.commands.main import START_TIMEOUT_S, prepare_run, prepare_start, prepare_stop
 from swarmcache.run.task.enter import prepare_exec
 
@@ -22,6 +22,7 @@ app = typer.Typer()
 _INPUTS = "Inputs"
 _CACHE = "The cache"
 _NODES = "The nodes"
+_OTHERS = "Other options"
 
 
 def _input_option(metavar: str, text: str) -> Any:
@@ -140,7 +141,27 @@ VerboseOption = Annotated[
 ]
 
 
-@app.command(cls=GroupedOptions, context_settings={"allow_interspersed_args": False})
+class _GroupedOptions(PlainUsage):
+    """Lists each option under its ``rich_help_panel``, which typer ignores in plain help.
+
+    Arguments appear only in the usage line, under their ``metavar``.
+    """
+
+    # The types of the arguments are click's or typer's private ones, depending on its version.
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {}
+        for parameter in self.get_params(ctx):
+            row = parameter.get_help_record(ctx)
+            if row is not None and parameter.param_type_name == "option":
+                title = getattr(parameter, "rich_help_panel", None) or _OTHERS
+                sections.setdefault(title, []).append(row)
+
+        for title in sorted(sections, key=lambda title: title == _OTHERS):
+            with formatter.section(title):
+                formatter.write_dl(sections[title])
+
+
+@app.command(cls=_GroupedOptions, context_settings={"allow_interspersed_args": False})
 def run(
     command: CommandArgument,
     mount: MountOption = None,
@@ -200,7 +221,7 @@ def exec_(command: CommandArgument) -> None:
     execute(prepare_exec, locals())
 
 
-@app.command(cls=GroupedOptions)
+@app.command(cls=_GroupedOptions)
 def start(
     prefetch: PrefetchOption = None,
     share: ShareOption = None,

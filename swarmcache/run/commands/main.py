@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from swarmcache.engine.client.calls.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.run.commands import LOADED_S
-from swarmcache.run.coordinator.closing import is_observed
 from swarmcache.run.coordinator.main import run_command
 from swarmcache.run.coordinator.planning import working_directory
 from swarmcache.run.coordinator.share import checked_name
 from swarmcache.run.coordinator.start_stop import start_swarm, stop_swarm
 from swarmcache.run.inputs import absolute, parse_inputs
 from swarmcache.run.logic.protocol import Input, Options
+from swarmcache.run.workspace.settings import is_turned_on
 from swarmcache.system.console import BadOption, report
 
 START_TIMEOUT_S = 60.0
@@ -45,7 +45,7 @@ def prepare_run(
     """Validate the options and return the function that runs the command. Raises BadOption."""
     inputs = parse_inputs(prefetch or [], data or [], extract or [], env or [], mount or [])
     options = _options(inputs, cache_dir, keep_cache, interface, share, encrypt)
-    options.no_wait, options.observe = no_wait, is_observed()
+    options.no_wait, options.observe = no_wait, is_turned_on("observe", os.environ)
     if exclude and not mount:
         has_url = any(has_bucket_scheme(each.typed) for each in inputs)
         advice = f"; {SELECTION_ADVICE}" if has_url else ""

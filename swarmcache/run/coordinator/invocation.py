@@ -6,11 +6,10 @@ import os
 import shutil
 import sys
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from swarmcache.inputs.hub.variables import RUN_VARIABLE
-from swarmcache.run.coordinator.exports import with_exports
 from swarmcache.run.inputs import ENVIRONMENT, misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.logic.changed_variables import names_in_record, record_of
@@ -26,6 +25,9 @@ _COMMAND_VARIABLE = "_SWARMCACHE_COMMAND"  # see bin/swarmcache
 
 # What a process inherits in the environment at a path. Raises LocalError.
 Activate = Callable[[str, Context], Context]
+# sbatch sets the first from its --export. Each is the default of srun's option.
+_EXPORT_VARIABLES = ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV")
+_EXPORT_OPTION = "--export"
 
 
 def invocation(
@@ -133,3 +135,51 @@ def _own_command(environ: Mapping[str, str]) -> dict[str, str]:
         return {"PATH": path}
     forwarder = os.path.join(os.path.dirname(os.path.dirname(__file__)), "bin")
     return {"PATH": os.pathsep.join([path, forwarder]), _COMMAND_VARIABLE: os.path.abspath(own)}
+
+
+def with_exports(
+    command: Sequence[str], environ: Mapping[str, str], names: Collection[str]
+) -> tuple[list[str], dict[str, str]]:
+    """Add ``names`` to each list of variables that srun would export, also ``--export=NONE``."""
+    changed = {
+        name: _extended_export(environ[name], names)
+        for name in _EXPORT_VARIABLES
+        if environ.get(name)
+    }
+    words = list(command)
+    for index in _options_of_srun(command, environ):
+        option, equals, value = words[index].partition("=")
+        if option == _EXPORT_OPTION and equals:
+            words[index] = f"{_EXPORT_OPTION}={_extended_export(value, names)}"
+        elif words[index - 1] == _EXPORT_OPTION:
+            words[index] = _extended_export(words[index], names)
+    return words, {**environ, **changed}
+
+
+def _extended_export(value: str, names: Collection[str]) -> str:
+    """A value of ``--export`` with ``names`` added, unless it exports all variables anyway."""
+    items = [] if value.upper() in ("NONE", "NIL") else value.split(",")
+    if "ALL" in map(str.upper, items):
+        return value
+    given = {item.partition("=")[0] for item in items}
+    return ",".join([*items, *sorted(set(names) - given)])
+
+
+def _options_of_srun(command: Sequence[str], environ: Mapping[str, str]) -> range:
+    """The indexes of the words before srun's program, which may have an --export of its own."""
+    if os.path.basename(command[0]) != "srun":
+        return range(0)
+    for index, word in enumerate(command[1:], 1):
+        # The program is the first word that is neither an option nor an option's value. A word
+        # after an option counts as its value, unless it names an executable.
+        before = command[index - 1]
+        may_be_value = before.startswith("-") and "=" not in before
+        if word == "--":
+            return range(1, index)
+        if word.startswith("-"):
+            continue
+
+        is_value = may_be_value and shutil.which(word, path=environ.get("PATH")) is None
+        if not is_value:
+            return range(1, index)
+    return range(1, len(command))

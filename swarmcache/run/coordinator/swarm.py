@@ -16,7 +16,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -101,9 +101,10 @@ class Swarm:
         while self.state.awaits_protection(time.monotonic()):
             self._poll()
 
-    def start_observers(self, command: list[bytes], search_path: bytes) -> None:
+    def start_observers(self, command: Sequence[str], environ: Mapping[str, str]) -> None:
         """Return when the nodes observe what the command opens, or have had their time."""
-        self._handle(events.CommandDue(command, search_path))
+        search_path = os.fsencode(environ.get("PATH", os.defpath))
+        self._handle(events.CommandDue(list(map(os.fsencode, command)), search_path))
         while self.state.observers.are_awaited(time.monotonic()):
             self._poll()
 

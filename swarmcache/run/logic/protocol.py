@@ -276,7 +276,7 @@ class Join(Message):
 
 
 class Activate(Message):
-    """A request of ``node_activation``, for the agent on this host."""
+    """A request of ``activation.py``, for the agent on this host."""
 
     host: str
     request: bytes

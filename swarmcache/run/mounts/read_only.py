@@ -18,27 +18,62 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from functools import partial
 
 from swarmcache.run import system_calls
+from swarmcache.run.logic.protocol import Input
+from swarmcache.run.mounts import namespace
+from swarmcache.run.workspace import links
 from swarmcache.system.procfs import read_mountinfo, unescaped
 from swarmcache.values.paths import is_below, is_within, with_ancestors
 
 # A mount that is hidden by another, or closed to the user. The job cannot reach it either.
 _UNREACHABLE = (errno.EACCES, errno.ENOENT, errno.EINVAL)
+_MOUNT_MAX_S = 20.0
 
 
-def mount_points() -> list[bytes]:
+def protect_originals(
+    inputs: dict[int, Input], link_directories: Sequence[bytes], holding: bytes, stack: ExitStack
+) -> str:
+    """Turn the links of these inputs, by index, to such mounts. Returns the obstacle, or "".
+
+    The mounts are in the first of the ``link_directories``. ``holding`` is the one for the record
+    of the job's namespace, which is created if the job has none, and ends with ``stack``.
+    """
+    if namespace.find([holding]) is None and (
+        cause := namespace.create(os.fsdecode(holding), stack)
+    ):
+        return cause
+    jobs_namespace = namespace.find([holding])
+    assert jobs_namespace is not None
+
+    try:
+        points = _mount_points()
+        for index, given in inputs.items():
+            place = os.path.join(link_directories[0], b"original-%d" % index)
+            holder = jobs_namespace.holder
+            mount = partial(_mount_original, given.path, place, points, holder)
+            path = jobs_namespace.call_inside(mount, _MOUNT_MAX_S)
+            for directory in link_directories:
+                links.point(directory, given, path)
+    except OSError as error:
+        return str(error.strerror)
+    return ""
+
+
+def _mount_points() -> list[bytes]:
     return [unescaped(mount.point) for mount in read_mountinfo()]
 
 
-def mount_original(
+def _mount_original(
     original: bytes, place: bytes, host_points: Collection[bytes], holder: int
 ) -> bytes:
     """In the job's namespace: mount an input below ``place``, and return its path there.
 
-    ``host_points``: the ``mount_points`` outside the namespace. ``holder``: a process that stays in
-    it. Raises OSError.
+    ``host_points``: the ``_mount_points`` outside the namespace. ``holder``: a process that stays
+    in it. Raises OSError.
     """
     path = _without_links(original)
     directory = path if os.path.isdir(path) else os.path.dirname(path)
@@ -57,7 +92,7 @@ def mount_original(
     system_calls.bind(top, point, recursive=True)
     system_calls.make_private(point)  # or a later mount of the host would arrive writable
     system_calls.make_read_only(point)
-    for below in mount_points():
+    for below in _mount_points():
         if is_below(below, point):
             _make_read_only_if_reachable(below)
     return entry + path

@@ -1,6 +1,6 @@
 """The observer's loop, which notes the files that a job opens, for the closing report.
 
-``agent/observer_process.py`` forks it. ``Copies`` counts the opens in the cache, and ``Originals``
+``agent/children.py`` forks it. ``Copies`` counts the opens in the cache, and ``Originals``
 those on file servers. The ``Sampler`` finds open files in /proc, the ``Scout`` finds directories of
 file servers to watch, and the ``Surveyor`` measures what was opened there. ``Bypass`` notes opens
 of mounted files that have missed the mounts.

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from swarmcache.errors import LocalError
 from swarmcache.run.activation import activated
-from swarmcache.run.coordinator.exports import with_exports
+from swarmcache.run.coordinator.invocation import with_exports
 from swarmcache.run.inputs import misspelt, substituted
 from swarmcache.run.job import Context
 from swarmcache.run.logic import handover

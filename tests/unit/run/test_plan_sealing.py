@@ -20,7 +20,7 @@ PLAN = Plan("name", "job", SECRET, Options([], None, False, None), False, [], No
 # An agent that writes its plan's secret and the orders so far to the file that it is given.
 AGENT = """
 import sys
-from swarmcache.run.agent.first_orders import receive_plan
+from swarmcache.run.agent.supervisor import receive_plan
 plan, unread = receive_plan()
 open(sys.argv[1], "wb").write(plan.secret + b"\\n" + unread)
 """

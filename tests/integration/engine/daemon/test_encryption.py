@@ -407,7 +407,7 @@ def test_a_job_is_told_of_a_permanent_daemon_on_another_of_its_nodes(site):
     )
 
     done = subprocess.run(
-        [sys.executable, "-c", "from swarmcache.run.agent.main import main; main()"],
+        [sys.executable, "-c", "from swarmcache.run.agent.supervisor import main; main()"],
         input=encode(plan) + encode(Stop()),
         env={"SWARMCACHE_SOCKET": str(node.socket)},
         capture_output=True,

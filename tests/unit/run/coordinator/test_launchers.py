@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.run.coordinator import open_mpi
+from swarmcache.run.coordinator import ranks
 from swarmcache.run.coordinator.hosts import find_launchers
 from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.coordinator.ranks import rank_variables
@@ -160,7 +160,7 @@ def test_a_hook_reads_no_start_up_file(tmp_path, variable):
 
 @pytest.mark.parametrize("arguments", ['"$@"', "$@"])
 def test_an_agent_survives_open_mpi_an_ssh_script_and_a_login_shell(arguments):
-    agent = open_mpi.as_agent("""x='a b=é%\\!`"'; printf '%s|' "$x" "$@" """)
+    agent = ranks.as_agent("""x='a b=é%\\!`"'; printf '%s|' "$x" "$@" """)
     ssh_script = f'set -- {arguments}; exec /bin/sh -c "$*"'
     received = run(["/bin/sh", "-c", ssh_script, "ssh", "printf", "%s", f'"{agent}"']).stdout
 

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.run.coordinator.containers import bind_variables
+from swarmcache.run.coordinator.handing_over import bind_variables
 from swarmcache.run.coordinator.invocation import activated_here, invocation
 from swarmcache.run.inputs import ENVIRONMENT
 from swarmcache.run.job import Context

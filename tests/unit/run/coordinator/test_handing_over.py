@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.run.coordinator.containers import bind_variables
+from swarmcache.run.coordinator.handing_over import bind_variables
 from swarmcache.run.logic.handover import NodeInputs, caches_to_bind
 from swarmcache.run.task.wrappers import wrapper_variables
 

@@ -1,6 +1,6 @@
 """Which files the builder of a code archive removes."""
 
-from swarmcache.run.archiving.directory import obsolete
+from swarmcache.run.archiving.building import obsolete
 
 NOW_S = 1e9
 
