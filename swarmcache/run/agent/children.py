@@ -3,9 +3,6 @@
 Each is a process of its own, because a failed disk or the file server may hang its work. The
 fetcher's handle is in ``fetcher_process.py``.
 """
-# reports. MERGED-DOC MERGED-DOC The work is done in forked processes, because a failed disk or the
-# file server may hang it. The MERGED-DOC agent itself notices a removed cache, so that it can
-# report one even if the job ends at once.
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.logic import protocol as messages
@@ -37,10 +34,12 @@ from swarmcache.run.processes import die_with
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.watch.originals import report_changes
 from swarmcache.run.watch.removals import HeldCaches
-from swarmcache.run.watch.undelivered import Save
 from swarmcache.run.workspace.directories import Directories
 from swarmcache.system.job_mounts import CALLS_SOCKET
 from swarmcache.system.service.start_up import lasting_imports
+
+if TYPE_CHECKING:  # only the watcher imports it
+    from swarmcache.run.watch.deliveries import Save
 
 # By how much the result may delay the end of a job, and of one that is being killed.
 _RESULT_MAX_S, _RESULT_HURRIED_MAX_S = 2.0, 0.1

@@ -9,7 +9,7 @@ from itertools import compress
 from swarmcache.engine.client.calls.names import may_be_bundle
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.inputs import bypassed
-from swarmcache.run.logic import handover, protection
+from swarmcache.run.logic import handover
 from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
 from swarmcache.run.originals import can_write, members_of
 from swarmcache.run.running_daemon import (
@@ -58,25 +58,25 @@ def may_start(inputs: Sequence[Input], nodes: handover.Nodes, *if_not: str) -> b
     return not refusals
 
 
-def protect_originals(options: Options, swarm: Swarm) -> protection.Result:
+def protect_originals(options: Options, swarm: Swarm) -> handover.Protection:
     """Have the nodes mount read-only the writable originals of ``--data`` inputs that they lack.
 
     A job takes such a path for a copy, which it may edit or remove.
     """
-    uncached = protection.uncached_inputs(options, swarm.state.inputs)
+    uncached = handover.uncached_inputs(options, swarm.state.inputs)
     if not uncached:
-        return protection.Result()
+        return handover.Protection()
 
     with swarm.served_in_thread():  # the file server may be slow
         indexes = list(compress(uncached, (can_write(options.inputs[it].path) for it in uncached)))
         edited = [index for index in indexes if _may_be_edited(options.inputs[index], options)]
 
-    refusals = protection.refusals_before_mounts(options, swarm.state.inputs, indexes, edited)
+    refusals = handover.refusals_before_mounts(options, swarm.state.inputs, indexes, edited)
     if refusals or not indexes:
-        return protection.Result(refusals)
+        return handover.Protection(refusals)
 
     swarm.protect(indexes)
-    return protection.result_of_mounts(options, swarm.state.inputs, indexes)
+    return handover.result_of_mounts(options, swarm.state.inputs, indexes)
 
 
 def _may_be_edited(given: Input, options: Options) -> bool:

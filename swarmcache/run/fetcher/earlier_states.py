@@ -55,8 +55,7 @@ class EarlierStates:
     def _real_paths(self) -> list[bytes]:
         """The real paths of the inputs, with patterns, prefixes and bundles expanded."""
         # Most jobs get no earlier state, and need neither these imports nor the file server.
-        from swarmcache.run.fetcher.mount_arguments import meant_by
-        from swarmcache.run.mounts.sources import Sources
+        from swarmcache.run.mounts.sources import Sources, meant_by
 
         sources = Sources()
         for given in self._inputs:

@@ -19,13 +19,12 @@ import msgspec
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.run.exclusions import Exclusions
-from swarmcache.run.fetcher.copied_directories import CopiedDirectories
 from swarmcache.run.fetcher.job_input import JobInput
-from swarmcache.run.fetcher.linking import Linking
+from swarmcache.run.fetcher.notices import CopiedDirectories
 from swarmcache.run.fetcher.placing import Placing
 from swarmcache.run.fetcher.reporter import Reporter
 from swarmcache.run.fetcher.requests import Requests
-from swarmcache.run.fetcher.round import Context, Round
+from swarmcache.run.fetcher.round import Context, Linking, Round
 from swarmcache.run.fetcher.trees import Trees
 from swarmcache.run.logic import rounds
 from swarmcache.run.logic.lifetime import HEARTBEAT_S

@@ -20,25 +20,22 @@ from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAns
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Snapshot
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
-from swarmcache.run.fetcher import mount_notices, neighbours
-from swarmcache.run.fetcher.bytecode import lack_of_bytecode
-from swarmcache.run.fetcher.copied_directories import CopiedDirectories
+from swarmcache.run.fetcher import neighbours, notices
 from swarmcache.run.fetcher.copying import Channel, Copying, Shortage
-from swarmcache.run.fetcher.mount_arguments import meant_by
-from swarmcache.run.fetcher.own_trees import OwnTrees
+from swarmcache.run.fetcher.notices import CopiedDirectories, lack_of_bytecode
 from swarmcache.run.fetcher.requests import Query
+from swarmcache.run.fetcher.trees import OwnTrees
 from swarmcache.run.logic.mount_policy import GIT, RECENT_DAYS
 from swarmcache.run.logic.mounts import BUDGET, MOUNTS_MAX, choose
+from swarmcache.run.logic.phases import Phase
 from swarmcache.run.logic.protocol import CacheUsers, Fetch, Kind, Mount, Mounted
-from swarmcache.run.logic.stopwatch import Phase
-from swarmcache.run.mounts.base_python import left_out_of
 from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.mounter import Mounter, Outcome
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.namespace import find as find_namespace
 from swarmcache.run.mounts.ordering import Unordered, order_listings
 from swarmcache.run.mounts.projects import Projects
-from swarmcache.run.mounts.sources import Sources, opened_by, outermost
+from swarmcache.run.mounts.sources import Sources, left_out_of, meant_by, opened_by, outermost
 from swarmcache.run.mounts.table import Table
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.run.reports import listed, send, send_problem
@@ -115,7 +112,7 @@ class Mounting:
 
         kept = {*files, *directories} - self._findings.emptied
         kept.update(path for path in sources.files if exclusions.is_log(os.path.normpath(path)))
-        mount_notices.report_excluded(sources.by_argument, kept)
+        notices.report_excluded(sources.by_argument, kept)
         return copying
 
     def _expand(self, paths: Sequence[bytes]) -> Sources:
@@ -286,9 +283,9 @@ class Mounting:
         _keep_automounts(points)
 
         self._report_originals(outcome, beyond_limit=planned[room:])
-        mount_notices.report_databases(self._findings.databases)
-        mount_notices.report_closed_repositories(self._table.closed_repositories())
-        mount_notices.report_unordered(unordered, {mount.point for mount in outcome.mounted})
+        notices.report_databases(self._findings.databases)
+        notices.report_closed_repositories(self._table.closed_repositories())
+        notices.report_unordered(unordered, {mount.point for mount in outcome.mounted})
         self._report_shortages()
         self._report_recent_work()
         self._report_mounts(outcome, directories)
@@ -356,7 +353,7 @@ class Mounting:
             os.path.relpath(path, self._working_directory) for path in self._projects.left_out()
         ]
         if paths:
-            names = listed(paths, mount_notices.NAMED_MAX)
+            names = listed(paths, notices.NAMED_MAX)
             send_problem(
                 f"--mount: your work of the last {RECENT_DAYS} days stays writable and is not"
                 f" cached: {names}; to cache an entry, give it its own --mount",

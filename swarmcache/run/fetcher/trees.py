@@ -1,35 +1,48 @@
-"""Gives a job its own files and trees in its views, of which it has one on each cache disk.
+"""Gives a job its own files and trees in its *views*: its private directories in the cache.
 
-The files are hard links to the shared ones. These become real copies, so that the job can write:
+It has one view on each cache disk (``values/views.py``). The files are hard links to the shared
+ones. These become real copies, so that the job can write:
 
 - the matches of ``--writable``;
 - under ``--share``, all of a small input;
 - the small indexes of a file.
 
 In a cache that only this job uses, the daemon copies only the write-protected ones among them.
+
+Invariant: nothing is created through a symbolic link, which may lead to an original.
 """
 
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
+from swarmcache.api import Client
 from swarmcache.directories.logic.provenance import has_mtime
 from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.layout.user_tree import NEW_MODE
 from swarmcache.engine.wire.local import ViewNews
-from swarmcache.errors import DaemonRefused
+from swarmcache.errors import DaemonRefused, LocalError
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
-from swarmcache.run.fetcher.view import View, disk_of
 from swarmcache.run.logic.private_copies import fits_private_copy, smallest_that_fit
-from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, Kind
+from swarmcache.run.logic.protocol import Cached, CacheUsers, Fetch, Kind, TookView
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.surroundings import INPUT, VIEW, Surroundings
-from swarmcache.run.view_requests import OnProgress
+from swarmcache.run.view_requests import OnProgress, link_into_view, reset_view
+from swarmcache.run.workspace.view_locks import take_view
+from swarmcache.system.copies import user_directory_of
+from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
+from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
+from swarmcache.system.logic.copy_modes import CopyModes
 from swarmcache.values.globs import Globs
-from swarmcache.values.views import view_of
+from swarmcache.values.locations import LINK_MTIME_NS
+from swarmcache.values.paths import is_below, with_ancestors
+from swarmcache.values.views import behind_view, view_of
 
 Patterns = tuple[bytes, ...]
 _ALL: Patterns = (b"*",)
@@ -46,7 +59,7 @@ class Trees:
         self._record = Surroundings(order.directories)
 
     def view_for(self, copy: bytes) -> View:
-        user_directory = disk_of(copy)
+        user_directory = _disk_of(copy)
         if user_directory not in self.views:
             view = View(user_directory, self._order.directories, self._on_progress)
             self.views[user_directory] = view
@@ -150,3 +163,128 @@ def _sizes_in(copy: bytes) -> Iterator[int]:
     for directory, subdirectories, files in os.walk(copy):
         for name in (*subdirectories, *files):
             yield os.lstat(os.path.join(directory, name)).st_size
+
+
+class OwnTrees:
+    """One round's trees for the directories that the job mounts whole from a shared cache.
+
+    Other jobs of the user can remove and update the entries of a shared copy, and a whole mount
+    would show that. So it comes from a tree of hard links. Each round has views of its own for
+    them, to which the job gets no path, so nothing changes a tree that is mounted.
+    """
+
+    def __init__(self, link_directories: Sequence[bytes], on_progress: OnProgress) -> None:
+        self._link_directories = link_directories
+        self._on_progress = on_progress
+        self._views: dict[bytes, View] = {}  # by the user's directory on each cache disk
+
+    def add(self, copy: bytes) -> bytes:
+        """Make the tree for a shared copy, and return its real path.
+
+        That is empty if the copy has changed since its request. Raises OSError, SwarmcacheError.
+        """
+        disk = _disk_of(copy)
+        if disk not in self._views:
+            self._views[disk] = View(disk, self._link_directories, self._on_progress)
+        view = self._views[disk]
+        news = view.add_copies([copy], ())
+        if news.must_repeat:
+            return b""
+
+        for link, *_ in news.elsewhere:
+            if is_below(target := os.readlink(link), view.user_directory):
+                _make_relative(link, target)
+        return os.path.realpath(view.path_of(copy))
+
+
+def _make_relative(link: bytes, target: bytes) -> None:
+    """Give the link to a large file the text that it has in the shared copy.
+
+    From the mount point, that leads to the file's own mount instead of into the cache.
+    """
+    directory = os.path.dirname(link)
+    status = os.stat(directory)
+    replace_link(link, os.path.relpath(target, behind_view(directory)))
+    os.utime(directory, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+class View:
+    """Takes a view for this job, and fills it. Methods raise OSError and SwarmcacheError.
+
+    A ``copy`` is a shared path below ``user_directory``, and a ``path`` is one in the view.
+    ``inputs``: the paths of the files and trees that the daemon has put there.
+    """
+
+    def __init__(
+        self, user_directory: bytes, link_directories: Sequence[bytes], on_progress: OnProgress
+    ) -> None:
+        self.user_directory = user_directory
+        self.top = take_view(user_directory, link_directories)
+        self.inputs: set[bytes] = set()
+        self._on_progress = on_progress
+
+        with Client() as client:
+            reset_view(client.connections, self.top, on_progress)
+        send(TookView(self.top))
+
+    def path_of(self, copy: bytes) -> bytes:
+        return self.top + copy.removeprefix(self.user_directory)
+
+    def is_in_input(self, path: bytes) -> bool:
+        return not self.inputs.isdisjoint(with_ancestors(path))
+
+    def add_copies(self, copies: Sequence[bytes], writable: Sequence[bytes]) -> ViewNews:
+        """Have the daemon link shared files and directories. ``writable``: see ``LinkIntoView``."""
+        paths = list(map(self.path_of, copies))
+        with Client() as client:
+            news = link_into_view(client.connections, paths, writable, self._on_progress)
+        if not news.must_repeat:
+            self.inputs.update(paths)
+        return news
+
+    def add_symlink(self, path: bytes, target: bytes) -> None:
+        """Create a link, unless the path has a file or directory, or is in an input."""
+        if self.is_in_input(path):
+            return
+        self._make_directories(os.path.dirname(path))
+        if _is_free(path):
+            replace_link(path, target)
+
+    def make_like_original(self, directory: bytes) -> None:
+        """Give a directory its original's mode and group, which a copy back would pass on."""
+        original = directory.removeprefix(self.top) or b"/"
+        status = os.stat(original)
+        rights = rights_of(status.st_mode, status.st_gid, original)
+
+        fd = os.open(directory, OPEN_DIRECTORY)
+        try:
+            with suppress(PermissionError):  # it belongs to a daemon under a third account
+                set_attributes(fd, CopyModes(own_account()).of_directory(rights, own_account()))
+        finally:
+            os.close(fd)
+
+    def _make_directories(self, directory: bytes) -> None:
+        path = self.top
+        for name in directory.removeprefix(self.top).split(b"/")[1:]:
+            path += b"/" + name
+            if os.path.islink(path):
+                os.unlink(path)
+            with suppress(FileExistsError):
+                os.mkdir(path, NEW_MODE)
+
+
+def _disk_of(copy: bytes) -> bytes:
+    """The user's directory in which the view for a shared copy belongs. Raises LocalError."""
+    user_directory = user_directory_of(os.path.dirname(copy))
+    if not user_directory:
+        raise LocalError("its copy is in no known cache")
+    return user_directory
+
+
+def _is_free(path: bytes) -> bool:
+    """Whether a path has nothing, or only a link that stands in for an original or a copy."""
+    try:
+        status = os.lstat(path)
+    except FileNotFoundError:
+        return True
+    return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS

@@ -19,7 +19,7 @@ from msgspec import Struct, field
 
 from swarmcache.engine.logic.waits import FILE_SERVER_WAIT_S
 from swarmcache.errors import LocalError
-from swarmcache.run.logic import events, handover, protection
+from swarmcache.run.logic import events, handover
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.events import Effect, EndLauncher, Send, Tell
 from swarmcache.run.logic.lifetime import HEARTBEAT_S
@@ -229,7 +229,7 @@ class Coordinator:
     def awaits_protection(self, now_s: float) -> bool:
         """Whether a node may still reply to ``ProtectionWanted``."""
         pending = (n for n in self._nodes if n.is_running and n.inputs.protection is None)
-        is_awaited = any(protection.lacking(node.inputs, self._protected) for node in pending)
+        is_awaited = any(handover.lacking(node.inputs, self._protected) for node in pending)
         return is_awaited and now_s < self._protection_ends_s
 
     def progress(self) -> handover.Progress | None:

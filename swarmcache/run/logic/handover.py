@@ -1,17 +1,25 @@
 """Decides from the nodes' reports which paths the job gets, or why it cannot start. Pure logic.
 
-Invariant: a path that the job gets is valid on each of its nodes.
+Inputs are named by their indexes. Invariants:
+
+1. A path that the job gets is valid on each of its nodes.
+2. If a ``--data`` input has no copy on some node, the job never starts with a writable original at
+   its path, unless it has asked not to wait for the copy. The node mounts the original read-only,
+   or the job is refused.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec import Struct, field
 
 from swarmcache.run.logic.problems import Problems
-from swarmcache.run.logic.protocol import Input, Kind, Protected
+from swarmcache.run.logic.protocol import Input, Kind, Options, Protected
+
+_REMEDY = "to use the original in that case, give --prefetch and call 'swarmcache get'"
+_MOUNTED = "it has no copy, so the job gets the original read-only, which takes a user namespace"
 
 
 class NodeInputs(Struct):
@@ -75,7 +83,7 @@ def refusals(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
         if given.needs_copy:
             lack = "it is not cached" if given.kind is Kind.DATA else "the archive is not unpacked"
             lacking = [name for name, node in nodes if not node.fetched]
-            for name in lacking or ([] if has_links else without_links(nodes)):
+            for name in lacking or ([] if has_links else _without_links(nodes)):
                 problems.add(name, f"{given.option}: {lack} there")
     return problems.take()
 
@@ -90,7 +98,7 @@ def warnings(inputs: Sequence[Input], nodes: Nodes) -> list[str]:
         # A mount keeps its path, so it works on each node by itself.
         has_new_paths = any(each.name or each.pinned for each in inputs)
         result = "all nodes get the original paths" if has_new_paths else "it reads the originals"
-        for name in without_links(nodes):
+        for name in _without_links(nodes):
             problems.add(name, f"has no links to its copies, so {result}")
     return problems.take()
 
@@ -125,7 +133,7 @@ def caches_to_bind(nodes: Nodes) -> list[bytes]:
     return sorted(path for path in common if not (path + b"/").startswith(_BOUND_BY_APPTAINER))
 
 
-def without_links(nodes: Nodes) -> list[str]:
+def _without_links(nodes: Nodes) -> list[str]:
     """The nodes that lack the directory that most nodes have."""
     counts = _directory_counts(nodes)
     usual = max(counts, key=counts.__getitem__, default=None)
@@ -160,3 +168,66 @@ def progress(nodes: Nodes) -> Progress:
         sum(node.done_files for _, node in nodes),
         total_files,
     )
+
+
+class Protection(Struct):
+    """``refusals``: why the job must not start. ``notices``: one for each read-only original."""
+
+    refusals: list[str] = field(default_factory=list)
+    notices: list[str] = field(default_factory=list)
+
+    @property
+    def needs_namespace(self) -> bool:
+        return bool(self.notices)
+
+
+def uncached_inputs(options: Options, nodes: Nodes) -> list[int]:
+    """The inputs that the job takes for copies, although a node would give the original."""
+    indexes = [index for index, given in enumerate(options.inputs) if options.promises_copy(given)]
+    if not common_directories(nodes):
+        return indexes
+    return [index for index in indexes if any(index not in node.placed for _, node in nodes)]
+
+
+def lacking(node: NodeInputs, indexes: Sequence[int]) -> list[int]:
+    """Those of the inputs that a node has no copy of."""
+    return [index for index in indexes if index not in node.placed]
+
+
+def refusals_before_mounts(
+    options: Options, nodes: Nodes, indexes: Sequence[int], edited: Collection[int]
+) -> list[str]:
+    """Why no mounts can help with these writable originals. ``edited``: by ``--writable``."""
+    problems = Problems()
+    if not common_directories(nodes):
+        for name in _without_links(nodes):
+            for index in indexes:
+                problems.add(name, _refusal(options, index, "the node has no links to its copies"))
+
+    for name, node in nodes:
+        for index in lacking(node, indexes):
+            if index in edited:
+                cause = "the job may write to it (--writable)"
+                problems.add(name, _refusal(options, index, cause))
+    return problems.take()
+
+
+def result_of_mounts(options: Options, nodes: Nodes, indexes: Sequence[int]) -> Protection:
+    """The outcome, once the nodes have had their time to mount these originals."""
+    refusals, notices = Problems(), Problems()
+    for name, node in nodes:
+        for index in lacking(node, indexes):
+            if node.protection is None:
+                refusals.add(name, _refusal(options, index, "the node does not respond"))
+            elif node.protection.problem:
+                cause = f"it cannot be mounted read-only: {node.protection.problem}"
+                refusals.add(name, _refusal(options, index, cause))
+
+        for index in node.protection.indexes if node.protection else ():
+            notices.add(name, f"{options.inputs[index].option}: {_MOUNTED}")
+    return Protection(refusals.take(), notices.take())
+
+
+def _refusal(options: Options, index: int, cause: str) -> str:
+    option = options.inputs[index].option
+    return f"{option}: it has no copy, its original is writable, and {cause}; {_REMEDY}"

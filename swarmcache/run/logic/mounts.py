@@ -8,9 +8,11 @@ Invariant: no chosen directory is blocked, or lies inside another.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec import Struct, field
+
+from swarmcache.directories.logic.orders import OrderedDirectory
 
 BUDGET = 3000  # mounts for one directory input
 MOUNTS_MAX = 20_000  # for a job; a container's binds multiply them, and Linux allows 100,000
@@ -18,6 +20,10 @@ MOUNTS_MAX = 20_000  # for a job; a container's binds multiply them, and Linux a
 # beside the read of such a file, so shards may exceed ``BUDGET``.
 SHARD_MIN_BYTES = 1 << 20
 MOUNTS_WITH_SHARDS_MAX = 10_000  # for a job. With 18,000 and four binds, Apptainer cannot start
+NAMES_MEMORY_SHARE = 0.1
+NAME_BYTES = 256  # a dentry of 192 bytes, and its place in the directory's index
+_DIRECTORY_BYTES = 1024  # an inode
+_INLINE_NAME_MAX_BYTES = 31  # a longer name is stored outside its dentry, in up to twice its size
 
 
 class Directory(Struct):
@@ -146,3 +152,19 @@ def open_one(directory: Directory, room: int) -> None:
 
     budget = min(BUDGET, room + 1 - directory.files)
     directory.mounts = directory.files + fit(directory.children, budget)
+
+
+def names_fit_in_memory(
+    directories: Iterable[OrderedDirectory], earlier_names: int, memory_bytes: int
+) -> bool:
+    """Whether a job can spare the memory for the names of an overlay over whole mounts.
+
+    They are in a tmpfs, so they count against the job, and the kernel cannot reclaim them.
+    ``earlier_names``: how many the job's other overlays have.
+    """
+    needed_bytes = earlier_names * NAME_BYTES
+    for directory in directories:
+        long_names = (name for name in directory.names if len(name) > _INLINE_NAME_MAX_BYTES)
+        needed_bytes += _DIRECTORY_BYTES + len(directory.names) * NAME_BYTES
+        needed_bytes += 2 * sum(map(len, long_names))
+    return needed_bytes <= NAMES_MEMORY_SHARE * memory_bytes

@@ -16,6 +16,7 @@ BLOCK_BYTES = 4096
 WEIGHT_MIN_BYTES = 64 << 10
 # A directory can stand for its entries once the job has read in this many of them.
 ENTRIES_MIN = 4
+FINDINGS_MAX = 8
 
 
 class InputUse(msgspec.Struct):

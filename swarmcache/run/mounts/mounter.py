@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import stat
 import tempfile
 from collections import defaultdict
@@ -20,15 +21,16 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmcache.directories.logic.layout import is_in_any
-from swarmcache.run.logic.mount_modes import lacks_write
+from swarmcache.run.logic.private_copies import duplicable, lacks_write
 from swarmcache.run.logic.protocol import Mount, Serving
-from swarmcache.run.mounts.duplicates import Duplicates, give_groups
+from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.reports import send
 from swarmcache.run.system_calls import bind, make_read_only, unmount
 from swarmcache.system.copies import is_alike
-from swarmcache.system.files.attributes import rights_of
+from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
 from swarmcache.system.linux import O_PATH
+from swarmcache.system.logic.copy_modes import CopyModes, Rights
 from swarmcache.system.procfs import read_mountinfo, unescaped
 from swarmcache.system.side_by_side import parallel_map
 from swarmcache.values.paths import with_ancestors
@@ -36,6 +38,8 @@ from swarmcache.values.paths import with_ancestors
 _MOUNTS_PER_REPORT = 256
 _SECRET_MAX_BYTES = 16 << 10
 _READ_BY_OTHERS = stat.S_IRGRP | stat.S_IROTH
+_DUPLICATES_DIRECTORY = b".swarmcache-duplicates"
+_READ_BY_ALL = 0o444
 
 
 class Outcome(msgspec.Struct):
@@ -80,7 +84,7 @@ class Mounter:
         if not reply:  # the child was killed
             raise OSError(errno.EINTR, os.strerror(errno.EINTR))
         outcome = msgspec.msgpack.decode(reply, type=Outcome)
-        give_groups(mounts, outcome.mounted)
+        _give_groups(mounts, outcome.mounted)
         return outcome
 
     def _anchor(self, paths: Collection[bytes]) -> None:
@@ -95,7 +99,7 @@ class Mounter:
         wholes = [mount for mount in mounts if mount.is_whole]
         self._whole_points = {mount.point for mount in wholes}
         passed_on = [mount for mount in files if not is_in_any(mount.point, self._packages)]
-        duplicates = Duplicates(self._namespace.directory, passed_on)
+        duplicates = _Duplicates(self._namespace.directory, passed_on)
 
         with ExitStack() as stack:
             for disk in {duplicates.disk, *(mount.disk for mount in mounts)}:
@@ -139,7 +143,7 @@ class Mounter:
         parents = with_ancestors(os.path.dirname(point))
         return any(path in self._whole_points or path in self._earlier_points for path in parents)
 
-    def _mount_file(self, duplicates: Duplicates, mount: Mount) -> None:
+    def _mount_file(self, duplicates: _Duplicates, mount: Mount) -> None:
         """Mount the copy of one file, unless the file should stay the original."""
         if self._is_written(mount.source):
             return
@@ -286,3 +290,67 @@ def _stays_original(path: bytes, status: os.stat_result) -> bool:
         return False
     directory_mode = os.stat(os.path.dirname(path)).st_mode
     return bool(directory_mode & ~status.st_mode & _READ_BY_OTHERS)
+
+
+class _Duplicates:
+    """The duplicates (``logic/private_copies.py``) for one set of mounts. Thread-safe.
+
+    They lie below ``disk`` at the paths of their sources, as copies do in a cache.
+    """
+
+    def __init__(self, job_directory: str, files: Sequence[Mount]) -> None:
+        """``job_directory`` is private, and is removed when the job ends."""
+        self.disk = os.path.join(os.fsencode(job_directory), _DUPLICATES_DIRECTORY)
+        self._points = duplicable({mount.point: mount.size_bytes for mount in files})
+        os.makedirs(self.disk, 0o700, exist_ok=True)
+
+    def make(self, mount: Mount, original: Rights) -> Mount | None:
+        """The mount of a new duplicate. None if there is no room for it."""
+        if mount.point not in self._points:
+            return None
+        if is_noexec(self.disk) and needs_exec(mount.copy):
+            return None
+
+        duplicate = self.disk + mount.copy.removeprefix(mount.disk)
+        try:
+            _duplicate(mount.copy, duplicate, original)
+        except OSError:
+            return None
+        return replace(mount, copy=duplicate, disk=self.disk)
+
+
+def _give_groups(planned: Sequence[Mount], mounted: Sequence[Mount]) -> None:
+    """Outside the namespace, give duplicates the groups of their copies, which no one inside can.
+
+    Without its group, a duplicate has none of that group's rights.
+    """
+    copies = {mount.source: mount.copy for mount in planned}
+    for mount in mounted:
+        if os.path.basename(mount.disk) != _DUPLICATES_DIRECTORY:
+            continue
+        with suppress(OSError):
+            copy = os.stat(copies[mount.source])
+            if copy.st_gid in os.getgroups():
+                writes = mount.mode & (copy.st_mode & _READ_BY_ALL) >> 1
+                os.chown(mount.copy, -1, copy.st_gid)
+                os.chmod(mount.copy, stat.S_IMODE(copy.st_mode) | writes)
+
+
+def _duplicate(copy: bytes, duplicate: bytes, original: Rights) -> None:
+    """Copy a cached file, with a mode like its original's. On OSError it leaves no new file."""
+    os.makedirs(os.path.dirname(duplicate), 0o700, exist_ok=True)
+    status = os.stat(copy)
+    executable = bool(status.st_mode & stat.S_IXUSR)
+    attributes = CopyModes(own_account(), editable=True).of_file(original, executable)
+
+    with open(duplicate, "xb") as target:  # an existing one may be mounted
+        try:
+            with open(copy, "rb") as source:
+                shutil.copyfileobj(source, target)
+            target.flush()
+            set_attributes(target.fileno(), attributes)
+            os.utime(target.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
+        except OSError:
+            with suppress(OSError):
+                os.unlink(duplicate)
+            raise

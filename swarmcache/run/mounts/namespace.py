@@ -11,18 +11,22 @@ directory leads there. A job that walks or empties its temporary directories doe
 from __future__ import annotations
 
 import errno
+import glob
 import os
+import re
 import resource
 import select
+import shutil
 import signal
+import subprocess
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from swarmcache.run import system_calls
 from swarmcache.run.logic.name_watch import Cover
-from swarmcache.run.mounts import nvidia, ssh
 from swarmcache.run.processes import become_idle, die_with
 from swarmcache.run.task.full_paths import wrapped_paths
 from swarmcache.system.files.stale_names import STALE_NAME_TYPES
@@ -39,6 +43,11 @@ _CAPPED_LIMITS = (
 )
 
 Work = Callable[[], bytes | None]  # runs in a child process
+_DEVICES = "/dev"
+_GPUS = "/proc/driver/nvidia/gpus"  # exists once the driver is loaded
+_CONTROL_MINOR = "255"
+_SSH_SETTINGS = b"/etc/ssh/ssh_config"
+_SSH_INCLUDE = re.compile(rb"(?im)^\s*Include[\s=]+([^#\n]+)")
 
 
 class Namespace(NamedTuple):
@@ -105,7 +114,7 @@ def create(directory: str, stack: ExitStack) -> str:
         return _cause(error)
 
     with suppress(OSError), ExitStack() as child:
-        _fork(nvidia.create_devices, child, _NVIDIA_MAX_S)
+        _fork(_create_nvidia_devices, child, _NVIDIA_MAX_S)
 
     namespace = Namespace(directory, holder, namespace_of(holder))
     try:
@@ -113,10 +122,10 @@ def create(directory: str, stack: ExitStack) -> str:
     except OSError as error:
         return f"cannot write to {directory}: {error.strerror}"
 
-    settings = ssh.included_settings()
+    settings = _included_ssh_settings()
     if settings:
         with suppress(OSError):  # ssh then says what is wrong
-            namespace.call_inside(partial(ssh.mount_settings, settings, directory))
+            namespace.call_inside(partial(_mount_ssh_settings, settings, directory))
 
     stack.callback(_unmount_if_used, namespace)
     return ""
@@ -238,3 +247,81 @@ def _unmount_if_used(namespace: Namespace) -> None:
         anchors = {cover.point for cover in covers_in(namespace.table())}.difference(points)
         wrappers = wrapped_paths(namespace.directory)
         namespace.unmount([*wrappers, *reversed(points), *anchors], _UNMOUNT_MAX_S)
+
+
+def _create_nvidia_devices() -> None:
+    """Have NVIDIA's helper create the device files that are missing, as they are after a reboot.
+
+    CUDA would call the helper itself, but that is a setuid program, and has no privileges in a user
+    namespace. It comes with the driver. The options follow its source code, and no GPU has tested
+    them. Raises OSError.
+    """
+    helper = shutil.which("nvidia-modprobe")
+    if helper is None:
+        return
+
+    # This loads the driver too, if the node has a GPU. With -u, the helper makes no other devices.
+    if not os.path.exists(f"{_DEVICES}/nvidia-uvm"):
+        _call_nvidia_helper(helper, "-u", "-c=0")
+
+    names = {minor: f"nvidia{minor}" for minor in _minors_of_gpus()}
+    if names:
+        names[_CONTROL_MINOR] = "nvidiactl"
+    missing = [minor for minor, name in names.items() if not os.path.exists(f"{_DEVICES}/{name}")]
+    if missing:
+        _call_nvidia_helper(helper, *(f"-c={minor}" for minor in missing))
+
+
+def _minors_of_gpus() -> list[str]:
+    """The minor device numbers of the GPUs that the driver has found."""
+    texts = (Path(path).read_text() for path in sorted(glob.glob(f"{_GPUS}/*/information")))
+    return re.findall(r"^Device Minor:\s*(\d+)", "".join(texts), re.MULTILINE)
+
+
+def _call_nvidia_helper(*command: str) -> None:
+    """A failure is normal on a node without a GPU. On others, CUDA reports what it lacks."""
+    nowhere = subprocess.DEVNULL
+    subprocess.call(command, stdin=nowhere, stdout=nowhere, stderr=nowhere)
+
+
+def _included_ssh_settings() -> dict[bytes, bytes]:
+    """The content of each included file that ssh accepts as root's. Call this outside."""
+    contents: dict[bytes, bytes] = {}
+    pending = [_SSH_SETTINGS]
+    while pending:
+        path = pending.pop()
+        content = None if path in contents else _read_if_trusted(path)
+        if content is not None:
+            contents[path] = content
+            pending += _included_by(content)
+
+    contents.pop(_SSH_SETTINGS, None)
+    return contents
+
+
+def _read_if_trusted(path: bytes) -> bytes | None:
+    with suppress(OSError), open(path, "rb") as file:
+        status = os.fstat(file.fileno())
+        if status.st_uid == 0 and not status.st_mode & 0o022:
+            return file.read()
+    return None
+
+
+def _included_by(content: bytes) -> list[bytes]:
+    paths = []
+    for pattern in b" ".join(_SSH_INCLUDE.findall(content)).split():
+        paths += glob.glob(os.path.join(os.path.dirname(_SSH_SETTINGS), pattern.strip(b'"')))
+    return paths
+
+
+def _mount_ssh_settings(settings: dict[bytes, bytes], directory: str) -> None:
+    """Mount a copy of each file, made in ``directory``. Call this inside. Raises OSError.
+
+    ssh refuses an included settings file that belongs to neither root nor the user, and root's
+    files appear in a user namespace with the overflow uid.
+    """
+    for number, (path, content) in enumerate(settings.items()):
+        copy = Path(directory, f".swarmcache-ssh-{number}")
+        copy.write_bytes(content)
+        system_calls.bind(bytes(copy), path)
+        system_calls.make_read_only(path)

@@ -23,7 +23,7 @@ from itertools import count
 from swarmcache.directories.logic.orders import OrderedDirectory
 from swarmcache.errors import LocalError
 from swarmcache.run import system_calls
-from swarmcache.run.logic.name_memory import fit_in_memory
+from swarmcache.run.logic.mounts import names_fit_in_memory
 from swarmcache.run.logic.protocol import Mount, Serving
 from swarmcache.run.mounts.namespace import Namespace
 from swarmcache.run.mounts.tree import Tree
@@ -51,7 +51,7 @@ def order_listings(
     memory_bytes = min(filter(None, [memory_limit_bytes(), job_memory_bytes]))
     try:
         hidden = os.statvfs(namespace.hidden_directory)
-        if not fit_in_memory(directories, hidden.f_files - hidden.f_ffree, memory_bytes):
+        if not names_fit_in_memory(directories, hidden.f_files - hidden.f_ffree, memory_bytes):
             raise Unordered("its names would take over a tenth of the job's memory")
         overlay = namespace.call_inside(lambda: _mount_overlay(namespace, copy, directories))
     except OSError as error:

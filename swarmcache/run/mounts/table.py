@@ -9,12 +9,16 @@ singly after all, so that the job can create files there.
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 
-from swarmcache.directories.logic.layout import Layout, is_in_any
+from swarmcache.directories.logic.layout import Layout, is_among_packages, is_in_any
 from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.wire.snapshot import Kind
 from swarmcache.run.logic.hub_records import closed_among, is_store, repository_of
 from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide
 from swarmcache.run.logic.mounts import (
@@ -27,11 +31,13 @@ from swarmcache.run.logic.mounts import (
     open_one,
 )
 from swarmcache.run.logic.protocol import Mount
-from swarmcache.run.mounts.anchors import anchors_in
 from swarmcache.run.mounts.copy_check import is_noexec, needs_exec
-from swarmcache.run.mounts.findings import Findings
 from swarmcache.run.mounts.tree import Tree, file_mount
 from swarmcache.values.paths import with_ancestors
+
+_MOVED_BEFORE_PACKAGES = (b"/etc/", b"/include/")  # pip proceeds in alphabetical order
+_WITH_LINKS = (b"/bin", b"/lib")
+_LINK_MOUNTS_KERNEL_MIN = [5, 7]  # older ones are unreliable with a mount on a symbolic link
 
 
 class Table:
@@ -227,7 +233,7 @@ class Table:
                         self._crowded_data[real_path] = directory
 
         singles = list(tree.single_mounts())
-        self.anchors |= anchors_in(tree, singles).difference(each.path for each in wholes)
+        self.anchors |= _anchors_in(tree, singles).difference(each.path for each in wholes)
         self.packages |= tree.layout.packages
         for mount in (*singles, *tree.whole_mounts(wholes)):
             self._mounts[mount.point] = mount
@@ -238,3 +244,65 @@ class Table:
 def _is_in_store(mount: Mount) -> bool:
     """Whether it is a file of a Hub cache, whose directory stays open at any size."""
     return is_store(os.path.dirname(mount.point))
+
+
+@dataclass(slots=True)
+class Findings:
+    """What the user may have to be told. All paths are those of originals."""
+
+    # Directories that are mounted whole, although the job may want to write there.
+    crowded: set[bytes] = field(default_factory=set)
+    # Those of them that are not software.
+    crowded_data: set[bytes] = field(default_factory=set)
+    # Directories that must be one mount, and cannot.
+    unmountable: list[bytes] = field(default_factory=list)
+    # Directories that stay originals, since the job has got no tree of its own for them; by cause.
+    without_tree: dict[str, list[bytes]] = field(default_factory=dict)
+    # The roots of which exclusions have left nothing.
+    emptied: set[bytes] = field(default_factory=set)
+    # Databases that stay originals, because each has a journal.
+    databases: set[bytes] = field(default_factory=set)
+    has_noexec_programs: bool = False
+
+
+def _anchors_in(tree: Tree, singles: Collection[Mount]) -> set[bytes]:
+    """The entries to anchor, given the singly mounted files of a tree.
+
+    An installer that replaces a package fails at a mounted file, and does not undo its other steps.
+    pip may have renamed a directory, uv removed an empty file, and micromamba a library's links. An
+    *anchor* is such an entry mounted onto itself: it is the original, but cannot be renamed or
+    removed. A ``rename`` into an anchored directory fails with EXDEV, whereas ``mv`` works.
+    """
+    environments = tree.layout.environments
+    starts = tuple(top + name for top in environments for name in _MOVED_BEFORE_PACKAGES)
+    points = {mount.point for mount in singles}
+    parents = set(map(os.path.dirname, points))
+    anchors = {path for path in parents if path.startswith(starts) or is_among_packages(path)}
+    anchors |= parents & tree.layout.packages  # the tree's root may be one
+
+    links: set[bytes] = set()
+    for path, entry in tree.entries_of_open_packages():
+        is_link = entry.kind is Kind.SYMLINK or entry.source
+        (links if is_link else anchors).add(path)
+    anchors -= points
+
+    if _can_mount_links():
+        copies = {mount.copy for mount in singles}
+        for directory in parents & {top + name for top in environments for name in _WITH_LINKS}:
+            names = _links_to(copies, tree.copy_of(directory))
+            links.update({os.path.join(directory, name) for name in names} - points)
+        anchors |= links
+    return anchors
+
+
+def _links_to(files: set[bytes], directory: bytes) -> list[bytes]:
+    """The names of the symbolic links in ``directory`` that lead to one of ``files``."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        links = (entry for entry in entries if entry.is_symlink())
+        return [link.name for link in links if os.path.realpath(link) in files]
+    return []
+
+
+def _can_mount_links() -> bool:
+    version = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
+    return version >= _LINK_MOUNTS_KERNEL_MIN

@@ -12,9 +12,9 @@ from collections.abc import Set as AbstractSet
 from itertools import filterfalse
 
 from swarmcache.run.inotify_events import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
-from swarmcache.run.logic.advice import FINDINGS_MAX
 from swarmcache.run.logic.observations import (
     ENTRIES_MIN,
+    FINDINGS_MAX,
     WEIGHT_MIN_BYTES,
     DirectoryReads,
     ServerReads,

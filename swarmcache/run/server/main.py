@@ -7,7 +7,7 @@ import os
 import socket
 import tempfile
 import zlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import chain, islice
 from typing import NoReturn, TypeVar
@@ -26,11 +26,9 @@ from swarmcache.peer import Daemon, JobOptions
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.protocol import Plan
 from swarmcache.run.reports import send, send_problem
-from swarmcache.run.server.limits import space_settings, stall_setting
 from swarmcache.run.server.log import FirstAttempts, start_logging
-from swarmcache.run.server.members import follow_members
-from swarmcache.run.server.memory import free_memory_when_due
 from swarmcache.run.server.network import Networks, find_tracker, next_join
+from swarmcache.run.server.upkeep import follow_members, free_memory_when_due
 from swarmcache.run.workspace.directories import Directories
 from swarmcache.system.procfs import memory_limit_bytes
 from swarmcache.system.service.executor import ThreadPool
@@ -46,6 +44,8 @@ _FILES_SAMPLED_MAX = 32
 _LOOPBACK = Networks.only(Interface("", "127.0.0.1"))
 
 Result = TypeVar("Result")
+# A tmpfs counts against the job's memory, and the job needs the rest.
+MEMORY_SHARE = 0.5
 
 
 def serve(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> None:
@@ -151,11 +151,29 @@ def _options(
     own_mode = loaded.config.cluster.encryption if "cluster.encryption" in given else None
     insists = own_mode == "require" and plan.options.encrypt is not False
     options["cluster.encryption"] = "require" if insists else plan.encryption
-    options |= stall_setting(given)
+    # The nodes of a job are all busy at once, and a job can afford to wait for a slow one.
+    if "get.stall" not in given:
+        options["get.stall"] = f"{sharing.STALL_S:g}s"
     memory_bytes = None
     if directories.in_memory:
         memory_bytes = memory_limit_bytes() // plan.swarms_per_node
     return options | space_settings(given, kept=directories.kept, memory_bytes=memory_bytes), given
+
+
+def space_settings(
+    given: Collection[str], *, kept: bool, memory_bytes: int | None
+) -> dict[str, str]:
+    """The space limits to add to the settings with the keys in ``given``, which the user has set.
+
+    The defaults suit a cache that lasts and that users share. A job's own cache may fill its disk,
+    as ``cp -r`` may.
+    ``kept``: the cache outlasts the job. ``memory_bytes``: the job's limit, if the cache is in
+    memory.
+    """
+    settings = {} if kept else {"cache.max_usage": "100%", "cache.min_free": "0B"}
+    if memory_bytes is not None:
+        settings["cache.max_usage"] = f"{int(memory_bytes * MEMORY_SHARE)}B"
+    return {key: value for key, value in settings.items() if key not in given}
 
 
 @asynccontextmanager

@@ -4,9 +4,8 @@
     ssh/, flux/         the hooks of MPICH and Flux; see ``coordinator/ranks.py``
     copy/, rsync/       the wrappers of the copy tools; see ``../copying/``
     swarmcache-task     what a launcher starts on each node; starts Python with ``__main__.py``
-    given.py            recovers the variables and signals that this script was started with
     enter.py            enters the namespace
-    program.py          becomes the user's program
+    program.py          becomes the user's program, with the caller's variables and signals
 
 Each task waits for these modules, so they import little, and nothing but the standard library.
 """

@@ -11,8 +11,7 @@ import os
 from swarmcache.run import system_calls
 from swarmcache.run.logic.programs import shell_candidates, task_candidates
 from swarmcache.run.task.full_paths import wrap_those_named
-from swarmcache.run.task.given import take_given
-from swarmcache.run.task.program import become, explain_missing_command
+from swarmcache.run.task.program import become, explain_missing_command, take_given
 from swarmcache.run.task.swarms import only_swarm_on_node, swarm_named_in
 from swarmcache.system.console import EXIT_NOT_FOUND, report
 from swarmcache.system.job_mounts import find_record, namespace_of

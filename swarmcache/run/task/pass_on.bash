@@ -1,4 +1,4 @@
-# Sourced first by the scripts that start another program than swarmcache's Python. Like given.py,
+# Sourced first by the scripts that start another program than swarmcache's Python. Like program.py,
 # it takes the caller's variables from /proc/self/environ. swarmcache_exec then restores those that
 # bash has changed at its start. Only these, the shell's own, appear in the arguments of env.
 swarmcache_find_changed() {

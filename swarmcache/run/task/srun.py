@@ -7,9 +7,8 @@ import shutil
 from collections.abc import Mapping, Sequence
 
 from swarmcache.run.logic.srun import Component, UnknownOption, parse, unparse
-from swarmcache.run.task.given import take_given
 from swarmcache.run.task.interpreter import STARTER, main_command
-from swarmcache.run.task.program import become
+from swarmcache.run.task.program import become, take_given
 from swarmcache.run.task.swarms import swarm_named_in
 from swarmcache.run.task.wrappers import BINDS_VARIABLE
 from swarmcache.system.console import report

@@ -5,6 +5,8 @@ or a cache is removed, the job gets the originals back. So it does where a mount
 alive.
 
 The agent writes each ``WatcherOrder`` to stdin, as a line. ``deliveries.py`` serves the copy tools.
+
+The watcher is outside the job's namespace, so its calls reach the file server.
 """
 
 from __future__ import annotations
@@ -15,25 +17,27 @@ import random
 import select
 import socket
 import time
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
 import msgspec
 
+from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.run.logic import name_watch, watch
+from swarmcache.run.logic.name_watch import Compared, Cover, Examined, Stamp
 from swarmcache.run.logic.protocol import CacheRemoved, Fetch, Link, Mount, WatcherOrder
 from swarmcache.run.mounts import namespace
 from swarmcache.run.mounts.mounter import Mounter, unmount_emptied
 from swarmcache.run.originals import can_write
 from swarmcache.run.reports import listed, send_problem
-from swarmcache.run.watch.deliveries import Deliveries
+from swarmcache.run.watch.deliveries import Deliveries, Save
 from swarmcache.run.watch.journal import Journal
-from swarmcache.run.watch.names import CoveredInodes, examine
 from swarmcache.run.watch.originals import State, compare
-from swarmcache.run.watch.undelivered import Save
 from swarmcache.run.workspace import links
 from swarmcache.run.writes import paths_open_for_writing
+from swarmcache.system.files.stale_names import listed_inodes
 from swarmcache.system.linux import O_TMPFILE
 from swarmcache.system.procfs import unescaped
 from swarmcache.values.paths import with_ancestors
@@ -45,6 +49,8 @@ _LOSSES = {
     watch.Loss.DISK_FAILED: "the disk of the cache {} has failed",
     watch.Loss.REMOVED: "the copies in {} are gone",
 }
+_GONE = (FileNotFoundError, NotADirectoryError)
+_NO_INODE = -1
 
 
 class Watcher:
@@ -54,7 +60,7 @@ class Watcher:
         self._order = order
         self._watch = watch.Watch(random.Random())
         self._name_watch = name_watch.NameWatch()
-        self._covered = CoveredInodes()
+        self._covered = _CoveredInodes()
         self._journal = Journal(order.directories)
         self._namespace = namespace.find(order.directories)
         self._writable_disks: set[bytes] = set()
@@ -120,7 +126,7 @@ class Watcher:
         for effect in self._name_watch.handle(event, time.monotonic()):
             match effect:
                 case name_watch.Examine():
-                    self._handle_names(examine(effect.parents))
+                    self._handle_names(_examine_parents(effect.parents))
                 case name_watch.Compare():
                     self._handle_names(self._covered.compare(effect.covers))
                 case name_watch.Drop():
@@ -266,3 +272,61 @@ class Watcher:
         targets[link.index] = inputs[link.index].path
         for directory in self._order.directories:
             links.point_at_copy(directory, inputs, targets, link.index, ends_in_link=ends_in_link)
+
+
+def _examine_parents(parents: Iterable[bytes]) -> Examined:
+    """Get the stamp of each directory.
+
+    The calls need not overlap: the kernel usually has the answers, and no job waits for them.
+    """
+    stamps: dict[bytes, Stamp] = {}
+    for parent in parents:
+        try:
+            status = os.stat(parent or b"/")
+            stamps[parent] = (status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+        except _GONE:
+            stamps[parent] = (_NO_INODE, 0, 0)
+        except OSError:
+            continue
+    return Examined(stamps)
+
+
+class _CoveredInodes:
+    """The inode below each mount. It is looked up once, since the mount keeps it in place."""
+
+    def __init__(self) -> None:
+        self._inodes: dict[Cover, int] = {}
+
+    def keep_only(self, covers: Iterable[Cover]) -> None:
+        """Forget the other mounts, whose ids the kernel uses again."""
+        self._inodes = {cover: self._inodes[cover] for cover in covers if cover in self._inodes}
+
+    def compare(self, covers: Mapping[bytes, Collection[Cover]]) -> Compared:
+        """Find the covers whose parents list another inode for their names."""
+        stale: dict[bytes, list[Cover]] = {}
+        denied: list[bytes] = []
+
+        def compare_in(parent: bytes) -> None:
+            try:
+                stale[parent] = self._stale_in(parent, covers[parent])
+            except _GONE:
+                stale[parent] = list(covers[parent])
+            except PermissionError:
+                denied.append(parent)
+            except OSError:
+                return  # the next round tries again
+
+        side_by_side(compare_in, covers)
+        return Compared(stale, denied)
+
+    def _stale_in(self, parent: bytes, covers: Collection[Cover]) -> list[Cover]:
+        listed = listed_inodes(parent or b"/")
+        return [cover for cover in covers if listed.get(cover.name) != self._inode_of(cover)]
+
+    def _inode_of(self, cover: Cover) -> int:
+        if cover not in self._inodes:
+            try:
+                self._inodes[cover] = os.lstat(cover.point).st_ino
+            except _GONE:
+                return _NO_INODE
+        return self._inodes[cover]

@@ -128,7 +128,7 @@ def test_a_copy_that_loses_a_file_before_it_is_linked_is_requested_again(
     crowd(tmp_path / "set/many")
     statement = f"""
 import os
-from swarmcache.run.fetcher.own_trees import OwnTrees
+from swarmcache.run.fetcher.trees import OwnTrees
 add, removals = OwnTrees.add, [b"/many/7.jpg"] * {removals}
 def remove_and_add(self, copy):
     if removals:

@@ -37,8 +37,8 @@ from swarmcache.run.logic.protocol import (
     decode_report,
     encode,
 )
-from swarmcache.run.server.limits import space_settings
 from swarmcache.run.server.log import FirstAttempts, Forwarder
+from swarmcache.run.server.main import space_settings
 from swarmcache.run.workspace import added_files
 from swarmcache.run.workspace.directories import temporary_directory
 from swarmcache.run.workspace.places import Place, best_first, examine

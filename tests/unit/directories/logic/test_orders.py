@@ -17,7 +17,7 @@ from swarmcache.engine.wire.snapshot import (
     with_originals,
 )
 from swarmcache.errors import BadMessage
-from swarmcache.run.logic.name_memory import NAME_BYTES, fit_in_memory
+from swarmcache.run.logic.mounts import NAME_BYTES, names_fit_in_memory
 
 ENTRIES = [Entry(name, Kind.FILE, 1) for name in (b"a", b"b", b"c")]
 
@@ -97,4 +97,4 @@ def test_a_snapshot_that_ends_within_its_orders_is_refused():
 def test_the_names_of_all_overlays_take_at_most_a_tenth_of_the_memory(name, earlier, fits):
     directories = [OrderedDirectory(b"", [name] * 990, set())]
 
-    assert fit_in_memory(directories, earlier, 10 * 1000 * NAME_BYTES) == fits
+    assert names_fit_in_memory(directories, earlier, 10 * 1000 * NAME_BYTES) == fits

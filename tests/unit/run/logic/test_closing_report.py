@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 
 from swarmcache.run.logic import observations
 from swarmcache.run.logic import protocol as messages
-from swarmcache.run.logic.advice import WIDE_JOB_NODES, Verdict, findings
-from swarmcache.run.logic.closing_report import closing_report
+from swarmcache.run.logic.closing_report import WIDE_JOB_NODES, Verdict, closing_report, findings
 from swarmcache.run.logic.events import CommandDue
 from swarmcache.run.logic.observations import (
     DirectoryReads,

@@ -7,15 +7,15 @@ from contextlib import ExitStack
 import pytest
 
 from swarmcache.run import system_calls
-from swarmcache.run.mounts import namespace, nvidia
+from swarmcache.run.mounts import namespace
 from swarmcache.tools.doctor.job_checks import check_namespaces
 
 
 @pytest.fixture
 def helper(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(nvidia, "_DEVICES", str(tmp_path))
-    monkeypatch.setattr(nvidia, "_GPUS", str(tmp_path / "gpus"))
+    monkeypatch.setattr(namespace, "_DEVICES", str(tmp_path))
+    monkeypatch.setattr(namespace, "_GPUS", str(tmp_path / "gpus"))
     path = tmp_path / "nvidia-modprobe"
     path.write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/calls\n')
     path.chmod(0o755)

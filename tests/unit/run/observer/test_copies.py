@@ -9,7 +9,7 @@ from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.logic.closing_report import united
 from swarmcache.run.logic.protocol import Fetch, Input, Kind, Mount, Options
 from swarmcache.run.observer import copies, inotify
-from swarmcache.run.observer.inventory import Inventory
+from swarmcache.run.observer.copies import Inventory
 from swarmcache.run.watch.journal import Journal
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from swarmcache.directories.client.root import FileSystemTypes
 from swarmcache.engine.wire.directories import UNNEEDED_MAX
-from swarmcache.run.mounts.base_python import left_out_of, parts_to_copy
+from swarmcache.run.mounts.sources import left_out_of, parts_to_copy
 
 
 @pytest.fixture

@@ -1,10 +1,10 @@
-"""What a job is told about its copied directories."""
+"""What a job is told about its copied directories, and about missing bytecode."""
 
 import json
 
 import pytest
 
-from swarmcache.run.fetcher.copied_directories import CopiedDirectories
+from swarmcache.run.fetcher.notices import CopiedDirectories, lack_of_bytecode
 
 
 def test_a_late_mount_is_named_without_repeating_the_order(capfd):
@@ -42,3 +42,22 @@ def test_the_advice_names_only_a_directory_that_would_take_files(tmp_path, capfd
 
     text = json.loads(capfd.readouterr().out)["text"]
     assert text.endswith(f"{tmp_path}/{max(closed)}{advice.format(tmp_path)}")
+
+
+def install(environment, package, modules, compiled):
+    directory = environment / "lib/python3.11/site-packages" / package
+    (directory / "__pycache__").mkdir(parents=True)
+    for number in range(modules):
+        (directory / f"m{number}.py").touch()
+    for number in range(compiled):
+        (directory / f"__pycache__/m{number}.cpython-311.pyc").touch()
+
+
+def test_modules_count_and_not_packages(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPYCACHEPREFIX", raising=False)
+    for number in range(20):
+        install(tmp_path, f"small{number}", modules=1, compiled=number > 0)
+    assert lack_of_bytecode([bytes(tmp_path)], b"venv") == ""
+
+    install(tmp_path, "large", modules=30, compiled=1)
+    assert "no bytecode for 30 of its modules" in lack_of_bytecode([bytes(tmp_path)], b"venv")

@@ -1,17 +1,21 @@
-"""Frees the copies of ended jobs in a cache that jobs share."""
+"""Frees what a job's daemon no longer needs: the copies of ended jobs, and memory."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from swarmcache.disk import Cache
 from swarmcache.errors import LocalError
-from swarmcache.run.workspace.directories import Directories
+from swarmcache.peer import Daemon
+from swarmcache.run.workspace.directories import Directories, open_notices
 
 _POLL_S = 0.5
 _FILES_AT_ONCE = 256
+_IDLE_S = 2.0
 
 
 async def follow_members(cache: Cache, directories: Directories) -> None:
@@ -37,3 +41,32 @@ async def follow_members(cache: Cache, directories: Directories) -> None:
                 limits = (start_s, time.time(), _FILES_AT_ONCE)
                 _, examined = await asyncio.to_thread(disk.retention.drop_older, *limits)
                 cleared_s = start_s if examined < _FILES_AT_ONCE else cleared_s
+
+
+async def free_memory_when_due(daemon: Daemon, own_directory: Path) -> None:
+    """Free the memory of transfers, which counts against the job.
+
+    That is due when the command is about to start, and when later transfers have ended.
+    """
+    command_is_due = asyncio.Event()
+
+    def on_notice() -> None:
+        os.read(notices, 1)
+        command_is_due.set()
+
+    with suppress(OSError):  # the pause after the transfers frees it too
+        notices = open_notices(own_directory)
+        asyncio.get_running_loop().add_reader(notices, on_notice)
+
+    freed_at_bytes = 0
+    while True:
+        former_bytes = daemon.transferred_bytes
+        with suppress(TimeoutError):
+            await asyncio.wait_for(command_is_due.wait(), _IDLE_S)
+
+        # Nothing was transferred during the wait, but something since memory was last freed.
+        has_become_idle = daemon.transferred_bytes == former_bytes != freed_at_bytes
+        if command_is_due.is_set() or has_become_idle:
+            command_is_due.clear()
+            freed_at_bytes = daemon.transferred_bytes
+            daemon.free_memory()

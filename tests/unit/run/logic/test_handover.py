@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.run.logic import protection
+from swarmcache.run.logic import handover
 from swarmcache.run.logic.handover import NodeInputs
 from swarmcache.run.logic.protocol import Input, Kind, Options, Protected
 
@@ -22,29 +22,29 @@ def nodes(**second):
 
 
 def test_an_input_is_uncached_if_one_node_lacks_it_or_the_nodes_have_no_common_links():
-    assert protection.uncached_inputs(OPTIONS, nodes(placed={0, 1})) == []
-    assert protection.uncached_inputs(OPTIONS, nodes()) == [1]
-    assert protection.uncached_inputs(OPTIONS, nodes(directories=[])) == [0, 1]
+    assert handover.uncached_inputs(OPTIONS, nodes(placed={0, 1})) == []
+    assert handover.uncached_inputs(OPTIONS, nodes()) == [1]
+    assert handover.uncached_inputs(OPTIONS, nodes(directories=[])) == [0, 1]
 
 
 def test_a_job_that_does_not_wait_expects_the_originals():
     options = Options(INPUTS, None, False, None, no_wait=True)
 
-    assert protection.uncached_inputs(options, nodes(placed=set())) == []
+    assert handover.uncached_inputs(options, nodes(placed=set())) == []
 
 
 @pytest.mark.parametrize(
     ("second", "edited", "cause"), [({}, [1], "--writable"), ({"directories": []}, [], "no links")]
 )
 def test_some_jobs_are_refused_without_an_attempt_to_mount(second, edited, cause):
-    (line,) = protection.refusals_before_mounts(OPTIONS, nodes(**second), [1], edited)
+    (line,) = handover.refusals_before_mounts(OPTIONS, nodes(**second), [1], edited)
 
     assert line.startswith("short: --data B: ") and cause in line and "--prefetch" in line
-    assert protection.refusals_before_mounts(OPTIONS, nodes(), [1], []) == []
+    assert handover.refusals_before_mounts(OPTIONS, nodes(), [1], []) == []
 
 
 def test_a_job_starts_once_the_nodes_without_a_copy_have_mounted_the_original():
-    result = protection.result_of_mounts(OPTIONS, nodes(protection=Protected([1])), [1])
+    result = handover.result_of_mounts(OPTIONS, nodes(protection=Protected([1])), [1])
 
     (notice,) = result.notices
     assert notice.startswith("short: --data B: ") and "user namespace" in notice
@@ -55,7 +55,7 @@ def test_a_job_starts_once_the_nodes_without_a_copy_have_mounted_the_original():
     ("reply", "cause"), [(None, "does not respond"), (Protected([], "turned off"), "turned off")]
 )
 def test_a_job_is_refused_if_such_a_node_has_not_mounted_it(reply, cause):
-    result = protection.result_of_mounts(OPTIONS, nodes(protection=reply), [1])
+    result = handover.result_of_mounts(OPTIONS, nodes(protection=reply), [1])
 
     (line,) = result.refusals
     assert line.startswith("short: --data B: ") and cause in line and "swarmcache get" in line
