@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
+from dataclasses import replace
 from functools import partial
 
 from swarmcache.engine.client.bundles import NoBundle, read_if_bundle
@@ -16,16 +17,16 @@ from swarmcache.engine.client.calls.threads import TimedOut, stream
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import is_directory
 from swarmcache.errors import SourceUnreadable, UsageError
+from swarmcache.system.clock import now_s
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.locations import MOUNTS_VARIABLE
 from swarmcache.writeback.deferred_signals import await_publications
 from swarmcache.writeback.file_list import ListCopy
-from swarmcache.writeback.gathered_progress import GatheredProgress, Report
 from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.tree.copy import TreeCopy
 from swarmcache.writeback.tree.entries import Entry
 from swarmcache.writeback.tree.named import named_entries
-from swarmcache.writeback.tree.unfinished import is_unfinished_copy, names_content
+from swarmcache.writeback.tree.publishing import is_unfinished_copy, names_content
 
 __all__ = ["CLEANUP_S", "CopyOutcome", "CopyProgress", "copy_files", "copy_pairs"]
 
@@ -33,6 +34,7 @@ __all__ = ["CLEANUP_S", "CopyOutcome", "CopyProgress", "copy_files", "copy_pairs
 # a second, and for the removal of the temporary file.
 CLEANUP_S = 3.0
 FOLLOWED = "its source is a symbolic link, which is followed; to keep the links in DIR, copy DIR/."
+_Report = Callable[[list[CopyProgress]], None]
 
 
 def copy_files(
@@ -94,9 +96,9 @@ def _as_call(
 ) -> Iterator[CopyOutcome]:
     """Run ``copy`` in another thread, so that a timeout or a signal ends it on a hung mount."""
 
-    def outcomes(report: Report | None) -> Iterator[CopyOutcome]:
+    def outcomes(report: _Report | None) -> Iterator[CopyOutcome]:
         if report:
-            run.on_progress = GatheredProgress(report, progress_pause_s).add
+            run.on_progress = _GatheredProgress(report, progress_pause_s).add
         with closing(run):
             yield from copy()
 
@@ -218,3 +220,26 @@ def _expand(
         else:
             name = os.fsdecode(source)
             raise UsageError(f"DST must be a directory, for the files that {name!r} lists")
+
+
+class _GatheredProgress:
+    """Reports the latest progress of each file, at most every ``pause_s``. For one thread at once.
+
+    Each report waits for the caller's thread, which takes as long as a third of a small file's
+    copy. A wait for a slot is reported at once.
+    """
+
+    def __init__(self, report: _Report, pause_s: float) -> None:
+        self._report = report
+        self._pause_s = pause_s
+        self._due_s = 0.0
+        self._unreported: dict[int, CopyProgress] = {}  # by index
+
+    def add(self, progress: CopyProgress) -> None:
+        self._unreported[progress.index] = progress
+        if now_s() < self._due_s and not progress.waiting_for:
+            return
+
+        group, self._unreported = self._unreported, {}
+        self._report(list(map(replace, group.values())))  # copies, since the files go on
+        self._due_s = now_s() + self._pause_s

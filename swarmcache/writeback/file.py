@@ -332,7 +332,7 @@ class FileCopy:
     def _wait_for_earlier_files(self, source: Source) -> None:
         """Wait until the earlier files have their final names; for a marker, until they are synced.
 
-        A marker declares other files complete. As in ``publication.py``, any small file after a
+        A marker declares other files complete. As in ``tree/publishing.py``, any small file after a
         larger one may be a marker, and so may the last file. Raises CopyFailed after the deadline,
         because an earlier file may then have been abandoned.
         """

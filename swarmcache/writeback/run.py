@@ -20,8 +20,7 @@ from swarmcache.system.clock import now_s
 from swarmcache.system.linux import O_PATH
 from swarmcache.writeback.dirty_pages import SharedWindow, Writeback, writeback_for
 from swarmcache.writeback.modes import Modes
-from swarmcache.writeback.new_files import NewFiles
-from swarmcache.writeback.temp_files import LIST
+from swarmcache.writeback.temp_files import LIST, NewFiles
 
 
 @dataclass(slots=True)

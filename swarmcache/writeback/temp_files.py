@@ -18,6 +18,7 @@ import os
 import re
 import socket
 import stat
+import threading
 import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -27,6 +28,7 @@ from itertools import islice
 
 from blake3 import blake3
 
+from swarmcache.engine.client.calls.names import nfs_options
 from swarmcache.system import open_files
 from swarmcache.system.clock import boot_uuid
 from swarmcache.system.confined import open_within, status_within
@@ -48,6 +50,7 @@ _LOOK = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 ENOTSUPP = 524  # the kernel's internal "not supported", which Cray DVS returns to programs
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, ENOTSUPP)
 _NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOSYS, errno.EOPNOTSUPP, ENOTSUPP)
+_MODE = 0o600
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,3 +335,101 @@ def _is_entry_for(name: str, directory_fd: int, fd: int) -> bool:
     except FileNotFoundError:
         return False
     return os.path.samestat(there, os.fstat(fd))
+
+
+class NewFiles:
+    """The files that one ``cp`` creates in one directory, from any thread.
+
+    No method returns a file that was there before. ``O_EXCL`` ensures that, but on NFSv4 its OPEN
+    is followed by a SETATTR, and often a DELEGRETURN, all under the kernel's lock of the directory.
+    If the server hangs between them, the process cannot exit either: the killed call leaves a
+    descriptor that ``open_files`` does not know.
+
+    So on NFSv4 only the first file of a directory gets ``O_EXCL``. A later one is opened without
+    it, and is accepted if it has the owner, mode, size and link count that the first had. Otherwise
+    it is removed and created with ``O_EXCL``: a server with inherited ACLs may give the two
+    different modes.
+
+    The descriptors are tracked by ``open_files``. Methods raise OSError.
+    """
+
+    def __init__(self, device: int) -> None:
+        self.random_names: set[str] = set()
+
+        options = nfs_options(device) or []
+        self._is_exclusive = not any(option.startswith(b"vers=4") for option in options)
+        self._lock = threading.Lock()  # the kernel would create one file at a time anyway
+        self._first: os.stat_result | None = None
+        self._paths: dict[int, bytes] = {}  # of the staged files, by inode
+
+    def create(self, path: str, directory_fd: int) -> int:
+        """Create a private file under a temporary name, which the caller has chosen at random."""
+        self.random_names.add(path)
+        if self._is_exclusive:
+            return _open(path, CREATE, directory_fd)
+
+        with self._lock:
+            fd, _ = self._create(path, directory_fd)
+        return fd
+
+    def create_staged(self, path: bytes) -> int:
+        """Create a private file under its final name, in a staged directory.
+
+        On a server that ignores case, that name may lead to a file that was staged earlier. This
+        raises FileExistsError.
+        """
+        if self._is_exclusive:
+            return _open(path, CREATE, None)
+
+        with self._lock:
+            fd, inode = self._create(path, None)
+            if inode is not None:
+                self._paths[inode] = path
+        return fd
+
+    def remove_staged(self, path: bytes) -> None:
+        """Remove a file, after which a new one may get its inode number."""
+        with self._lock:
+            self._paths = {inode: known for inode, known in self._paths.items() if known != path}
+            os.unlink(path)
+
+    def _create(self, path: str | bytes, directory_fd: int | None) -> tuple[int, int | None]:
+        """Return a new file's descriptor, and its inode if later files are compared with it."""
+        if self._is_exclusive:
+            return _open(path, CREATE, directory_fd), None
+
+        if self._first is None:
+            fd, self._first = _open_and_examine(path, CREATE, directory_fd)
+            return fd, self._first.st_ino
+
+        fd, status = _open_and_examine(path, CREATE & ~os.O_EXCL, directory_fd)
+        is_staged_already = status.st_ino in self._paths
+        if not is_staged_already and _traits(status) == _traits(self._first):
+            return fd, status.st_ino
+
+        open_files.close(fd)
+        if is_staged_already:
+            raise OSError(errno.EEXIST, os.strerror(errno.EEXIST))
+
+        os.unlink(path, dir_fd=directory_fd)
+        self._is_exclusive = True
+        return self._create(path, directory_fd)
+
+
+def _open(path: str | bytes, flags: int, directory_fd: int | None) -> int:
+    return open_files.track(os.open(path, flags, _MODE, dir_fd=directory_fd))
+
+
+def _open_and_examine(
+    path: str | bytes, flags: int, directory_fd: int | None
+) -> tuple[int, os.stat_result]:
+    fd = _open(path, flags, directory_fd)
+    try:
+        return fd, os.fstat(fd)
+    except BaseException:
+        open_files.close(fd)
+        raise
+
+
+def _traits(status: os.stat_result) -> tuple[int, int, int, int]:
+    return status.st_uid, status.st_mode, status.st_size, status.st_nlink

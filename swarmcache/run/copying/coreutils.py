@@ -10,7 +10,7 @@ from dataclasses import replace
 from swarmcache.engine.wire.deliveries import Manner
 from swarmcache.run.copying.arguments import Arguments, BadArguments, Syntax, parse
 from swarmcache.system.job_mounts import has_mounts_below
-from swarmcache.writeback.writes import Rules, Skips, Writes, real_name
+from swarmcache.writeback.releases import Rules, Skips, Writes, real_name
 
 _WITH_VALUE = ["-t", "-S", "--target-directory", "--suffix"]
 _FLAGS = (

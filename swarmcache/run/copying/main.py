@@ -6,8 +6,7 @@ import os
 
 from swarmcache.run.copying import coreutils, rsync
 from swarmcache.run.copying.arguments import BadArguments
-from swarmcache.writeback.releases import announce
-from swarmcache.writeback.writes import Writes
+from swarmcache.writeback.releases import Writes, announce
 
 
 def prepare(tool: str, real: str, arguments: list[str], environ: dict[str, str]) -> list[str]:

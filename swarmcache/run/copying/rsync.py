@@ -21,7 +21,7 @@ from swarmcache.run.copying.stand_ins import Change
 from swarmcache.system.job_mounts import own_directory
 from swarmcache.values.locations import DATA_VARIABLE
 from swarmcache.writeback.modes import Modes
-from swarmcache.writeback.writes import Writes, real_name
+from swarmcache.writeback.releases import Writes, real_name
 
 _WITH_VALUE = (
     *("-B", "-e", "-f", "-M", "-T", "-@", "--info", "--debug", "--stderr", "--backup-dir"),

@@ -22,7 +22,7 @@ from swarmcache.system.copies import is_alike
 from swarmcache.system.logic.copy_modes import modes_of_copies
 from swarmcache.values.views import view_of
 from swarmcache.writeback.modes import Modes
-from swarmcache.writeback.writes import real_name
+from swarmcache.writeback.releases import real_name
 
 _WRITE_BY_ANY = 0o222
 _EXTENSION = re.compile(rb"\.\w+\Z")

@@ -6,7 +6,7 @@ A *unit* is what one rename publishes: a new directory with all below it, or a f
 existing directory. Any file or link could be a marker that points to what is missing. So after a
 failure, only those complete new directories are published whose files are all older than the
 source that failed. A binary file that merely grows, and is not named like a checkpoint, withholds
-less: see ``logic/finished_results.py``.
+less: see ``withheld`` in ``logic/late_entries.py``.
 
 As with ``cp -r``, links in the tree are copied as links, and existing directories are merged. A
 link named on the command line is followed, as source or destination, with the exceptions of

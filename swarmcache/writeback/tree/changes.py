@@ -17,7 +17,7 @@ from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import lexists
 from swarmcache.system.clock import now_s
 from swarmcache.values.paths import with_ancestors
-from swarmcache.writeback.logic import finished_results, late_entries
+from swarmcache.writeback.logic import late_entries
 from swarmcache.writeback.logic.checkpoint_names import names_one_checkpoint
 from swarmcache.writeback.logic.late_entries import Change, Verdict, outermost
 from swarmcache.writeback.modes import Modes
@@ -226,7 +226,7 @@ def withhold_unfinished(ledger: Ledger) -> Iterator[CopyOutcome]:
 def _withheld_beside(growing: Set[bytes], ledger: Ledger) -> set[bytes]:
     entries = dict(zip(ledger.leaves, side_by_side(_entry_of, ledger.leaves.values()), strict=True))
     new_directories = {real for real, directory in ledger.directories.items() if directory.unit}
-    return finished_results.withheld(entries, new_directories, growing)
+    return late_entries.withheld(entries, new_directories, growing)
 
 
 def leave_out(ledger: Ledger, paths: Set[bytes]) -> Iterator[CopyOutcome]:
@@ -248,8 +248,8 @@ def leave_out(ledger: Ledger, paths: Set[bytes]) -> Iterator[CopyOutcome]:
     ledger.forget(paths)
 
 
-def _entry_of(leaf: Leaf) -> finished_results.Entry:
-    return finished_results.Entry(
+def _entry_of(leaf: Leaf) -> late_entries.Result:
+    return late_entries.Result(
         mtime_ns=leaf.status.st_mtime_ns,
         may_be_marker=leaf.facts.may_be_marker,
         replaces=not leaf.unit.is_directory and lexists(leaf.target),

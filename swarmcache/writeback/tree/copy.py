@@ -16,7 +16,6 @@ from swarmcache.writeback.logic.late_entries import Change
 from swarmcache.writeback.replica import Written, in_batches, offer_published
 from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.source_changes import change_of, outwait_pause, wait_for_writers
-from swarmcache.writeback.staging import Staging
 from swarmcache.writeback.tree.changes import (
     check_sources,
     is_calm,
@@ -29,10 +28,16 @@ from swarmcache.writeback.tree.entries import Entry
 from swarmcache.writeback.tree.ledger import Ledger
 from swarmcache.writeback.tree.listing import find_targets, list_consistently
 from swarmcache.writeback.tree.named import renew_links
-from swarmcache.writeback.tree.publishing import close_directories, publish, seal
+from swarmcache.writeback.tree.publishing import (
+    close_directories,
+    mark_unfinished,
+    publish,
+    seal,
+    unmark,
+)
 from swarmcache.writeback.tree.settled import Settled
 from swarmcache.writeback.tree.stager import Stager
-from swarmcache.writeback.tree.unfinished import mark_unfinished, unmark
+from swarmcache.writeback.tree.staging import Staging
 
 MESSAGES = {
     Fate.REMOVED: "its source was removed or renamed during the copy",

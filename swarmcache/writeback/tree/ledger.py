@@ -13,13 +13,13 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 
 from swarmcache.writeback.logic.late_entries import File, is_awaited, is_within
-from swarmcache.writeback.publication import publication_key
 from swarmcache.writeback.replica import Written
 from swarmcache.writeback.run import CopyOutcome
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from swarmcache.writeback.tree.entries import Entry
 
 GROWING = "it is still being written, and is not a log"
+_RANKS = {stat.S_IFDIR: 0, stat.S_IFREG: 1, stat.S_IFLNK: 2}
 
 
 @dataclass(slots=True, eq=False)
@@ -183,3 +183,20 @@ class Ledger:
 def withheld_outcome(source: bytes, target: bytes, cause: bytes) -> CopyOutcome:
     reason = f"withheld, because {os.fsdecode(cause)!r} was not copied"
     return CopyOutcome(source, target, error=reason)
+
+
+def publication_key(status: os.stat_result, newest_ns: int = 0) -> tuple[int, int, int]:
+    """Sorts entries so that a marker follows the data that it points to.
+
+    Directories come first and links last. Files go oldest first, which is the order in which their
+    writer finished them. Of two with the same mtime, the smaller is more likely the marker.
+    ``newest_ns``: the latest mtime below a directory.
+    """
+    rank = _RANKS[stat.S_IFMT(status.st_mode)]
+    return rank, max(status.st_mtime_ns, newest_ns), -status.st_size
+
+
+def newest_file(keys: dict[bytes, tuple[int, int, int]]) -> bytes | None:
+    """Of entries with their ``publication_key``, the regular file that is published last."""
+    files = (name for name in reversed(keys) if keys[name][0] == _RANKS[stat.S_IFREG])
+    return max(files, key=keys.__getitem__, default=None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import heapq
 import os
+import re
 import stat
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -15,6 +16,8 @@ from types import MappingProxyType
 from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
 from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.system.copies import is_user_directory
+from swarmcache.values.locations import OWN_DIRECTORY
 from swarmcache.writeback.captures import can_capture, capture
 from swarmcache.writeback.link_targets import (
     SECOND_NAME,
@@ -34,7 +37,6 @@ from swarmcache.writeback.modes import Modes
 from swarmcache.writeback.pipeline import for_each
 from swarmcache.writeback.source_changes import is_fresh
 from swarmcache.writeback.tree.entries import Entry, Paths
-from swarmcache.writeback.tree.own_cache import LEFT_OUT, cache_entries, is_cache_dir
 from swarmcache.writeback.tree.settled import Settled, SettledFiles, examine_targets, find_settled
 from swarmcache.writeback.updates import is_up_to_date, status_of
 
@@ -44,6 +46,11 @@ _NONE_SETTLED: Mapping[Paths, SettledFiles] = MappingProxyType({})
 
 # Gets a directory and the names of its files and links, and returns those that get an entry.
 Selection = Callable[[Paths, list[bytes]], Iterable[bytes]]
+LEFT_OUT = "not copied, because its source is swarmcache's own cache"
+
+_OWN_NAME = os.fsencode(OWN_DIRECTORY)
+# See ``run/workspace/directories.py``. The saved and unsaved files of jobs have other names.
+_DIRECTORY_OF_RUN = re.compile(rb"swarmcache-\d+-(kept|job-.+)")
 
 
 def find_targets(tops: list[Entry]) -> tuple[dict[bytes, os.stat_result], Settled]:
@@ -268,8 +275,8 @@ def _walk(top: Entry, select: Selection) -> Iterator[Entry]:
             yield directory._replace(error=reason_of(error))
             continue
 
-        of_cache = cache_entries(paths.real_source, directory_names)
-        if is_cache_dir(len(file_names) + len(directory_names), of_cache):
+        of_cache = _cache_entries(paths.real_source, directory_names)
+        if _is_cache_dir(len(file_names) + len(directory_names), of_cache):
             yield directory._replace(skip_note=LEFT_OUT)
             continue
         yield directory
@@ -301,3 +308,43 @@ def _names_in(directory: bytes) -> tuple[list[bytes], list[bytes]]:
         for entry in listing:
             (directories if entry.is_dir(follow_symlinks=False) else files).append(entry.name)
     return files, directories
+
+
+def is_cache(real_directory: bytes) -> bool:
+    """Whether a directory belongs to a swarm of ``run``, or has a daemon's own files.
+
+    ``run`` often puts its cache into the job's scratch directory. A copy of that would write the
+    cached inputs back to the file server, and the cache's growing index would withhold the results.
+    """
+    name = os.path.basename(real_directory)
+    if name == _OWN_NAME:
+        return _has_daemon_files(real_directory)
+    return _DIRECTORY_OF_RUN.fullmatch(name) is not None
+
+
+def _cache_entries(real_directory: bytes, subdirectories: list[bytes]) -> set[bytes]:
+    """The names of those subdirectories that belong to a cache.
+
+    They are judged one by one, because a ``cache.dir`` may have other entries too.
+    """
+    paths = {name: os.path.join(real_directory, name) for name in subdirectories}
+
+    names = {name for name, path in paths.items() if is_cache(path)}
+    if _OWN_NAME in names:
+        names |= {name for name, path in paths.items() if is_user_directory(path)}
+    return names
+
+
+def _is_cache_dir(entry_count: int, of_cache: set[bytes]) -> bool:
+    """Whether a directory with these ``_cache_entries`` is a ``cache.dir`` and nothing else."""
+    return _OWN_NAME in of_cache and len(of_cache) == entry_count
+
+
+def _has_daemon_files(directory: bytes) -> bool:
+    try:
+        os.lstat(os.path.join(directory, b"objects"))
+    except PermissionError:  # root's daemon admits no user
+        return True
+    except OSError:
+        return False
+    return True

@@ -27,8 +27,7 @@ from swarmcache.writeback.pipeline import for_each
 from swarmcache.writeback.run import Run
 from swarmcache.writeback.target import real_place
 from swarmcache.writeback.tree.entries import Entry, Paths
-from swarmcache.writeback.tree.listing import list_entries
-from swarmcache.writeback.tree.own_cache import LEFT_OUT, is_cache
+from swarmcache.writeback.tree.listing import LEFT_OUT, is_cache, list_entries
 from swarmcache.writeback.updates import NEWER, status_of, stays_for_link
 
 INTO_ITSELF = "a directory cannot be copied into itself"

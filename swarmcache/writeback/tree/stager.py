@@ -38,19 +38,18 @@ from swarmcache.writeback.link_targets import (
     leads_to,
     leads_to_input_without_original,
 )
-from swarmcache.writeback.logic.finished_results import parents
-from swarmcache.writeback.logic.late_entries import Change, File, is_within, may_copy
+from swarmcache.writeback.logic.late_entries import Change, File, is_within, may_copy, parents
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
-from swarmcache.writeback.publication import is_real_directory
 from swarmcache.writeback.replica import Written
 from swarmcache.writeback.run import CopyOutcome, Run
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES, change_of, is_log, may_be_marker
-from swarmcache.writeback.staging import Staging
 from swarmcache.writeback.target import TAKEN
 from swarmcache.writeback.tree.entries import Entry, Paths
 from swarmcache.writeback.tree.ledger import Directory, Leaf, Ledger, Unit
 from swarmcache.writeback.tree.listing import entry_of_settled
+from swarmcache.writeback.tree.publishing import is_real_directory
 from swarmcache.writeback.tree.settled import Settled, changed_among
+from swarmcache.writeback.tree.staging import Staging
 from swarmcache.writeback.updates import is_up_to_date, notes_on_skip, status_of
 
 # The directory may be the only lasting copy of a job's data, so this must not suggest a removal.

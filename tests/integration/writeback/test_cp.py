@@ -29,7 +29,7 @@ from swarmcache.engine.wire.local import Answer, End, OfferReplica, OfferReplica
 from swarmcache.errors import UsageError
 from swarmcache.system.clock import now_s
 from swarmcache.values.locations import COPY_PREFIX
-from swarmcache.writeback import acl
+from swarmcache.writeback import permissions
 from swarmcache.writeback.copy import CopyOutcome, CopyProgress, copy_files
 from swarmcache.writeback.temp_files import new_name
 from swarmcache.writeback.tree.stager import LINK_OVER_DIRECTORY
@@ -1299,22 +1299,22 @@ def test_the_acl_of_a_replaced_file_is_kept(tmp_path, identical):
     if identical:
         shutil.copy2(source, target)
     source.chmod(0o700)  # applied last, this mode would clear the ACL's mask
-    os.setxattr(target, acl.POSIX, acl_for(54321))
+    os.setxattr(target, permissions.POSIX, acl_for(54321))
 
     assert not copied(source, to=target).error
 
-    assert os.getxattr(target, acl.POSIX) == acl_for(54321)
+    assert os.getxattr(target, permissions.POSIX) == acl_for(54321)
     assert target.read_bytes() == source.read_bytes()
 
 
 @needs_root
 def test_the_acl_of_another_users_file_is_dropped_with_a_note(tmp_path):
     source, target = make(tmp_path / "source"), make(tmp_path / "target", 10)
-    os.setxattr(target, acl.POSIX, acl_for(54321))
+    os.setxattr(target, permissions.POSIX, acl_for(54321))
     os.chown(target, 54321, -1)
 
     assert any("ACL was not kept" in note for note in copied(source, to=target).notes)
-    assert acl.read_acl(bytes(target)) is None
+    assert permissions.read_acl(bytes(target)) is None
 
 
 def test_an_nfs4_acl_counts_only_if_it_names_a_user_or_group():
@@ -1322,5 +1322,5 @@ def test_an_nfs4_acl_counts_only_if_it_names_a_user_or_group():
         entries = (struct.pack(">4I", 0, 0, 1, len(n)) + n + bytes(-len(n) % 4) for n in names)
         return struct.pack(">I", len(names)) + b"".join(entries)
 
-    assert not acl.names_principals(encode(b"OWNER@", b"GROUP@", b"EVERYONE@"))
-    assert acl.names_principals(encode(b"OWNER@", b"EVERYONE@", b"1000"))
+    assert not permissions.names_principals(encode(b"OWNER@", b"GROUP@", b"EVERYONE@"))
+    assert permissions.names_principals(encode(b"OWNER@", b"EVERYONE@", b"1000"))

@@ -17,9 +17,10 @@ import pytest
 import swarmcache
 from swarmcache.tools.doctor.clean import clean
 from swarmcache.values.locations import COPY_PREFIX
-from swarmcache.writeback import publication, source_changes, staging, temp_files
+from swarmcache.writeback import source_changes, temp_files
 from swarmcache.writeback.main import run_cp
 from swarmcache.writeback.source_changes import GROWN
+from swarmcache.writeback.tree import publishing, staging
 from tests.support.cp.copies import (
     SHARD_BYTES,
     append,
@@ -134,7 +135,7 @@ def test_a_directory_is_synced_before_its_markers_and_at_the_end(tmp_path, monke
         os.utime(tmp_path / "local" / name, (second, second))
     rename, calls = os.rename, []
     monkeypatch.setattr(os, "rename", lambda a, b: (rename(a, b), calls.append(b.split(b"/")[-1])))
-    monkeypatch.setattr(publication, "sync_directory", lambda _: calls.append(b"SYNC"))
+    monkeypatch.setattr(publishing, "sync_directory", lambda _: calls.append(b"SYNC"))
 
     assert errors(cp(f"{tmp_path}/local/.", tmp_path / "remote")) == {}
 
@@ -146,7 +147,7 @@ def test_a_failed_final_sync_is_an_error(local, remote, monkeypatch):
         if os.readlink(remote / "best") == "step3":
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(publication, "sync_directory", sync)
+    monkeypatch.setattr(publishing, "sync_directory", sync)
 
     assert "cannot sync" in errors(cp(local, remote.parent))["run"]
 

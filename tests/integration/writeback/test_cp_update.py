@@ -20,7 +20,7 @@ from swarmcache.writeback.file import FileCopy
 from swarmcache.writeback.target import TAKEN
 from swarmcache.writeback.tree import copy as tree_copy
 from swarmcache.writeback.tree import listing
-from swarmcache.writeback.tree.unfinished import is_unfinished_copy
+from swarmcache.writeback.tree.publishing import is_unfinished_copy
 from swarmcache.writeback.updates import NEWER, earlier_mtime_ns, is_up_to_date
 from tests.support.cp.copies import append, cp, errors, hidden, once_at, save, visible
 

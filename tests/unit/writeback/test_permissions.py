@@ -7,8 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.writeback.acl import POSIX
-from swarmcache.writeback.permissions import Permissions
+from swarmcache.writeback.permissions import POSIX, Permissions
 
 
 def acl_of(mode, group):

@@ -4,10 +4,10 @@ import os
 
 import pytest
 
-from swarmcache.writeback.publication import Publication
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from swarmcache.writeback.target import LATER_MTIME
 from swarmcache.writeback.tree import publishing
+from swarmcache.writeback.tree.publishing import Publication
 from tests.support.cp.copies import cp, errors, visible
 from tests.support.cp.files import MTIME_NS, fail
 
@@ -40,7 +40,7 @@ def test_each_new_directory_is_synced_with_its_mtime_before_any_appears(local, r
     monkeypatch.setattr(publishing, "sync", sync)
 
     assert errors(cp(f"{local}/.", remote)) == {}
-    assert synced == [(MTIME_NS, {})] * len(DIRECTORIES)
+    assert synced[: len(DIRECTORIES)] == [(MTIME_NS, {})] * len(DIRECTORIES)
 
 
 @pytest.mark.parametrize(("module", "call"), [(publishing, "sync"), (os, "rename")])

@@ -15,7 +15,7 @@ from swarmcache.engine.wire.local import Slot, WriteSlot
 from swarmcache.system.clock import now_s
 from swarmcache.writeback import copy, file, pipeline, replica
 from swarmcache.writeback import dirty_pages as writeback
-from swarmcache.writeback.gathered_progress import GatheredProgress
+from swarmcache.writeback.copy import _GatheredProgress
 from swarmcache.writeback.run import CopyProgress, Run
 from swarmcache.writeback.target import TAKEN
 from testbed.box import wait_until
@@ -95,7 +95,7 @@ def test_a_repeated_copy_compares_all_files_at_once(files, remote, monkeypatch, 
 
 def test_gathered_progress_keeps_the_last_state_of_each_file_and_never_delays_a_wait():
     groups = []
-    gathered = GatheredProgress(groups.append, pause_s=3600)
+    gathered = _GatheredProgress(groups.append, pause_s=3600)
     first, second = CopyProgress(0, b"a", 9, 1), CopyProgress(1, b"b", 9, 9)
     waiting = CopyProgress(2, b"c", 9, 0, waiting_for="nfs")
 

@@ -10,7 +10,7 @@ from swarmcache.run.logic.protocol import Input, Kind, Options, Plan
 from swarmcache.run.workspace.directories import make_directories
 from swarmcache.run.workspace.places import Place
 from swarmcache.values.locations import swarm_prefix
-from swarmcache.writeback.tree.own_cache import is_cache
+from swarmcache.writeback.tree.listing import is_cache
 
 SWARM = f"{swarm_prefix(os.geteuid())}47-ab"
 

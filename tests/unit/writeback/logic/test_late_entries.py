@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.writeback.logic.finished_results import parents
 from swarmcache.writeback.logic.late_entries import (
     Change,
     Directory,
@@ -14,6 +13,7 @@ from swarmcache.writeback.logic.late_entries import (
     decide,
     is_calm,
     may_copy,
+    parents,
 )
 
 NONE, LOGGED, GROWN, REWRITTEN, REMOVED = Change
