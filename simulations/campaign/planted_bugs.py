@@ -577,7 +577,7 @@ BUGS = (
     # --- gossip ----
     PlantedBug(
         "a suspect does not refute",
-        "membership.logic.gossip.local_record:LocalRecord.refute",
+        "membership.logic.gossip.members:LocalRecord.refute",
         "if epoch < self.epoch:",
         "if True:",
     ),

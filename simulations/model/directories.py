@@ -27,7 +27,7 @@ from simulations.model.source_directory import SOURCE, SourceDirectory
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic import events as ev
 from swarmcache.directories.logic.grants import client_left
-from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.pack_queue import PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.wire.control import SnapshotId

@@ -9,16 +9,16 @@ transport that closes, or stalls for ``SEND_S``, is replaced by a new one on the
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import logging
 import socket
+import struct
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from asyncio_dgram import TransportClosed
 from asyncio_dgram.aio import DatagramServer, Protocol
-
-from swarmcache.membership import socket_filter
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +32,20 @@ SEND_S = 1.0
 
 Address = tuple[Any, ...]
 Accepted = TypeVar("Accepted")
+
+# linux/filter.h, linux/bpf_common.h, asm-generic/socket.h, linux/sock_diag.h
+SO_ATTACH_FILTER = 26
+_SO_MEMINFO = 55
+_SK_MEMINFO_DROPS = 8
+_LOAD_LENGTH = 0x80
+_LOAD_BYTE_AT = 0x30
+_IF_AT_LEAST = 0x35
+_IF_MORE_THAN = 0x25
+_RETURN = 0x06
+_INSTRUCTION = struct.Struct("=HBBI")  # code, instructions to skip if true, if false, operand
+# The filter of a UDP socket sees the UDP header first.
+_UDP_HEADER_BYTES = 8
+_WHOLE = 0xFFFFFFFF
 
 
 class Datagrams(Generic[Accepted]):
@@ -62,14 +76,14 @@ class Datagrams(Generic[Accepted]):
     def drop_others(self, size_min: int, size_max: int, first_bytes: range) -> None:
         """If possible, have the kernel drop datagrams of another size or first byte."""
         try:
-            socket_filter.drop_others(self._sock, size_min, size_max, first_bytes)
+            _attach_filter(self._sock, size_min, size_max, first_bytes)
         except OSError as error:
             log.info("the kernel does not filter datagrams: %s", error)
 
     def lost(self) -> Counter[str]:
         """``counts`` plus "dropped": datagrams that the kernel filtered or had no buffer for."""
         if not self._ended:
-            dropped = socket_filter.dropped(self._sock)
+            dropped = _kernel_drops(self._sock)
             self.counts["dropped"] += (dropped - self._dropped) % (1 << 32)
             self._dropped = dropped
         return self.counts
@@ -214,3 +228,42 @@ class _Protocol(Protocol):
 
     def error_received(self, exc: Exception) -> None:
         self._counts["errors"] += 1
+
+
+def _attach_filter(sock: socket.socket, size_min: int, size_max: int, first_bytes: range) -> None:
+    """Accept only payloads within this size range that start with one of ``first_bytes``.
+
+    This classic BPF filter needs no privilege. It saves the daemon a wake-up and a copy per foreign
+    datagram. The receiver must still validate, since not every kernel accepts filters. Raises
+    OSError if the kernel refuses it.
+    """
+    # Each failed test jumps to the last instruction, which keeps no byte of the datagram.
+    program = b"".join(
+        [
+            _INSTRUCTION.pack(_LOAD_LENGTH, 0, 0, 0),
+            _INSTRUCTION.pack(_IF_AT_LEAST, 0, 5, _UDP_HEADER_BYTES + size_min),
+            _INSTRUCTION.pack(_IF_MORE_THAN, 4, 0, _UDP_HEADER_BYTES + size_max),
+            _INSTRUCTION.pack(_LOAD_BYTE_AT, 0, 0, _UDP_HEADER_BYTES),
+            _INSTRUCTION.pack(_IF_AT_LEAST, 0, 2, first_bytes[0]),
+            _INSTRUCTION.pack(_IF_MORE_THAN, 1, 0, first_bytes[-1]),
+            _INSTRUCTION.pack(_RETURN, 0, 0, _WHOLE),
+            _INSTRUCTION.pack(_RETURN, 0, 0, 0),
+        ]
+    )
+    instructions = ctypes.create_string_buffer(program, len(program))
+    count = len(program) // _INSTRUCTION.size
+    fprog = struct.pack("@HP", count, ctypes.addressof(instructions))
+    sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, fprog)
+
+
+def _kernel_drops(sock: socket.socket) -> int:
+    """The number of datagrams dropped by the filter or by a full receive buffer, modulo 2**32; 0 if
+    the kernel does not report it."""
+    size_bytes = 4 * (_SK_MEMINFO_DROPS + 1)
+    try:
+        values = sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, size_bytes)
+    except OSError:  # older than Linux 4.12
+        return 0
+    if len(values) < size_bytes:
+        return 0
+    return int(struct.unpack_from("=I", values, 4 * _SK_MEMINFO_DROPS)[0])

@@ -1,12 +1,18 @@
-"""The I/O driver of ``SiteKeeper``."""
+"""The I/O driver of ``SiteKeeper``. Each get runs in a process of its own, ``getter.py``."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
+import msgspec
 from msgspec import structs
 
 from swarmcache.engine.config.loading import load_site
@@ -21,16 +27,19 @@ from swarmcache.engine.store.pinned_room import room_on
 from swarmcache.engine.wire.control import SiteCopy
 from swarmcache.engine.wire.status import INCOMPLETE, RunningSettings
 from swarmcache.errors import ConfigError, LocalError, ReasonCode
-from swarmcache.site_list.get_process import GetProcess
 from swarmcache.site_list.logic import events as ev
 from swarmcache.site_list.logic.keeper import SiteKeeper
 from swarmcache.site_list.logic.path_state import Confirmation
 from swarmcache.site_list.pins import SitePins
+from swarmcache.site_list.updates import FROM_SERVER_OPTION, Update
 from swarmcache.system.service.driver import Driver
+from swarmcache.system.service.interpreter import python_command
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
 
 log = logging.getLogger(__name__)
+
+GETTER = "swarmcache.site_list.getter"
 
 
 class SiteList:
@@ -50,7 +59,7 @@ class SiteList:
         self._driver: Driver[ev.SiteEvent, ev.SiteEffect] = Driver(
             self._keeper, self._carry_out, ev.TimePassed()
         )
-        self._processes: dict[bytes, GetProcess] = {}  # the latest of each path
+        self._processes: dict[bytes, _GetProcess] = {}  # the latest of each path
         self._disk_lock = asyncio.Lock()  # its waiters are served in order
         self._logged: dict[bytes, str] = {}
         self._stopped = False
@@ -115,7 +124,7 @@ class SiteList:
         match effect:
             case ev.Get():
                 socket, own_pids = self._context.config.daemon.socket, self._context.own_pids
-                process = GetProcess(effect, socket, own_pids, self._handle_from_thread)
+                process = _GetProcess(effect, socket, own_pids, self._handle_from_thread)
                 self._processes[effect.path] = process
                 self._context.spawn(self._start(process, effect.path))
             case ev.Abandon():
@@ -139,7 +148,7 @@ class SiteList:
         usable = cache.trees.disks()
         return [disk for disk in cache.disks.all if disk.registry in usable]
 
-    async def _start(self, process: GetProcess, path: bytes) -> None:
+    async def _start(self, process: _GetProcess, path: bytes) -> None:
         """Start a ``Get``, and tell it where the pinned copy came from."""
         is_from_server = self._pins.is_from_server
         async with self._disk_lock:
@@ -222,3 +231,77 @@ def _outcome_text(copy: SiteCopy) -> str:
     if copy.originals:
         text += f"; entries that are only links to the original: {copy.originals}"
     return text
+
+
+class _GetProcess:
+    """Carries out one ``Get``. ``submit`` receives its events in another thread.
+
+    That thread also starts the process, because Python itself may be on a mount that hangs.
+    ``own_pids`` has the process while it runs.
+    """
+
+    def __init__(
+        self, get: ev.Get, socket: Path, own_pids: set[int], submit: Callable[[ev.SiteEvent], None]
+    ) -> None:
+        self._path = get.path
+        self._arguments = [os.fsencode(socket), get.path, repr(get.max_stale_s).encode()]
+        self._own_pids = own_pids
+        self._submit = submit
+        self._process: subprocess.Popen[bytes] | None = None
+        self._killed = False
+
+    def start(self, *, was_on_server: bool) -> None:
+        """``was_on_server``: the path's pinned copy came from a file server."""
+        if was_on_server:
+            self._arguments.append(FROM_SERVER_OPTION.encode())
+
+        try:
+            threading.Thread(target=self._run, name="site-list", daemon=True).start()
+        except RuntimeError as error:
+            self._submit(self._broken(error))
+
+    def kill(self) -> None:
+        """End the process without waiting for it."""
+        self._killed = True
+        if self._process is not None:
+            self._process.kill()
+
+    def _run(self) -> None:
+        try:
+            ended = self._follow()
+        except (OSError, msgspec.DecodeError) as error:
+            ended = self._broken(error)
+
+        if self._process is not None:
+            self._own_pids.discard(self._process.pid)
+        self._submit(ended)
+
+    def _follow(self) -> ev.Got | ev.Failed:
+        """Run the process until it has exited, and return its result."""
+        last = Update()
+        with subprocess.Popen(
+            [*python_command(), "-P", "-m", GETTER, *self._arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            process_group=0,  # Ctrl-C is for the daemon, which then kills it
+        ) as process:
+            self._process = process
+            self._own_pids.add(process.pid)
+            if self._killed:
+                process.kill()
+
+            assert process.stdout is not None
+            for line in process.stdout:
+                last = msgspec.json.decode(line, type=Update)
+                self._submit(ev.GetAdvanced(self._path, last.has_data))
+
+        if last.copy_path:
+            return ev.Got(self._path, last.copy_path, last.from_server, last.mtime_ns, last.lacks)
+        if last.problem:
+            return ev.Failed(self._path, last.problem, last.reason, last.need)
+        return self._broken(f"it has ended with status {process.returncode}")
+
+    def _broken(self, cause: object) -> ev.Failed:
+        reason = f"the process that gets it has failed: {cause}"
+        return ev.Failed(self._path, ReasonCode.DAEMON_FAILED, reason)

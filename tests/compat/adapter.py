@@ -28,7 +28,7 @@ from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.engine.wire.path_digests import path_digest
 from swarmcache.engine.wire.release import Release
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
-from swarmcache.inputs.archives.names import extraction_name
+from swarmcache.inputs.archives.variants import extraction_name
 from swarmcache.inputs.buckets import objects, urls
 from swarmcache.inputs.hub import jobs as hub_jobs
 from swarmcache.inputs.hub.repository import File, Repository

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.directories.records.record_files import DIRECTORY, read_records
+from swarmcache.directories.records.table import DIRECTORY, read_records
 from swarmcache.engine.layout.manifest_files import is_pack
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.wire.snapshot import decode_segment

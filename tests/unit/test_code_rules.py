@@ -20,9 +20,8 @@ NOT_PORTABLE = {"copy_file_range", "memfd_create", "pidfd_open", "pidfd_send_sig
 HIT_MODULES = {
     "cf",
     "tools.cf",
-    "tools.cf.arguments",
-    "tools.cf.config",
     "tools.cf.main",
+    "tools.cf.config",
     "tools.cf.output",
     "cli",
     "engine",

@@ -22,10 +22,9 @@ from msgspec.structs import replace
 
 from swarmcache.directories.client.listings import Listed, Listings
 from swarmcache.directories.client.root import DIRECTORY, FileSystemTypes, Root
-from swarmcache.directories.client.scan_files import ScannedFiles, Status
-from swarmcache.directories.client.scan_records import Examined
+from swarmcache.directories.client.scan_entries import Examined, ScannedFiles, Status
+from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.orders import Orders
-from swarmcache.directories.logic.unneeded import is_unneeded
 from swarmcache.directories.workers.operations import StatusFields, examine, fields_of
 from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.calls.names import Names, nfs_options

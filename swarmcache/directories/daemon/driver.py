@@ -22,14 +22,13 @@ from blake3 import blake3
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.channel import Channel
 from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
-from swarmcache.directories.daemon.division import Divider
 from swarmcache.directories.daemon.donors import Donors
-from swarmcache.directories.daemon.filler import Filler
+from swarmcache.directories.daemon.filler import Divider, Filler
 from swarmcache.directories.daemon.packs import PackTransfers
 from swarmcache.directories.daemon.permits import PermitSearch
 from swarmcache.directories.daemon.snapshots import SnapshotTransfers
 from swarmcache.directories.logic import events as ev
-from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.pack_queue import PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal, Phase
 from swarmcache.directories.logic.revision import Revised
 from swarmcache.directories.logic.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX

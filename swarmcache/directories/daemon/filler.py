@@ -1,4 +1,4 @@
-"""Gets the packs of one build, and unpacks them.
+"""Chooses the packs of one build, gets them and unpacks them.
 
 A pack whose files are all on this node is assembled locally. Any other is downloaded in a torrent,
 and the node that gets its lease reads only the files that it lacks.
@@ -7,32 +7,186 @@ and the node that gets its lease reads only the files that it lacks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
-from typing import Any
+from itertools import count, groupby
+from typing import Any, NamedTuple
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.channel import Channel
-from swarmcache.directories.daemon.division import WantedPack
+from swarmcache.directories.daemon.donors import Donors
 from swarmcache.directories.daemon.pack_memory import PackMemory
 from swarmcache.directories.daemon.packs import Delivery, FragmentsRead, PackTransfers, Received
 from swarmcache.directories.logic.events import FillGroup, GroupEnded, GroupsFound, SegmentFilled
 from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
+from swarmcache.directories.logic.subpacks import Division
 from swarmcache.directories.store.building.local_files import Assembly, LocalFiles
 from swarmcache.directories.store.building.written_files import PackAt
 from swarmcache.directories.store.store import Build
 from swarmcache.directories.workers.pool import file_workers
 from swarmcache.engine.logic.group_layout import Fragment
-from swarmcache.engine.wire.snapshot import Segment
+from swarmcache.engine.wire.snapshot import DirectorySource, Segment, Snapshot
 from swarmcache.system.service.buffers import ReadData
 from swarmcache.values.ids import VersionId
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on
 # average. Their system calls are so short that a second thread mostly contends for the GIL.
 PARALLEL_FILE_MIN_BYTES = 32 << 10
+
+
+class _WantedPack(NamedTuple):
+    """A pack or subpack of the segment ``whole``, which has this index.
+
+    ``is_local``: it needs no transfer. ``is_all_new``: this node has none of its files.
+    """
+
+    segment: int
+    whole: Segment
+    files: Segment
+    version: FileVersion
+    of_whole: FileVersion
+    is_local: bool
+    is_all_new: bool
+
+    def widened(self) -> _WantedPack:
+        """The whole pack instead, which other nodes are far more likely to have."""
+        return self._replace(files=self.whole, version=self.of_whole)
+
+
+@dataclass(frozen=True)
+class Divider:
+    """Divides the segments that one build lacks, by what this node, the tracker and donors know.
+
+    ``logic/subpacks.py`` has the rules.
+    """
+
+    source: DirectorySource
+    memory: PackMemory
+    donors: Donors
+    in_thread: Callable[..., Awaitable[Any]]
+
+    async def packs(
+        self, snapshot: Snapshot, build: Build, local: LocalFiles
+    ) -> dict[int, _WantedPack]:
+        """The packs by number. The first one of a segment has its index, on which nodes agree."""
+        wholes = {index: snapshot.segments[index] for index in build.segments}
+        versions = await self._choose_versions(wholes)
+        divisions: dict[int, Division]
+        divisions, partly_here = await self.in_thread(_divide, wholes, build, local)
+
+        held: set[VersionId] = set()
+        lacks_bytes = any(division.rest.pack_bytes for division in divisions.values())
+        if lacks_bytes and (partly_here or await self.donors.find(self.source, [])):
+            held = await self._ask_donors(divisions, versions)
+
+        wanted: dict[int, _WantedPack] = {}
+        further_numbers = count(len(snapshot.segments))
+        for index, division in divisions.items():
+            first, *further = self._wanted(
+                index, division, versions[index], held, index in partly_here
+            )
+            wanted[index] = first
+            wanted |= {next(further_numbers): pack for pack in further}
+        return wanted
+
+    async def _choose_versions(self, segments: Mapping[int, Segment]) -> dict[int, FileVersion]:
+        """Choose the file version under which to request each segment's pack.
+
+        A pack may have an *alias*, a second version id. The alias is chosen only if this node or a
+        peer has the pack under that id, and none has it under its own.
+        """
+        chosen: dict[int, FileVersion] = {}
+        aliases: dict[int, FileVersion] = {}
+        is_here = self.memory.is_on_this_node
+        for index, segment in segments.items():
+            version = chosen[index] = self.source.pack_version(segment)
+            alias = self.source.pack_alias(segment)
+            if alias is not None and not is_here(version.version_id):
+                if is_here(alias.version_id):
+                    chosen[index] = alias
+                else:
+                    aliases[index] = alias
+
+        undecided = [table[index].version_id for index in aliases for table in (chosen, aliases)]
+        held = await self.donors.held_among(undecided)
+        for index, alias in aliases.items():
+            if alias.version_id in held and chosen[index].version_id not in held:
+                chosen[index] = alias
+        return chosen
+
+    def _wanted(
+        self,
+        index: int,
+        division: Division,
+        of_whole: FileVersion,
+        held: set[VersionId],
+        is_partly_here: bool,
+    ) -> Iterator[_WantedPack]:
+        """The packs of one segment. ``is_partly_here``: the node has some of its files."""
+        is_rest_held = self._id_of(division.rest) in held
+        is_whole_held = of_whole.version_id in held
+        for pack in division.packs(is_rest_held=is_rest_held, is_whole_held=is_whole_held):
+            is_whole = pack.pack_digest == division.whole.pack_digest
+            version = of_whole if is_whole else self.source.pack_version(pack)
+            is_local = pack is division.local or not pack.pack_bytes
+            yield _WantedPack(
+                index, division.whole, pack, version, of_whole, is_local, not is_partly_here
+            )
+
+    async def _ask_donors(
+        self, divisions: dict[int, Division], versions: Mapping[int, FileVersion]
+    ) -> set[VersionId]:
+        """Enter the donors' offers into the divisions. Returns the packs that some node serves."""
+        whole_ids = {
+            i: versions[i].version_id for i, each in divisions.items() if each.rest.pack_bytes
+        }
+        rest_ids = {index: self._id_of(divisions[index].rest) for index in whole_ids}
+        held = await self.donors.held_among([*whole_ids.values(), *rest_ids.values()])
+
+        def needs_donor(index: int) -> bool:
+            will_be_whole = whole_ids[index] in held and not divisions[index].is_worth_dividing
+            return rest_ids[index] not in held and not will_be_whole
+
+        lacking = list(filter(needs_donor, whole_ids))
+        held_wholes = [whole_ids[index] for index in lacking if whole_ids[index] in held]
+        nodes = await self.donors.find(self.source, held_wholes) if lacking else []
+        for node in await self.donors.responding(nodes, [divisions[i].rest for i in lacking]):
+            rests = {i: divisions[i].rest for i in lacking if divisions[i].rest.pack_bytes}
+            masks = await self.donors.ask(node, self.source, rests) if rests else {}
+            divisions |= await self.in_thread(_with_offers, divisions, masks)
+        return held
+
+    def _id_of(self, pack: Segment) -> VersionId:
+        return self.source.pack_version(pack).version_id
+
+
+def _divide(
+    wholes: Mapping[int, Segment], build: Build, local: LocalFiles
+) -> tuple[dict[int, Division], set[int]]:
+    """Divide segments by what this node has. Blocks.
+
+    Also returns the segments of which it has any file.
+    """
+    if not local.may_exist:
+        return {index: Division(whole, whole) for index, whole in wholes.items()}, set()
+
+    divisions, partly_here = {}, set()
+    for index, whole in wholes.items():
+        lacking = build.written.lacking(index)
+        changed = build.written.lacking(index, or_from_parts=True)
+        on_node = local.names_among(whole, lacking)
+        divisions[index] = Division.of(whole, changed, lacking, on_node)
+        if on_node or len(lacking) < whole.pack_files:
+            partly_here.add(index)
+    return divisions, partly_here
+
+
+def _with_offers(
+    divisions: Mapping[int, Division], masks: Mapping[int, int]
+) -> dict[int, Division]:
+    return {index: divisions[index].with_offer(mask) for index, mask in masks.items()}
 
 
 @dataclass
@@ -48,7 +202,7 @@ class Filler:
     memory: PackMemory
     build: Build
     local: LocalFiles
-    wanted: Mapping[int, WantedPack]
+    wanted: Mapping[int, _WantedPack]
     file_server: str
     user: str
     channel: Channel | None
@@ -104,7 +258,7 @@ class Filler:
         self,
         version: FileVersion,
         numbers: Sequence[int],
-        members: Sequence[WantedPack],
+        members: Sequence[_WantedPack],
         on_filled: Callable[[SegmentFilled], None],
     ) -> None:
         """Get and unpack these packs, which travel as ``version``."""
@@ -149,7 +303,7 @@ class Filler:
         has_large_files = segment.pack_bytes >= segment.pack_files * PARALLEL_FILE_MIN_BYTES
         return nullcontext() if has_large_files or file_workers().is_up else self._unpacking
 
-    def _assemble(self, wanted: WantedPack) -> list[VersionId] | None:
+    def _assemble(self, wanted: _WantedPack) -> list[VersionId] | None:
         """Write a pack from files that this node has already. Blocks.
 
         Returns the ids under which packs can now be served, or None if files are missing.
@@ -160,7 +314,7 @@ class Filler:
         return self.build.unpack(wanted.segment, assembly.data, wanted.files)
 
     async def _read(
-        self, wanted: WantedPack, files: Segment, lease_id: int
+        self, wanted: _WantedPack, files: Segment, lease_id: int
     ) -> tuple[ReadData, int]:
         """Make a pack from local files and the client's reads; return it and the bytes read."""
         assert self.channel is not None, "a prefetch reads nothing"
@@ -175,7 +329,7 @@ class Filler:
         return lambda: assembly.data, rest.pack_bytes
 
 
-def _pack_at(wanted: WantedPack, offset: int, received: Received) -> PackAt:
+def _pack_at(wanted: _WantedPack, offset: int, received: Received) -> PackAt:
     return PackAt(wanted.segment, wanted.files, offset, received.pack.digest)
 
 

@@ -10,28 +10,51 @@ A request that gets no permit reads the files itself, so no error here ends it.
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import logging
+import math
 import os
-from collections.abc import Callable
+import stat
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
+from typing import Self
 
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.daemon.access_check import AccessCheck
-from swarmcache.directories.daemon.slot import DaemonSlot
 from swarmcache.directories.daemon.snapshots import SnapshotTransfers
 from swarmcache.directories.logic import site
 from swarmcache.directories.logic.events import PermitSettled, ScanRightGranted
+from swarmcache.directories.logic.site import is_shareable
 from swarmcache.directories.store.building.site_files import SiteFiles
-from swarmcache.engine.daemon.context import Context
-from swarmcache.engine.daemon.credentials import Credentials
+from swarmcache.engine.daemon.context import THREADS_PER_PLACE, Context
+from swarmcache.engine.daemon.credentials import Credentials, acting_as, is_acting_as
+from swarmcache.engine.logic.node.events import (
+    AnswerNoSlot,
+    AnswerSlot,
+    RequestGone,
+    WriterAnswered,
+    WriteWanted,
+)
 from swarmcache.engine.wire.control import SnapshotId
-from swarmcache.engine.wire.snapshot import DirectorySource
-from swarmcache.errors import SwarmcacheError
+from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Segment
+from swarmcache.errors import SourceFailed, SwarmcacheError
+from swarmcache.system.clock import now_s
+from swarmcache.system.files.server_stat import matches
+from swarmcache.system.linux import O_PATH
 from swarmcache.values.ids import Digest
 
 log = logging.getLogger(__name__)
+
+# The user's other requests alternate with these calls, so each must be short.
+FILES_PER_CALL = 16
+# These say nothing about the file, so no permit may remember them.
+_TRANSIENT = (errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ETIMEDOUT)
+_READ = os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC
+
+Batch = tuple[int, deque[Entry]]  # the index of a segment, and files of it that are not checked yet
 
 
 class PermitSearch:
@@ -92,7 +115,7 @@ class PermitSearch:
     ) -> PermitSettled:
         """Check the user's access, and publish the permit."""
         context = self._context
-        slot = DaemonSlot(context, self._file_server, self._user, on_progress, is_needed=use_slot)
+        slot = _DaemonSlot(context, self._file_server, self._user, on_progress, is_needed=use_slot)
         try:
             with slot:
                 check = AccessCheck(context, self._source.root, client, slot)
@@ -120,3 +143,169 @@ class PermitSearch:
     def _log_failure(self, error: SwarmcacheError) -> None:
         root = os.fsdecode(self._source.root)
         log.warning("cannot find out whether %s may share %r: %s", self._user, root, error)
+
+
+class AccessCheck:
+    """Asks the file server whether a user may read the small files of some segments.
+
+    They are below a directory that the user's client has opened. Each file is opened with the
+    user's rights. ``docs/internals/security.md`` says why each step is needed.
+
+    Invariant: a segment counts as readable only if each of its shareable files has been opened.
+    """
+
+    def __init__(
+        self, context: Context, root: bytes, client: Credentials, slot: _DaemonSlot
+    ) -> None:
+        self._context = context
+        self._root = root
+        self._client = client
+        self._slot = slot
+        self._mount = context.examiner.mount_point(root)
+        self._refused: set[int] = set()
+
+    async def readable(self, segments: Mapping[int, Segment]) -> set[int]:
+        """The indexes of the segments whose files the user may read. Raises SwarmcacheError."""
+        batches = _batches_of(segments)
+        workers = [asyncio.create_task(self._work(batches)) for _ in range(THREADS_PER_PLACE)]
+        try:
+            await asyncio.gather(*workers)
+        finally:
+            for worker in workers:
+                worker.cancel()
+        return segments.keys() - self._refused
+
+    async def _work(self, batches: Iterator[Batch]) -> None:
+        """Check batches from an iterator that all workers share, skipping refused segments."""
+        threads = self._context.threads.examine
+        for index, files in batches:
+            while files and index not in self._refused:
+                await self._slot.wait()
+                if not await threads.run(self._client.uid, self._mount, self._check, files):
+                    self._refused.add(index)
+                self._slot.note_progress()
+
+    def _check(self, files: deque[Entry]) -> bool:
+        """Pop and check files while the slot is valid; False if one is refused. Blocks."""
+        with acting_as(self._client):
+            if not is_acting_as(self._client):
+                raise SourceFailed("the daemon cannot act with the user's rights")
+
+            while files and self._slot.is_valid():
+                if not self._may_read(files.popleft()):
+                    return False
+        return True
+
+    def _may_read(self, entry: Entry) -> bool:
+        """Whether a file is on the directory's mount, can be opened, and matches its entry."""
+        path = entry.real_path(self._root)
+        if self._mount is None or self._context.examiner.mount_point(path) != self._mount:
+            return False
+
+        try:
+            status = _status_after_open(path)
+        except OSError as error:
+            if error.errno in _TRANSIENT:
+                raise SourceFailed(f"cannot open {os.fsdecode(path)!r}: {error}") from error
+            return False
+        return status is not None and matches(entry.marks, status)
+
+
+def _batches_of(segments: Mapping[int, Segment]) -> Iterator[Batch]:
+    for index, segment in segments.items():
+        files = list(filter(is_shareable, segment.entries()))
+        for start in range(0, len(files), FILES_PER_CALL):
+            yield index, deque(files[start : start + FILES_PER_CALL])
+
+
+def _status_after_open(path: bytes) -> os.stat_result | None:
+    """Open a regular file for reading. None for anything else, or if a link leads to it.
+
+    The type is checked first, because opening a device has side effects. Raises OSError.
+    """
+    with ExitStack() as stack:
+        located_fd = os.open(path, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+        stack.callback(os.close, located_fd)
+        located = b"/proc/self/fd/%d" % located_fd
+        if os.readlink(located) != path or not stat.S_ISREG(os.fstat(located_fd).st_mode):
+            return None
+
+        fd = os.open(located, _READ)
+        stack.callback(os.close, fd)
+        return os.fstat(fd)
+
+
+class _DaemonSlot:
+    """A slot of a file server that the daemon holds for its own calls, as a scanning client does.
+
+    It is requested on entry, kept renewed, and returned on exit. Use it in the event loop; other
+    threads may call ``is_valid``.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        file_server: str,
+        user: str,
+        on_progress: Callable[[], None],
+        *,
+        is_needed: bool,
+    ) -> None:
+        """``on_progress`` is called after each call that ``note_progress`` reports, and while the
+        slot is waited for. Unless it ``is_needed``, the slot is always valid."""
+        self._context = context
+        self._file_server = file_server
+        self._user = user
+        self._on_progress = on_progress
+        self._until_s = -math.inf if is_needed else math.inf
+        self._progress_s = now_s()
+        self._renewed = asyncio.Event()
+        self._waiters = 0
+        self._request: int | None = None
+
+    def __enter__(self) -> Self:
+        if not self.is_valid():
+            self._request = self._context.pending.add(self._on_reply)
+            wanted = WriteWanted(self._request, self._file_server, self._user, scan=True)
+            self._context.submit(wanted)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._until_s = -math.inf
+        if self._request is not None:
+            self._context.pending.remove(self._request)
+            self._context.submit(RequestGone(self._request))
+
+    def is_valid(self) -> bool:
+        """Whether a call to the file server may begin now."""
+        return now_s() < self._until_s
+
+    async def wait(self) -> None:
+        """Return when the slot is valid."""
+        self._waiters += 1
+        try:
+            while not self.is_valid():
+                self._renewed.clear()
+                await self._renewed.wait()
+        finally:
+            self._waiters -= 1
+
+    def note_progress(self) -> None:
+        """Record that the file server has answered.
+
+        A slot without progress goes to another node.
+        """
+        self._progress_s = now_s()
+        self._on_progress()
+
+    def _on_reply(self, reply: AnswerSlot | AnswerNoSlot) -> None:
+        """Take a grant or renewal, and wake the waiters. Waiting counts as progress."""
+        if self._waiters:
+            self.note_progress()
+
+        if isinstance(reply, AnswerNoSlot):  # the tracker is unavailable
+            self._until_s = math.inf
+        else:
+            self._until_s = reply.until_s or self._until_s
+            self._context.submit(WriterAnswered(reply.request, now_s() - self._progress_s))
+        self._renewed.set()

@@ -1,6 +1,10 @@
-"""Finds the environments, installed packages and open SQLite databases in a directory tree.
+"""Finds the entries with a special role in a directory tree, such as environments and databases.
 
-Mounts and portions treat these specially. All paths are absolute.
+Scans, copies, mounts and portions treat these specially. All paths are absolute.
+
+Programs open *lock files* for writing, even if they only read the data. There are two tests. A copy
+makes only the certain lock files writable, since each is then private and has no checksum. A mount
+leaves out all that may be one, since that costs only speed.
 """
 
 from __future__ import annotations
@@ -10,6 +14,7 @@ from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 
+from swarmcache.values.globs import Globs
 from swarmcache.values.paths import with_ancestors
 
 JOURNAL_SUFFIXES = (b"-wal", b"-shm", b"-journal")  # of SQLite
@@ -22,6 +27,11 @@ _PYTHON_ENVIRONMENT = ({b"pyvenv.cfg"}, {b"conda-meta"})
 _CONTAINER_ROOT = ({b".singularity.d"}, {b"dev", b"etc", b"proc", b"usr"})
 _R_PACKAGE = {b"DESCRIPTION", b"Meta"}
 _MARKERS = _R_PACKAGE.union(*_PYTHON_ENVIRONMENT, *_CONTAINER_ROOT)
+
+LMDB_LOCK = b"lock.mdb"
+LOCK_SUFFIX = b".lock"
+_DATABASE_LOCK_ENDINGS = (b"/" + LMDB_LOCK, b"/LOCK", b".lck")
+LOCK_ENDINGS = (*_DATABASE_LOCK_ENDINGS, LOCK_SUFFIX)  # of all paths that ``may_be_lock``
 
 
 @dataclass
@@ -96,3 +106,31 @@ def _python_packages(have_files: set[bytes]) -> set[bytes]:
 
 def is_in_any(path: bytes, directories: AbstractSet[bytes]) -> bool:
     return bool(directories) and not directories.isdisjoint(with_ancestors(path))
+
+
+def is_library_lock(name: bytes, *, is_empty: bool) -> bool:
+    """Whether a file is the lock of a library such as ``datasets``.
+
+    The lock files of package managers have the same suffix, but they have content.
+    """
+    return is_empty and name.endswith(LOCK_SUFFIX)
+
+
+def may_be_lock(path: bytes, *, is_empty: bool) -> bool:
+    """Whether an absolute path is named like the lock of a library or a database."""
+    return path.endswith(_DATABASE_LOCK_ENDINGS) or is_library_lock(path, is_empty=is_empty)
+
+
+def is_unneeded(globs: Globs, root: bytes, name: bytes) -> bool:
+    """Whether the globs leave an entry out of a copy, so that it becomes a link to the original.
+
+    A Python package with such a link cannot be mounted whole, and many packages have a ``data`` or
+    ``logs`` directory. So inside installed packages, only an absolute glob counts.
+
+    The client's scanner and the daemon must agree on these entries.
+    """
+    if not globs.match(root, name):
+        return False
+
+    path = root + b"/" + name
+    return globs.match_path(path) or not is_among_packages(path)

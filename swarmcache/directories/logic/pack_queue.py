@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Collection
 from itertools import groupby
 
 from msgspec import Struct
@@ -17,16 +18,19 @@ from msgspec import Struct
 from swarmcache.chunks import chunks_in, mask_from_bytes
 from swarmcache.directories.logic import events as ev
 from swarmcache.directories.logic.events import RequestEffect
-from swarmcache.directories.logic.pack_budget import PackBudget
 from swarmcache.engine.logic.groups import MEMBERS_MIN
 from swarmcache.engine.wire.control import LOCATE_MAX
-from swarmcache.engine.wire.snapshot import Snapshot
+from swarmcache.engine.wire.snapshot import PACKS_IN_FLIGHT, Snapshot
 
 # Pages are counted from the start of the snapshot, so that all nodes agree on them.
 PAGE_SEGMENTS = LOCATE_MAX
 # The rest of a group that has ended early is divided again, but not for ever.
 DIVISIONS_MAX = 3
 ASK_AGAIN_S = 0.1  # while a new tracker waits for the holders to announce their packs
+
+DAEMON_MAX_BYTES = 128 << 20
+REQUEST_MAX_BYTES = DAEMON_MAX_BYTES // 2  # a request that is stuck leaves half to the others
+REFILL_AT = 0.75  # of the limits of a request
 
 
 class _Page(Struct):
@@ -143,3 +147,41 @@ class PackQueue:
             self._filling[index] = size_bytes
             effects.append(ev.FillSegment(self._snapshot, index))
         return effects
+
+
+class PackBudget:
+    """Bounds the memory of the packs that a daemon has requested but not yet unpacked.
+
+    No request waits for another, whose file server may hang: each may always have one pack, and
+    takes further ones only while they fit.
+    """
+
+    def __init__(self) -> None:
+        self.used_bytes = 0
+
+    @staticmethod
+    def is_time_to_refill(held_bytes: Collection[int]) -> bool:
+        """Whether a request whose packs have these sizes should begin further ones.
+
+        Packs that begin together share the frames of their messages to the tracker and the peers.
+        """
+        return (
+            len(held_bytes) <= REFILL_AT * PACKS_IN_FLIGHT
+            and sum(held_bytes) <= REFILL_AT * REQUEST_MAX_BYTES
+        )
+
+    def take(self, size_bytes: int, held_bytes: Collection[int]) -> bool:
+        """Take room for a pack, if a request whose packs have these sizes may have another."""
+        fits = (
+            len(held_bytes) < PACKS_IN_FLIGHT
+            and sum(held_bytes) + size_bytes <= REQUEST_MAX_BYTES
+            and self.used_bytes + size_bytes <= DAEMON_MAX_BYTES
+        )
+        if held_bytes and not fits:
+            return False
+        self.used_bytes += size_bytes
+        return True
+
+    def give_back(self, size_bytes: int) -> None:
+        self.used_bytes -= size_bytes
+        assert self.used_bytes >= 0, "more was given back than taken"

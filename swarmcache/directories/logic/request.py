@@ -21,8 +21,7 @@ from msgspec.structs import replace
 
 from swarmcache.directories.logic import events as ev
 from swarmcache.directories.logic.events import RequestEffect, RequestEvent, Scanned
-from swarmcache.directories.logic.pack_budget import PackBudget
-from swarmcache.directories.logic.pack_queue import PackQueue
+from swarmcache.directories.logic.pack_queue import PackBudget, PackQueue
 from swarmcache.directories.logic.revision import OverQuota, Ration, Revised, Revision
 from swarmcache.directories.logic.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s
 from swarmcache.engine.logic.node.events import AnswerOriginal

@@ -3,7 +3,7 @@
 A record counts all its entries, and what jobs have added (``additions.py``). An entry that several
 copies list at one path with one size is on the disk once, so all but one of them get a discount.
 The discounts follow from the snapshots. They are not stored; ``settle`` restores them. Files that
-users share with a site copy get their discount from ``logic/loans.py`` instead.
+users share with a site copy get their discount from ``logic/site.py`` instead.
 
 Invariant: whatever a copy has written is charged at least once.
 """
@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from swarmcache.directories.logic.loans import Ledger
 from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Size
+from swarmcache.directories.logic.site import Ledger
 from swarmcache.directories.records.record import Listing, Record, Scope
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.ids import DirectoryId

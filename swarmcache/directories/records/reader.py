@@ -18,8 +18,7 @@ from swarmcache.directories.logic.provenance import Provenance
 from swarmcache.directories.logic.views import State
 from swarmcache.directories.records.given import Ledger, read_given
 from swarmcache.directories.records.record import CachedDirectory
-from swarmcache.directories.records.record_files import RecordFiles, read_records
-from swarmcache.directories.records.table import CopyTable
+from swarmcache.directories.records.table import CopyTable, RecordFiles, read_records
 from swarmcache.engine.layout.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.errors import LocalError

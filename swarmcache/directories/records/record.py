@@ -15,9 +15,9 @@ from blake3 import blake3
 from msgspec import Struct, structs
 from msgspec import field as stored_as
 
-from swarmcache.directories.logic.loans import Loan, Lot
-from swarmcache.directories.logic.lock_files import LMDB_LOCK, is_library_lock
+from swarmcache.directories.logic.layout import LMDB_LOCK, is_library_lock
 from swarmcache.directories.logic.recency import PassedCheck
+from swarmcache.directories.logic.site import Loan, Lot
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Entry, Kind, decode_segment, packed_among

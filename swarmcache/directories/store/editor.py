@@ -20,7 +20,7 @@ from functools import partial
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.provenance import Provenance, has_mtime
 from swarmcache.directories.records.record import Record
-from swarmcache.directories.store.asides import Asides
+from swarmcache.directories.store.trash import Asides
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.engine.layout.object_files import object_name
 from swarmcache.engine.layout.user_tree import User

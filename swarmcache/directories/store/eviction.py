@@ -14,19 +14,23 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+
+from blake3 import blake3
 
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.records.claims import has_original
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope, copies_for
 from swarmcache.directories.store import trash
-from swarmcache.directories.store.guard import Guard
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.remains import DirectoryRemains
 from swarmcache.directories.store.single_files import sees
 from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.values.ids import DirectoryId, VersionId
+from swarmcache.values.locations import BUCKETS_ROOT
 from swarmcache.values.paths import is_within, with_ancestors
 
 log = logging.getLogger(__name__)
@@ -344,3 +348,57 @@ def _is_abandoned(cached: CachedDirectory, newest_s: float) -> bool:
 def _is_shared(path: bytes, others: Iterable[CachedDirectory]) -> bool:
     """Whether one of these copies has anything at or below a directory."""
     return any(is_within(other.record.root, path) or sees(other, path) for other in others)
+
+
+def ghost_keys(record: Record) -> Sequence[bytes]:
+    """The keys by which the ``EvictionLog`` recognises a copy that returns after its eviction.
+
+    They are the ids of its packs, or the key of an extraction, and change with the source.
+    """
+    return [extraction_key(record)] if record.scope is Scope.EXTRACTION else record.packs
+
+
+def extraction_key(record: Record) -> bytes:
+    """Stands for one user's extraction of one version of an archive."""
+    return blake3(b"%d\0%b" % (record.user.uid, record.archive)).digest()
+
+
+class Guard:
+    """Tells eviction which claimed copies must stay, because no link may take their place.
+
+    These are the copies that jobs with a process keep. For one search, since it remembers those
+    jobs.
+
+    ``asker``: the job that needs the room, whose own claims do not count. But it gives up a copy
+    without an original only for another such copy.
+    """
+
+    def __init__(self, disk: Registry, asker: Asker | None = None) -> None:
+        self._disk = disk
+        self._asker = asker
+        self._has_process: Callable[[Job], bool] = cache(disk.replicas.hooks.has_process)
+        self.keepers: set[Job] = set()  # the jobs with a claim on a copy that it was asked about
+
+    def keeps_directory(self, directory_id: DirectoryId) -> bool:
+        cached = self._disk.get(directory_id)
+        return cached is not None and self._keeps(cached.record.user, cached.record.root)
+
+    def kept_replicas(self, version_ids: Sequence[VersionId]) -> set[VersionId]:
+        """Those of a page of replicas that must stay. Raises LocalError."""
+        if not self._disk.claims.has_any_at(BUCKETS_ROOT, keeping=True):
+            return set()
+
+        index = self._disk.replicas.index
+        return {
+            version_id
+            for version_id, replica in index.find_all(version_ids).items()
+            if not has_original(replica.path)
+            if any(self._keeps(user, replica.path) for user in index.links(version_id))
+        }
+
+    def _keeps(self, user: User, path: bytes) -> bool:
+        jobs = self._disk.claims.keepers_of(user, path)
+        self.keepers |= jobs
+        if self._asker and (self._asker.has_no_fallback or has_original(path)):
+            jobs.discard(self._asker.job)
+        return any(map(self._has_process, jobs))

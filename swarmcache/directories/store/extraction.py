@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
 from swarmcache.directories.store.building.admission import Allowance, demand_for
 from swarmcache.directories.store.disk import Disk
-from swarmcache.directories.store.ghost_keys import extraction_key
+from swarmcache.directories.store.eviction import extraction_key
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.store import DirectoryStore
 from swarmcache.directories.store.user_files import UserFiles, is_directory

@@ -34,7 +34,7 @@ from swarmcache.directories.records.record import (
     Scope,
     copies_for,
 )
-from swarmcache.directories.records.record_files import RecordFiles
+from swarmcache.directories.records.table import RecordFiles
 from swarmcache.directories.store.editor import TreeEditor
 from swarmcache.directories.store.packs import Packs
 from swarmcache.directories.store.protection import Protection
@@ -61,7 +61,7 @@ class LargeFileHolds:
 
     A hold applies on every disk, since a large file may be on another disk than its copy.
     ``counts``: how many copies hold each version id. ``ungiven``: those among them that only builds
-    have used within ``min_age``, which does not protect them; see ``building/unfinished.py``.
+    have used within ``min_age``, which does not protect them; see ``building/admission.py``.
     """
 
     counts: Counter[VersionId] = field(default_factory=Counter)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
-from swarmcache.directories.store.asides import aside_path
 from swarmcache.directories.store.editor import TreeEditor
+from swarmcache.directories.store.trash import aside_path
 from swarmcache.directories.store.user_files import UserFiles, is_directory
 from swarmcache.values.paths import is_within, with_ancestors
 

@@ -1,7 +1,7 @@
-"""Evicted directories that are renamed aside and wait for their removal.
+"""Directories that are renamed out of the way, after an eviction or a swap, and await removal.
 
-A request that needs room removes only as much of them as it needs; the rest goes in the background.
-Each has the record of an unfinished extraction.
+An evicted directory goes into a *bin*. A request that needs room removes only as much of the bins
+as it needs; the rest goes in the background. Each has the record of an unfinished extraction.
 
 Invariant: a bin has a record on the disk before it has files, and until they are removed. It is
 charged to its user for at least what is left in it.
@@ -14,23 +14,29 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import islice
 
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.records.record import Record, Scope, copies_for
-from swarmcache.directories.records.record_files import RecordFiles
+from swarmcache.directories.records.table import RecordFiles
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.values.locations import ASIDE_PREFIX
 
 BIN_PREFIX = b"/.swarmcache-evicted-"
 # Fewer entries are removed in less time than the record of a bin takes to reach the disk.
 INODES_MIN = 256
 # Entries that are removed between two looks at the room that is still needed.
 STEP_ENTRIES = 32
+
+# A path lookup that was within a directory when that was replaced goes on in the old one, so the
+# old one stays this long. It takes microseconds, unless its process is waiting for a CPU.
+REPLACED_KEPT_S = 3.0
 
 
 class Bin:
@@ -157,3 +163,62 @@ class Trash:
             if oldest.remove_entries(count) < count:
                 self._records.remove(oldest.record.directory_id.hex())
                 self._bins.remove(oldest)
+
+
+class Asides:
+    """The hidden paths through which directories are swapped into and out of copies. Thread-safe.
+
+    A directory is replaced by an atomic exchange. Its replacement is prepared *aside*, below a
+    hidden path of the copy's user. The old directory ends up there, and is removed a little later.
+    """
+
+    def __init__(self) -> None:
+        # Below each ``aside_path`` that may exist: the paths that a job may still be looking at,
+        # with the monotonic time since which they are out of its way; None until they are.
+        self._since_s: dict[tuple[User, bytes], dict[bytes, float | None]] = {}
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def new(self, record: Record) -> Iterator[bytes]:
+        """Yield an unused path aside. What is left there becomes ``due``."""
+        top = aside_path(record)
+        aside = top + b"/" + secrets.token_hex(8).encode()
+        with self._lock:
+            paths = self._since_s.setdefault((record.user, top), {})
+            paths[aside] = None
+        try:
+            yield aside
+        finally:
+            with self._lock:
+                paths[aside] = time.monotonic()
+
+    def expect(self, record: Record) -> None:
+        """Add a copy to ``tops``, since an earlier daemon may have left something aside for it."""
+        with self._lock:
+            self._since_s.setdefault((record.user, aside_path(record)), {})
+
+    def tops(self) -> list[tuple[User, bytes]]:
+        """The directories in which paths may be ``due``. Does not block."""
+        return list(self._since_s)
+
+    def due(self, files: UserFiles, top: bytes) -> list[bytes]:
+        """The paths in one of the ``tops`` that may be removed now. Raises OSError."""
+        found = [path for path, _ in files.walk(top, lambda _: False)]
+        with self._lock:
+            paths = self._since_s.get((files.user, top), {})
+            for path, since_s in list(paths.items()):
+                if since_s is not None and time.monotonic() >= since_s + REPLACED_KEPT_S:
+                    del paths[path]
+            return [path for path in found if path not in paths]
+
+    def remove_if_unused(self, files: UserFiles, top: bytes) -> None:
+        """Remove one of the ``tops``, unless it has paths that are not due yet. Raises OSError."""
+        with self._lock:  # so that no new path is being made in it
+            if not self._since_s.get((files.user, top)):
+                files.rmdir(top)
+                self._since_s.pop((files.user, top), None)
+
+
+def aside_path(record: Record) -> bytes:
+    """The hidden directory, within the user's, for what is swapped into or out of a copy."""
+    return f"/{ASIDE_PREFIX}{record.directory_id.hex()[:32]}".encode()

@@ -9,7 +9,7 @@ import os
 import stat
 from collections.abc import Collection
 
-from swarmcache.directories.logic.unneeded import is_unneeded
+from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.values.globs import Globs, has_wildcard

@@ -27,8 +27,7 @@ from swarmcache.directories.records.record import (
 )
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
-from swarmcache.directories.views.entries import EntryMaker, NewLink, Order, SharedEntry
-from swarmcache.directories.views.merging import Merge
+from swarmcache.directories.views.merging import EntryMaker, Merge, NewLink, Order, SharedEntry
 from swarmcache.directories.views.relinking import (
     CopyChanged,
     Found,

@@ -47,7 +47,7 @@ class Quota(Struct, frozen=True, omit_defaults=True):
     """The room that the copy of a directory may take.
 
     The whole is tried unless it needs more than ``whole_max_bytes``. Otherwise, or if it does not
-    fit, a portion (``directories/logic/portion.py``) gets ``portion_bytes``, in which it has at
+    fit, a portion (``directories/logic/revision.py``) gets ``portion_bytes``, in which it has at
     most ``pieces_max`` files and whole subdirectories.
     """
 

@@ -265,9 +265,9 @@ class DirectorySource:
     list of files below it (``get_many``, bundles) it is the digest of their names. ``aliased``:
     other nodes may know the same directory by another ``identity``. ``mtime_ns`` is 0 if unknown.
     ``unneeded``: globs of entries that its scans skip, and that its copy links to. It is the same
-    copy as that of the whole directory. So is the copy of a portion (``portion.py``), which
-    ``is_portion`` keeps from answering a request for the whole.
-    ``rights`` are those of the root, and ``groups`` those of the user. ``volume``: the
+    copy as that of the whole directory. So is the copy of a portion
+    (``directories/logic/revision.py``), which ``is_portion`` keeps from answering a request for the
+    whole. ``rights`` are those of the root, and ``groups`` those of the user. ``volume``: the
     ``Mount.volume`` of the root on this node; empty if it has none or is unknown.
     """
 

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from swarmcache.errors import ArchiveRefused
-from swarmcache.inputs.archives.members import corrupt, truncated
-from swarmcache.inputs.archives.streams import PIECE_BYTES, Limits, Stream
+from swarmcache.inputs.archives.streams import PIECE_BYTES, Limits, Stream, corrupt, truncated
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.units import rounded_size
 

@@ -15,8 +15,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from swarmcache.errors import ArchiveRefused
-from swarmcache.inputs.archives.members import SECOND_NS, Kind, Member, corrupt, shown, truncated
-from swarmcache.inputs.archives.streams import Stream
+from swarmcache.inputs.archives.streams import (
+    SECOND_NS,
+    Kind,
+    Member,
+    Stream,
+    corrupt,
+    shown,
+    truncated,
+)
 from swarmcache.inputs.archives.variants import NoArchive
 from swarmcache.values.units import rounded_size
 

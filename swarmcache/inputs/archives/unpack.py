@@ -18,9 +18,11 @@ from contextlib import suppress
 from typing import IO
 
 from swarmcache.errors import ArchiveRefused
-from swarmcache.inputs.archives.formats import read_members
-from swarmcache.inputs.archives.members import Kind, Member, disk_bytes, shown
-from swarmcache.inputs.archives.streams import ArchiveFile
+from swarmcache.inputs.archives.compression import decode_streams, decoder_of
+from swarmcache.inputs.archives.streams import ArchiveFile, Kind, Member, Stream, disk_bytes, shown
+from swarmcache.inputs.archives.tar_reader import HEADER_BYTES, is_header, tar_members
+from swarmcache.inputs.archives.variants import NoArchive
+from swarmcache.inputs.archives.zip_reader import LOCAL_MAGIC, Index, ZipReader, find_index
 from swarmcache.system.files.attributes import own_account
 from swarmcache.system.logic.copy_modes import UNKNOWN, CopyModes, Rights, source_mode
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES
@@ -29,6 +31,21 @@ PATH_MAX_BYTES = 4095  # as in Linux
 KNOWN_DIRECTORIES_MAX = 2048  # each saves a call of lstat
 PENDING_IN_MEMORY_BYTES = 1 << 20
 _DIRECTORY_MODE = 0o755  # if the archive has none for it
+
+_UNSUPPORTED = {
+    b"7z\xbc\xaf\x27\x1c": "7z",
+    b"Rar!\x1a\x07": "RAR",
+    b"\x04\x22\x4d\x18": "LZ4",
+    b"LZIP": "lzip",
+    b"\x89LZO": "lzop",
+    b"\x5d\0\0": "LZMA",
+    b"\x1f\x9d": "compress (.Z)",
+    b"!<arch>\n": "ar",
+    b"07070": "cpio",
+    b"\xc7\x71": "cpio",
+}
+_PROGRAMS = (b"\x7fELF", b"MZ", b"#!")  # what begins a self-extracting zip file
+_SPLIT_ZIP = b"PK\7\x08"
 
 
 class Unpacker:
@@ -69,7 +86,7 @@ class Unpacker:
         os.chmod(directory, _DIRECTORY_MODE)
         with tempfile.SpooledTemporaryFile(PENDING_IN_MEMORY_BYTES, dir=directory) as pending:
             try:
-                for member in read_members(self._file, self._block_bytes, self._reserve):
+                for member in _read_members(self._file, self._block_bytes, self._reserve):
                     self._add(member, pending)
             except MemoryError as error:
                 raise ArchiveRefused(
@@ -276,3 +293,57 @@ def _block_bytes_in(directory: str) -> int:
         probe.write(b"1")
         taken_bytes = 512 * os.fstat(probe.fileno()).st_blocks
     return reported_bytes if taken_bytes >= reported_bytes else USUAL_BLOCK_BYTES
+
+
+def _read_members(
+    file: ArchiveFile, block_bytes: int, on_total: Callable[[int, int], None]
+) -> Iterator[Member]:
+    """Return the members in order. The format is recognised by content, not by name.
+
+    ``on_total`` gets their space and number, if an index has them. Raises ArchiveRefused, OSError
+    and MemoryError, also while iterating.
+    """
+    head = file.read(0, HEADER_BYTES)
+    stream = Stream(file.pieces(0, file.size_bytes))
+    if is_header(head):  # first, since its last member may be a zip file
+        return tar_members(stream, end_is_known=False)
+    if decoder_of(head) is not None:
+        return _compressed_tar_members(Stream(decode_streams(stream, file.limits)))
+    for magic, name in _UNSUPPORTED.items():
+        if head.startswith(magic):
+            raise ArchiveRefused(f"the {name} format is unsupported", remedy="use tar or zip")
+
+    index = _index_of_only_volume(file) if head.startswith(_SPLIT_ZIP) else find_index(file)
+    if index is not None:
+        if index.shift_bytes and not head.startswith(_PROGRAMS):
+            raise ArchiveRefused("it ends with a zip file, but begins with data of another kind")
+        reader = ZipReader(file, index)
+        on_total(*reader.measure(block_bytes))
+        return reader.members()
+
+    if head.startswith(LOCAL_MAGIC):
+        problem = "the zip file has no index, so it is truncated or the first volume of several"
+        raise ArchiveRefused(problem)
+    if not head:
+        raise NoArchive("it is empty, and so neither a tar file nor a zip file")
+    return tar_members(stream, end_is_known=False)  # one without members, or a refusal
+
+
+def _index_of_only_volume(file: ArchiveFile) -> Index:
+    """The index of a zip file that is marked as split, provided that it is complete.
+
+    ``zip -s`` marks its first volume also if that is the only one. Raises ArchiveRefused.
+    """
+    with suppress(ArchiveRefused):  # about the index of a member that is a zip file itself
+        if (index := find_index(file)) is not None and not index.shift_bytes:
+            return index
+    raise ArchiveRefused("it is the first volume of a split zip file", remedy="join it: zip -s 0")
+
+
+def _compressed_tar_members(stream: Stream) -> Iterator[Member]:
+    head = stream.peek(HEADER_BYTES)
+    if any(head) and not is_header(head) and head[257:262] != b"ustar":
+        if decoder_of(head) is not None or head.startswith(LOCAL_MAGIC):
+            raise ArchiveRefused("it is compressed twice", remedy="decompress it once")
+        raise ArchiveRefused("it is compressed, but its content is no tar file")
+    return tar_members(stream, end_is_known=True)

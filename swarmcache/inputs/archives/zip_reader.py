@@ -14,8 +14,16 @@ from dataclasses import dataclass
 
 from swarmcache.errors import ArchiveRefused
 from swarmcache.inputs.archives import compression
-from swarmcache.inputs.archives.members import SECOND_NS, Kind, Member, corrupt, disk_bytes, shown
-from swarmcache.inputs.archives.streams import ArchiveFile, Stream
+from swarmcache.inputs.archives.streams import (
+    SECOND_NS,
+    ArchiveFile,
+    Kind,
+    Member,
+    Stream,
+    corrupt,
+    disk_bytes,
+    shown,
+)
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES
 
 LOCAL_MAGIC = b"PK\3\4"

@@ -8,7 +8,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 from swarmcache.engine.wire.relay import ObjectVersion
@@ -19,7 +19,7 @@ from swarmcache.inputs.buckets.failures import RequestFailed, failure_of
 from swarmcache.inputs.buckets.fast_reads import PART_BYTES, FastReads, Trial
 from swarmcache.inputs.buckets.objects import tag_of, version_from
 from swarmcache.inputs.buckets.outages import OUTAGE_MAX_S, Outage
-from swarmcache.inputs.buckets.owners import NameOwner
+from swarmcache.values.locations import home_dir
 
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 4.0
@@ -219,3 +219,69 @@ class _Retries:
 def _require_version(etag: str | None, version: ObjectVersion) -> None:
     if tag_of(etag) != version.tag:
         raise SourceChanged("the object was replaced")
+
+
+class NameOwner:
+    """Keeps apart the copies of buckets that have the same name at one endpoint.
+
+    On Ceph and Swift each project has its own bucket names, and the keys decide which bucket a name
+    means. No request tells whether two keys see the same one. So the first identity with which a
+    user reads a bucket *owns* its plain path, and any other gets a path with its digest.
+
+    The record is a symbolic link whose text is that digest, since a link is created with its text
+    in one exclusive step. It is in the home directory, so that all nodes agree:
+
+        ~/.local/state/swarmcache/buckets/ENDPOINT/BUCKET
+
+    Invariant: a copy is made under the plain path only by the identity that the record names.
+
+    ``identity``: see ``Connection``. Thread-safe. Calls may hang.
+    """
+
+    def __init__(self, endpoint: str, bucket: str, identity: str) -> None:
+        self._identity = identity
+        self._record = os.path.join(_state_dir(), "swarmcache", "buckets", endpoint, bucket)
+        self._settled: str | None = None if identity else ""
+
+    @property
+    def qualifier(self) -> str:
+        """What the path needs besides the name: nothing, or the identity.
+
+        Without a record it is the plain path, where ``ls`` and ``rm`` find any earlier copies.
+        """
+        if self._settled is not None:
+            return self._settled
+        try:
+            return self._read()
+        except FileNotFoundError:
+            return ""
+        except OSError:
+            return self._identity
+
+    def claim(self) -> None:
+        """Become the owner unless there is one. Call it when the keys work, before any copy."""
+        if self._settled is not None:
+            return
+        with suppress(OSError):  # as if another is the owner, or the home is read-only
+            os.makedirs(os.path.dirname(self._record), 0o700, exist_ok=True)
+            os.symlink(self._identity, self._record)
+        try:
+            self._settled = self._read()
+        except OSError:
+            self._settled = self._identity
+
+    def _read(self) -> str:
+        return "" if os.readlink(self._record) == self._identity else self._identity
+
+
+def _state_dir() -> str:
+    """The user's XDG state directory, or a path that cannot be one.
+
+    The account's home comes before ``HOME``, which a user may set for each project.
+    """
+    named = os.environ.get("XDG_STATE_HOME", "")
+    if os.path.isabs(named):
+        return named
+    uid = os.geteuid()
+    home = home_dir({}, uid) or home_dir(os.environ, uid) or os.devnull
+    return os.path.join(home, ".local", "state")

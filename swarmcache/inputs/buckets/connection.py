@@ -16,12 +16,11 @@ from botocore import UNSIGNED
 from botocore.config import Config
 from botocore.credentials import RefreshableCredentials
 from botocore.handlers import validate_bucket_name
-from botocore.httpsession import get_cert_path
-from botocore.utils import parse_timestamp
+from botocore.httpsession import ProxyConfiguration, get_cert_path
+from botocore.utils import get_environ_proxies, parse_timestamp
 
 from swarmcache.inputs.buckets.failures import RequestFailed, failure_of
-from swarmcache.inputs.buckets.fast_reads import Access, FastReads, Keys
-from swarmcache.inputs.buckets.route import Route, RouteFinder
+from swarmcache.inputs.buckets.fast_reads import Access, FastReads, Keys, Route
 
 CONNECT_MAX_S = 10
 SILENCE_MAX_S = 30
@@ -29,6 +28,8 @@ POOLED_MAX = 64
 _TRUE = ("1", "on", "true", "y", "yes")
 _AWS_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn", ".api.aws")
 _IDENTITY_BYTES = 8  # it only tells apart the keys of one user
+
+_KEY = "k"
 
 
 class Connection:
@@ -62,7 +63,7 @@ class Connection:
         except Exception as error:
             raise failure_of(error) from None
 
-        self._route_finder = RouteFinder(self.client, bucket)
+        self._route_finder = _RouteFinder(self.client, bucket)
         self.client.meta.events.register_first("needs-retry.s3", self._note_attempt)
         self.endpoint: str = urlsplit(self.client.meta.endpoint_url).netloc.rpartition("@")[2]
 
@@ -140,3 +141,46 @@ def _parse_time(text: str) -> datetime:
     except ValueError:
         parsed = None
     return parsed if parsed and parsed.tzinfo else parse_timestamp(text)
+
+
+class _Stopped(Exception):
+    """Ends a request before it is signed and sent."""
+
+    def __init__(self, url: str, region: str | None) -> None:
+        self.url = url
+        self.region = region
+
+
+class _RouteFinder:
+    """Where botocore sends a bucket's requests, so that obstore can send its own the same way.
+
+    botocore has no call that tells this: a presigned URL can name another host than a request does.
+    So it is given a request, which is stopped just before it is signed. This takes over the
+    client's ``get_object_acl``.
+    """
+
+    def __init__(self, client: Any, bucket: str) -> None:
+        self._client = client
+        self._bucket = bucket
+        client.meta.events.register("before-call.s3.GetObjectAcl", _stop)
+
+    def find(self) -> Route:
+        """The route after the redirects so far. Sends nothing, and raises what botocore does."""
+        try:
+            self._client.get_object_acl(Bucket=self._bucket, Key=_KEY)
+        except _Stopped as stopped:
+            url, region = stopped.url, stopped.region
+        else:
+            raise AssertionError("botocore has not stopped the request")
+
+        # botocore applies NO_PROXY to its first endpoint, not to the host of each request.
+        proxies = get_environ_proxies(self._client.meta.endpoint_url)
+        return Route(
+            bucket_url=url.partition("?")[0].removesuffix(f"/{_KEY}"),
+            region=region or self._client.meta.region_name or "us-east-1",
+            proxy=ProxyConfiguration(proxies).proxy_url_for(url),
+        )
+
+
+def _stop(params: dict[str, Any], context: dict[str, Any], **_: object) -> None:
+    raise _Stopped(params["url"], context.get("signing", {}).get("region"))

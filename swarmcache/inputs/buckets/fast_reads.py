@@ -21,7 +21,6 @@ from swarmcache.system.lazy_imports import IMPORTING, is_own_process
 if TYPE_CHECKING:
     from obstore.store import S3Store
 
-    from swarmcache.inputs.buckets.route import Route
 
 PART_BYTES = 256 << 10  # so that even a slow GET shows progress
 LONE_FAILURES_MAX = 3  # a single one may be throttling, or a connection that broke by chance
@@ -42,6 +41,15 @@ class Keys:
     access_key: str
     secret_key: str = field(repr=False)
     token: str | None = field(repr=False)
+
+
+@dataclass(frozen=True)
+class Route:
+    """The URL of an object is ``bucket_url``, a slash and its key. ``region`` is for signing."""
+
+    bucket_url: str
+    region: str
+    proxy: str | None = field(repr=False)  # it may have a password
 
 
 @dataclass(frozen=True)

@@ -16,10 +16,14 @@ from swarmcache.engine.client.calls.threads import check_cancelled
 from swarmcache.engine.client.files.source import Relayed, Source
 from swarmcache.engine.wire.relay import Claim, ObjectVersion, bucket_path
 from swarmcache.errors import NotCached, SourceUnreadable
-from swarmcache.inputs.buckets.limits import affordable_relays, affordable_requests
 from swarmcache.inputs.buckets.objects import is_file_name, prefix_of
 from swarmcache.inputs.buckets.outages import Outage
-from swarmcache.inputs.buckets.relays import open_relay, relay_count
+from swarmcache.inputs.buckets.relays import (
+    affordable_relays,
+    affordable_requests,
+    open_relay,
+    relay_count,
+)
 from swarmcache.inputs.patterns import Patterns, parse_patterns
 from swarmcache.system import open_files
 from swarmcache.system.lazy_imports import IMPORTING

@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 
-from swarmcache.inputs.environments.layer import Layer, read
-from swarmcache.inputs.environments.libraries import in_libraries
+from swarmcache.inputs.environments.layer import Layer, in_libraries, read
 
 _SUFFIX = b".dist-info"
 _PACKAGES = b"python*/site-packages/*" + _SUFFIX

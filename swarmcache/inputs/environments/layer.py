@@ -8,18 +8,21 @@ up to date in place, so its path is stable and an interrupted update is complete
 from __future__ import annotations
 
 import errno
+import fcntl
+import glob
 import os
 import shutil
 import stat
+import time
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from io import BufferedWriter
+from typing import Self
 
 from swarmcache.engine.wire.layers import BASE_NAME, LAYER_NAME
-from swarmcache.inputs.environments.lock import LockLost, StealableLock
 from swarmcache.system.lazy_imports import IMPORTING
 
 # Added to the mtime of a derived file, so that Python does not take the original's bytecode for it.
@@ -29,6 +32,10 @@ _BLOCK_BYTES = 4096
 _BYTECODE = b"__pycache__"
 _LOCK = b".swarmcache-lock"
 _TEMPORARY = b".swarmcache-new"
+
+STALL_S = 5.0  # the default of ``get.stall``
+
+LOCK_POLL_S = 0.02
 
 
 @dataclass(frozen=True)
@@ -94,14 +101,14 @@ class Layer:
         if not stat.S_ISDIR(os.lstat(self.path).st_mode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), self.path)
         while True:  # all tasks of a job call this at once
-            with suppress(LockLost), StealableLock(os.path.join(self.path, _LOCK)) as lock:
+            with suppress(_LockLost), _StealableLock(os.path.join(self.path, _LOCK)) as lock:
                 try:
                     return self._write_directory(b"", self.path, lock)
                 except OSError:
                     lock.advance()  # its successor has removed what this one was writing
                     raise
 
-    def _write_directory(self, name: bytes, directory: bytes, lock: StealableLock) -> None:
+    def _write_directory(self, name: bytes, directory: bytes, lock: _StealableLock) -> None:
         """Bring the layer's directory ``name`` up to date, with all below it.
 
         ``directory`` is its path, which has a temporary name in it while the directory is new.
@@ -277,3 +284,80 @@ def remove(path: bytes) -> None:
 def read(path: bytes, size_bytes: int = -1) -> bytes:
     with open(path, "rb") as file:
         return file.read(size_bytes)
+
+
+class _LockLost(Exception):
+    """Another process has taken over."""
+
+
+class _StealableLock:
+    """A lock among the processes of a user that passes on if its holder is suspended.
+
+    A waiter replaces the file once its holder has not called ``advance`` for a while. Methods raise
+    OSError.
+    """
+
+    def __init__(self, path: bytes) -> None:
+        self._path = path
+        self._fd = -1
+
+    def __enter__(self) -> Self:
+        while True:
+            self._fd = os.open(self._path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            try:
+                if self._wait():
+                    return self
+            except BaseException:
+                os.close(self._fd)
+                raise
+            os.close(self._fd)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            if os.fstat(self._fd).st_nlink:
+                os.unlink(self._path)
+        finally:
+            os.close(self._fd)
+
+    def _wait(self) -> bool:
+        """Wait for the lock on the open file, and remove the file if its holder stalls.
+
+        Returns False if the file has been removed, so that the caller must open a new one.
+        """
+        mtime_ns, advanced_s = None, 0.0
+        while True:
+            with suppress(BlockingIOError):
+                fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return bool(os.fstat(self._fd).st_nlink)
+            status = os.fstat(self._fd)
+            if not status.st_nlink:
+                return False
+            if status.st_mtime_ns != mtime_ns:
+                mtime_ns, advanced_s = status.st_mtime_ns, time.monotonic()
+            elif time.monotonic() > advanced_s + STALL_S:
+                with suppress(FileNotFoundError):
+                    os.unlink(self._path)
+                return False
+            time.sleep(LOCK_POLL_S)
+
+    def advance(self) -> None:
+        """Show the waiters that the holder is alive, before each change. Raises _LockLost."""
+        if not os.fstat(self._fd).st_nlink:
+            raise _LockLost
+        os.utime(self._fd)
+
+
+def in_libraries(prefix: bytes, *patterns: bytes) -> list[bytes]:
+    """The names that match below an environment's ``lib`` and ``lib64``, relative to ``prefix``.
+
+    ``lib64`` is usually a link to ``lib``, and is then left out. On RHEL and SUSE, virtualenv makes
+    it a directory, which holds the compiled packages.
+    """
+    is_link = os.path.islink(os.path.join(prefix, b"lib64"))
+    libraries = [b"lib"] if is_link else [b"lib", b"lib64"]
+    return [
+        name
+        for library in libraries
+        for pattern in patterns
+        for name in glob.glob(os.path.join(library, pattern), root_dir=prefix)
+    ]

@@ -28,8 +28,7 @@ from swarmcache.engine.client.calls.threads import check_cancelled
 from swarmcache.engine.client.files.source import Source, real_path_of
 from swarmcache.engine.wire.layers import LAYER_NAME
 from swarmcache.errors import ArchiveRefused
-from swarmcache.inputs.archives.names import extraction_name
-from swarmcache.inputs.archives.variants import NoArchive, Variant, regular_files
+from swarmcache.inputs.archives.variants import NoArchive, Variant, extraction_name, regular_files
 from swarmcache.inputs.environments import plan
 from swarmcache.inputs.environments.layer import Derived, Layer, read, remove
 from swarmcache.inputs.environments.prefixes import Relocation, anchored, leading_out

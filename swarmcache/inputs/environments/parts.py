@@ -16,7 +16,7 @@ from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_shared_answers
 from swarmcache.inputs.environments import prefetched
-from swarmcache.inputs.environments.libraries import in_libraries
+from swarmcache.inputs.environments.layer import in_libraries
 from swarmcache.system.files.server_stat import refresh_attributes
 from swarmcache.system.lazy_imports import IMPORTING
 

@@ -22,9 +22,7 @@ from functools import partial
 import msgspec
 
 from swarmcache.engine.client.files.source import real_path_of
-from swarmcache.inputs.environments import prompts
-from swarmcache.inputs.environments.layer import Derived, Layer, Text, read
-from swarmcache.inputs.environments.libraries import in_libraries
+from swarmcache.inputs.environments.layer import Derived, Layer, Text, in_libraries, read
 from swarmcache.inputs.environments.prefixes import Relocation, anchored
 from swarmcache.inputs.environments.venvs import CONFIG, Getters, interpreters, is_venv, plan_venv
 
@@ -41,6 +39,16 @@ _OTHER_SHEBANG = re.compile(rb"#!(?! ?\S*/python[\d.]*\s)")
 _ACTIVATE_PREFIX = re.compile(rb"""^\s*(?:export )?VIRTUAL_ENV=(["']?/.*)$""", re.MULTILINE)
 
 Convert = Callable[[bytes], bytes]
+# By script: the expression that gives the prompt, and its replacement.
+_PROMPTS = {
+    b"bin/activate": (b'basename "$VIRTUAL_ENV"', b"basename '/%s'"),
+    b"bin/activate.fish": (b'basename "$VIRTUAL_ENV"', b"basename '/%s'"),
+    b"bin/activate.csh": (b'"$VIRTUAL_ENV:t:q"', b"'%s'"),
+    b"bin/activate.nu": (b"($virtual_env | path basename)", b"'%s'"),
+    b"bin/activate.ps1": (b"$( Split-Path $env:VIRTUAL_ENV -Leaf )", b"'%s'"),
+    b"bin/activate.xsh": (b"basename($VIRTUAL_ENV)", b"'%s'"),
+    b"bin/activate_this.py": (b"os.path.basename(base)", b"'%s'"),
+}
 
 
 class CondaPath(msgspec.Struct):
@@ -125,7 +133,7 @@ def conversions(
     """
 
     def activation(script: bytes, content: bytes) -> bytes:
-        return prompts.with_prompt(script, relocation.text(content), os.path.basename(named))
+        return with_prompt(script, relocation.text(content), os.path.basename(named))
 
     def convert(content: bytes) -> bytes:
         return relocation.binary(content) if b"\0" in content else relocation.text(content)
@@ -139,7 +147,7 @@ def conversions(
     # The interpreter derives its prefix from its real path, so it cannot be a link.
     others = files(layer, [*recorded, *interpreters(layer)])
     result: dict[bytes, Convert] = dict.fromkeys(texts, relocation.text)
-    result |= {name: partial(activation, name) for name in prompts.SCRIPTS if name in result}
+    result |= {name: partial(activation, name) for name in _PROMPTS if name in result}
     return result | dict.fromkeys(others, convert)
 
 
@@ -197,3 +205,14 @@ def conda_paths(layer: Layer) -> list[CondaPath]:
 
 def _is_library(path: str) -> bool:
     return ".so" in path and _SHARED_LIBRARY.search(path) is not None
+
+
+def with_prompt(script: bytes, content: bytes, name: bytes) -> bytes:
+    """Put ``name`` into an activation script, without the characters that a shell could interpret.
+
+    Without ``--prompt``, the activation scripts of uv and virtualenv take the last component of the
+    environment's path for it. That would be the name of the layer.
+    """
+    expression, replacement = _PROMPTS[script]
+    harmless = re.sub(r"[^\w .+@-]", "_", name.decode(errors="replace"))
+    return content.replace(expression, replacement % harmless.encode())

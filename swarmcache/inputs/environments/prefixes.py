@@ -4,14 +4,30 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Callable, Collection, Iterable
-
-from swarmcache.inputs.environments import shebangs
 
 # conda-build compiles with a prefix of this length, and installers pad the real one with NULs.
 CONDA_PLACEHOLDER_BYTES = 255
+
+LINE_MAX_BYTES = 255  # what Linux 5.1 and later read of a shebang
+OLD_LINE_MAX_BYTES = 127
+
+_SHELLS = re.compile(rb"(ba|da|k|z)?sh")
+# These run another program unless the first line names them, and take their options from it.
+_READ_THE_SHEBANG = re.compile(rb"perl|ruby")
+_HASH_COMMENTS = re.compile(rb"python|pypy|perl|ruby|Rscript|tclsh|wish")
+_CODING = re.compile(rb"[ \t]*#.*?(coding[:=][ \t]*[-\w.]+)")
+
+
+def line_max_bytes(kernel_release: str) -> int:
+    """The longest shebang line that this kernel reads."""
+    version = [int(each) for each in re.findall(r"\d+", kernel_release)[:2]]
+    return LINE_MAX_BYTES if version >= [5, 1] else OLD_LINE_MAX_BYTES
+
+
 # A layer is valid on one node, and is derived again after a reboot.
-SHEBANG_MAX_BYTES = shebangs.line_max_bytes(os.uname().release)
+SHEBANG_MAX_BYTES = line_max_bytes(os.uname().release)
 
 _NAME_BYTE = rb"[\w.+@~\x80-\xff-]"
 _NEEDS_QUOTES = re.compile(rb"[^\w@%+=:,./~\x80-\xff-]")
@@ -54,13 +70,13 @@ class Relocation:
         line, newline, rest = content.partition(b"\n")
         line, rest = self._first_line(line), self._replace(rest)
         if self._is_too_long(line):
-            line = shebangs.shortened(line, rest)
+            line = shortened(line, rest)
         return line + newline + rest
 
     def loses_interpreter(self, content: bytes) -> bool:
         """Whether ``text`` leaves it to ``PATH`` to find the interpreter of a script."""
         line = self._first_line(content.partition(b"\n")[0])
-        return self._is_too_long(line) and not shebangs.can_start(line)
+        return self._is_too_long(line) and not _can_start(line)
 
     def _first_line(self, line: bytes) -> bytes:
         """Relocate the first line of a file, which may be a shebang."""
@@ -118,3 +134,43 @@ def anchored(content: bytes, directory: bytes, locate: Callable[[bytes], bytes |
     paths = {entry: locate(name) for entry, name in leading_out(content, directory).items()}
     lines = ((line.rstrip(), line) for line in content.splitlines(keepends=True))
     return b"".join((paths.get(entry) or entry) + line[len(entry) :] for entry, line in lines)
+
+
+def _can_start(line: bytes) -> bool:
+    """Whether ``shortened`` keeps the interpreter of a shebang. If not, ``PATH`` decides."""
+    interpreter, *argument = _words(line)
+    if _SHELLS.fullmatch(name := os.path.basename(interpreter)):
+        return not {*b"Cf"} <= {*b"".join(argument)}  # ``shortened`` uses -Cf as its own mark
+    return bool(_HASH_COMMENTS.match(name))
+
+
+def shortened(line: bytes, rest: bytes) -> bytes:
+    """The lines that replace a shebang that is too long for the kernel. ``rest`` follows it.
+
+    ``/bin/sh`` becomes the interpreter, and a new second line, which the script's own language
+    skips, executes the real one. So the script keeps its name, and can still be sourced or
+    imported.
+    """
+    interpreter, *argument = _words(line)
+    name = os.path.basename(interpreter)
+    if not _can_start(line):
+        return b" ".join([b"#!/usr/bin/env" + (b" -S" if argument else b""), name, *argument])
+    command = os.fsencode(shlex.join(map(os.fsdecode, [interpreter, *argument])))
+    start = b'exec %s "$0" "$@"' % command
+    if _SHELLS.fullmatch(name):
+        # Both shells run the second line. Two unusual options tell the first from the second.
+        return b"#!/bin/sh -Cf\ncase $- in *C*f*|*f*C*) set +Cf; %s;; esac" % start
+
+    first = b"#!/bin/sh"
+    if _READ_THE_SHEBANG.match(name):  # beyond what the kernel reads
+        first = b" ".join([first.ljust(LINE_MAX_BYTES + 1), name, *argument])
+    # To the language, which skips a form feed, the second line is a comment, so a docstring and
+    # ``from __future__`` stay valid. The shell takes the form feed for the start of a command name,
+    # whose failure is silenced.
+    coding = _CODING.match(rest)
+    return b"%s\n\f#/ 2>/dev/null || %s%s" % (first, start, b" # " + coding[1] if coding else b"")
+
+
+def _words(line: bytes) -> list[bytes]:
+    """The interpreter and, as the kernel passes it, all the rest as one argument."""
+    return line[2:].strip().split(None, 1)

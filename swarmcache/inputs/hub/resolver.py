@@ -22,14 +22,12 @@ from importlib.util import find_spec
 from swarmcache.engine.client.calls.threads import POLL_S, check_cancelled
 from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.errors import SourceUnreadable
-from swarmcache.inputs.hub import files, messages
-from swarmcache.inputs.hub.coordination import Coordination, own_directory
-from swarmcache.inputs.hub.lock import Lock
+from swarmcache.inputs.hub import files, tasks
+from swarmcache.inputs.hub.coordination import Coordination, Lock, own_directory
 from swarmcache.inputs.hub.name import HubName, is_commit
-from swarmcache.inputs.hub.repository import Repository, Tree
+from swarmcache.inputs.hub.repository import Repository, Tree, view_of
 from swarmcache.inputs.hub.tasks import Cause, Outcome, Task, run_task
 from swarmcache.inputs.hub.variables import OFFLINE_VARIABLES, Variables
-from swarmcache.inputs.hub.views import view_of
 
 # The Hub's answer about a branch is reused for so long. It keeps a loop over many names, or ranks
 # that no scheduler has started, within the rate limit.
@@ -200,7 +198,7 @@ class Resolver:
                 self._end_s = end_s
         if outcome.commit:
             return outcome.commit
-        error = messages.failure(outcome, self._first, self._repository.cache)
+        error = tasks.failure(outcome, self._first, self._repository.cache)
         if not usable or outcome.cause is Cause.NO_REVISION:
             raise error
         self._warning = f"{error.problem}; using commit {cached[:7]} from the Hub cache"
@@ -279,7 +277,7 @@ class Resolver:
             return error
         if outcome.cause is None:
             return None
-        return messages.failure(outcome, self._first, self._repository.cache)
+        return tasks.failure(outcome, self._first, self._repository.cache)
 
     def _task(self, revision: str, wanted: list[str]) -> Task:
         name, cache = self._first, os.fsencode(self._repository.cache)
@@ -374,12 +372,10 @@ class Resolver:
 
     def _lacks(self, name: HubName, missing: Sequence[str] = ()) -> SourceUnreadable:
         """The error for a name that the Hub cache lacks. ``missing``: the files, if known."""
-        problem = (
-            f"the Hub cache {self._repository.cache} lacks {messages.lacking(missing) or 'it'}"
-        )
+        problem = f"the Hub cache {self._repository.cache} lacks {tasks.lacking(missing) or 'it'}"
         cause, remedy = self._obstacle() or ("", "")
         if self._writable or not remedy:
-            remedy += messages.download_elsewhere(name)
+            remedy += tasks.download_elsewhere(name)
         if missing:
             remedy += ", or leave files out with ?exclude=GLOB"
         return SourceUnreadable(f"{problem}, and {cause}" if cause else problem, remedy=remedy)

@@ -13,8 +13,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from swarmcache.directories.logic.layout import Layout, is_in_any
-from swarmcache.directories.logic.lock_files import LOCK_ENDINGS, may_be_lock
+from swarmcache.directories.logic.layout import LOCK_ENDINGS, Layout, is_in_any, may_be_lock
 
 RECENT_DAYS = 30
 GIT = b".git"

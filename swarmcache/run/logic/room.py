@@ -2,7 +2,7 @@
 
 Inputs get room from the smallest to the largest, each whole if it fits. One that is smaller than an
 equal share fits whatever the others need, so it is requested at once. The others are *bulky*, and
-follow one by one. The first that does not fit gets a portion (``directories/logic/portion.py``).
+follow one by one. The first that does not fit gets a portion (``directories/logic/revision.py``).
 
 Invariant: a portion leaves ``RESERVE_SHARE`` of the room free, for the job's own files.
 """
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from swarmcache.directories.logic.portion import Subtree, in_order, stored_bytes
+from swarmcache.directories.logic.revision import Subtree, in_order, stored_bytes
 from swarmcache.engine.wire.directories import Quota
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from swarmcache.directories.logic.lock_files import LMDB_LOCK, is_library_lock
+from swarmcache.directories.logic.layout import LMDB_LOCK, is_library_lock
 from swarmcache.values.locations import VIEW_PREFIX
 
 # See https://bford.info/cachedir/. pytest, ruff, uv and others put it into their caches.

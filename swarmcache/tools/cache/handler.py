@@ -26,8 +26,7 @@ from swarmcache.engine.logic.groups import Group
 from swarmcache.engine.wire.local import AboutCache, CachedFile, Ls, Outcome, Pin, Rm, Unpin, Verify
 from swarmcache.errors import LocalError
 from swarmcache.tools.cache.selection import Selection
-from swarmcache.tools.cache.stored import FETCHED, GONE, Outcomes, Stored
-from swarmcache.tools.cache.stored_files import Verifier
+from swarmcache.tools.cache.stored import FETCHED, GONE, Outcomes, Stored, Verifier
 from swarmcache.tools.cache.unfinished import UnfinishedFiles
 from swarmcache.values.ids import VersionId
 from swarmcache.values.units import rounded_size

@@ -16,9 +16,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Entry
 from swarmcache.engine.wire.local import AboutCache, Ls, Rm
 from swarmcache.engine.wire.snapshot import is_synthetic
-from swarmcache.tools.cache.stored import Page
-from swarmcache.tools.cache.stored_directories import StoredDirectory
-from swarmcache.tools.cache.stored_files import FilePage, StoredFile, Verifier
+from swarmcache.tools.cache.stored import FilePage, Page, StoredDirectory, StoredFile, Verifier
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.paths import is_within
 

@@ -1,19 +1,47 @@
-"""The interface that a cached file and a cached directory offer to ``handler.py``."""
+"""Cached files and directories behind the one interface that ``handler.py`` uses: ``Stored``."""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import time
 from collections.abc import AsyncIterator, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Protocol
 
+from msgspec import structs
+
+from swarmcache.chunks import ChunkLayout
+from swarmcache.directories.records.record import Scope
+from swarmcache.directories.store.catalog import Selected, SmallFiles
+from swarmcache.directories.store.mounted import MountedCopy
+from swarmcache.directories.store.scrub import Verdict
+from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
+from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.engine.store.eviction.postponed import postpone_removal
+from swarmcache.engine.store.index.rows import USERS_MAX, Entry
 from swarmcache.engine.wire.local import CachedFile, Outcome
+from swarmcache.values.ids import VersionId
 from swarmcache.values.path_expansion import user_name
+from swarmcache.values.units import rounded_size
 
 FETCHED = "it is being fetched, and was left alone"
 POSTPONED = "a running job has it mounted: it is removed when that job ends, or now with --force"
 GONE = "not cached any more"
 
 Outcomes = AsyncIterator[list[Outcome]]  # one for each file, in pages
+
+IN_USE = "it is in use: its space is freed when it is closed"
+UNVERIFIED = "unverified after a crash; it is hashed before its next use"
+
+CORRUPT = "it is corrupt or missing; the next get of its directory restores it"
+CHANGED = "a file in it was changed or removed; the next get --extract unpacks it again"
+REPLACED = "not verified, since a later request has replaced it; get its directory to renew it"
+_PAGE_MAX = 256
 
 
 class Stored(Protocol):
@@ -70,3 +98,355 @@ def pinned_by(names: Iterable[str]) -> str:
 def user_names(uids: Iterable[int]) -> list[str]:
     """Look up the names of these owners of pins. Blocks."""
     return [OWNER_NAME if uid >= OWNER_MIN else user_name(uid) for uid in uids]
+
+
+class Verifier:
+    """Hashes one file at a time for all clients, since that occupies a thread for long."""
+
+    def __init__(self, maintenance: Maintenance) -> None:
+        self._maintenance = maintenance
+        self._lock = asyncio.Lock()
+
+    async def corrupt_chunks(self, version_id: VersionId) -> int | None:
+        """Verify a replica, and return its number of corrupt chunks; None if it is gone."""
+        async with self._lock:
+            corrupt = await self._maintenance.verify(version_id)
+        return None if corrupt is None else len(corrupt)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFile:
+    """One replica: a single file, or a large file of a directory.
+
+    The tracker is notified before a file is removed, so that it sends no other node here for it.
+
+    ``owners``: the users whose links ``remove`` removes; None stands for all. ``mounted``: the
+    directories that have this file, and whose removal has to wait.
+    """
+
+    context: Context
+    verifier: Verifier
+    entry: Entry
+    owners: Iterable[User | None]
+    mounted: Sequence[MountedCopy]
+    is_announced: bool  # the reply for one of those directories has reported the postponement
+
+    @property
+    def version_id(self) -> VersionId:
+        return self.entry.replica.version_id
+
+    @property
+    def sources(self) -> Sequence[bytes]:
+        return [self.entry.replica.path]
+
+    def is_being_fetched(self) -> bool:
+        return self.context.state.fetching(self.version_id) is not None
+
+    def is_held(self) -> bool:
+        return self.version_id in self.context.cache.disks.held
+
+    def unpinned_bytes(self) -> int:
+        return 0 if self.entry.pinned_by else self.entry.replica.stored_bytes
+
+    def pin(self, uid: int) -> bool:
+        return self.context.cache.pin(self.version_id, uid)
+
+    def unpin(self, uid: int | None) -> None:
+        self.context.cache.unpin(self.version_id, uid)
+
+    async def outcomes(self, refusal: str = "") -> Outcomes:
+        yield [self._refused(refusal) if refusal else self._done()]
+
+    def _done(self, note: str = "") -> Outcome:
+        return Outcome(self.entry.replica.path, True, note, self.entry.replica.stamp.size_bytes)
+
+    def _refused(self, note: str) -> Outcome:
+        return Outcome(self.entry.replica.path, False, note)
+
+    async def remove(self, *, even_pinned: bool) -> Outcomes:
+        for owner in self.owners:
+            mounted = [copy for copy in self.mounted if owner in (None, copy.cached.record.user)]
+            if mounted:
+                yield [await self._postpone_for(owner, mounted, even_pinned)]
+            else:
+                yield [await self._remove_for(owner, even_pinned)]
+
+    async def _postpone_for(
+        self, owner: User | None, mounted: Sequence[MountedCopy], even_pinned: bool
+    ) -> Outcome:
+        """Remove the links of the users who have not mounted the file, and the others later."""
+        context = self.context
+        removal = await context.on_disk(context.cache.removal, self.version_id, owner, even_pinned)
+        if removal is Removal.PINNED:
+            return await self._refused_for_pins(owner)
+
+        waiting_users = {copy.cached.record.user for copy in mounted}
+        if owner is None:
+            for user in set(self.entry.links) - waiting_users:
+                await self._remove_for(user, even_pinned)
+        else:
+            await context.on_disk(self.unpin, owner.uid)
+
+        for copy in mounted:
+            postpone_removal(copy, replicas=[self.version_id])
+        return self._done("" if self.is_announced else POSTPONED)
+
+    async def _refused_for_pins(self, owner: User | None) -> Outcome:
+        names = await self.context.on_disk(user_names, self.entry.pinned_by)
+        return self._refused(pinned_by(names if owner is None else [owner.name]))
+
+    async def _remove_for(self, owner: User | None, even_pinned: bool) -> Outcome:
+        """Remove one user's link, or (None) all.
+
+        If the file itself goes, tell the tracker first.
+        """
+        context, cache, version_id = self.context, self.context.cache, self.version_id
+        goes = await context.on_disk(cache.removal, version_id, owner, even_pinned) is Removal.GONE
+        in_use = goes and bool(await context.on_disk(cache.in_use, [version_id]))
+        if self.is_being_fetched():  # it began meanwhile
+            return self._refused(FETCHED)
+        if goes:
+            context.submit(ReplicaDropped(version_id))
+        removal = await context.on_disk(cache.remove, version_id, owner, even_pinned)
+        if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
+            context.submit(ReplicasRecovered([version_id]))
+        if removal is Removal.PINNED:
+            return await self._refused_for_pins(owner)
+        return self._done(IN_USE if in_use else "")
+
+    async def verify(self) -> Outcomes:
+        replica = self.entry.replica
+        size_bytes = replica.stamp.size_bytes
+        if not replica.trusted:
+            yield [self._refused(UNVERIFIED)]
+        elif (corrupt := await self.verifier.corrupt_chunks(self.version_id)) is None:
+            yield [self._refused(GONE)]
+        else:
+            count = ChunkLayout(size_bytes, replica.chunk_size_bytes).chunk_count
+            note = f"{corrupt} of {count} chunks were corrupt and will be fetched again"
+            yield [Outcome(replica.path, not corrupt, note if corrupt else "", size_bytes, corrupt)]
+
+
+@dataclass(frozen=True, slots=True)
+class FilePage:
+    """Replicas that ``ls`` describes together, with one query to the tracker."""
+
+    context: Context
+    items: Sequence[StoredFile]
+
+    async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
+        context, entries = self.context, [item.entry for item in self.items]
+        version_ids = [item.version_id for item in self.items]
+        (holders, _), (in_use, names) = await asyncio.gather(
+            context.pending.holders(version_ids), context.on_disk(self._use_and_pins, version_ids)
+        )
+        users = await context.on_disk(context.cache.charged, version_ids) if with_users else {}
+        now_s = time.time()
+        yield [
+            CachedFile(
+                path=entry.replica.path,
+                version_id=entry.replica.version_id.hex(),
+                size_bytes=entry.replica.stamp.size_bytes,
+                age_s=round(max(now_s - entry.replica.created_s, 0.0), 3),
+                idle_s=round(max(now_s - _last_used_s(entry), 0.0), 3),
+                copies=entry.copies,
+                pinned_by=[names[uid] for uid in entry.pinned_by],
+                verified=entry.replica.trusted,
+                in_use=entry.replica.version_id in in_use,
+                replicas_elsewhere=None if holders is None else holders[number].count,
+                cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
+                if with_users
+                else None,
+                outdated=entry.outdated,
+            )
+            for number, entry in enumerate(entries)
+        ]
+
+    def _use_and_pins(self, version_ids: list[VersionId]) -> tuple[set[VersionId], dict[int, str]]:
+        """The files that are in use, and the names of the users who pinned any. Blocks."""
+        uids = {uid for item in self.items for uid in item.entry.pinned_by}
+        names = dict(zip(uids, user_names(uids), strict=True))
+        return self.context.cache.in_use(version_ids), names
+
+
+def _last_used_s(entry: Entry) -> float:
+    """The time of last use that ``ls`` shows.
+
+    An outdated version is backdated, so that it is evicted first. It was within its users' reach
+    until it lost its last link, which set its ctime.
+    """
+    replica = entry.replica
+    if entry.links:
+        return replica.last_used_s
+    return max(replica.last_used_s, replica.created_s, replica.stamp.ctime_ns / 1e9)
+
+
+@dataclass(frozen=True)
+class StoredDirectory:
+    """One selected directory for ``ls``, ``rm``, ``pin`` or ``verify``; also a ``Page`` of one.
+
+    ``earlier``: the directories that the request has handled already, whose files are not repeated.
+    ``answered``: the ids of the large files that have had a reply; the rest follow as single files.
+    ``mounted``: the copies that jobs have mounted, whose removal has to wait.
+    """
+
+    context: Context
+    selected: Selected
+    earlier: Sequence[Selected]
+    answered: set[VersionId]
+    pinned_by: Sequence[int]
+    in_use: bool
+    mounted: Sequence[MountedCopy]
+
+    @property
+    def items(self) -> Sequence[StoredDirectory]:
+        return [self]
+
+    @property
+    def sources(self) -> Sequence[bytes]:
+        return self.selected.sources
+
+    def is_being_fetched(self) -> bool:
+        return self.selected.cached.busy
+
+    def is_held(self) -> bool:
+        return self.selected.directory.registry.is_held(self.selected.cached)
+
+    def unpinned_bytes(self) -> int:
+        return self.selected.unpinned_bytes()
+
+    def pin(self, uid: int) -> bool:
+        return self.selected.set_pins(lambda pins: pins | {uid})
+
+    def unpin(self, uid: int | None) -> None:
+        for large in self.selected.large_files().values():
+            self.context.cache.unpin(large.version_id, uid)
+        self.selected.set_pins(lambda pins: set() if uid is None else pins - {uid})
+
+    async def outcomes(self, refusal: str = "") -> Outcomes:
+        """Yield success or failure for each file.
+
+        A refusal, or a selection of just a part, is explained once in an outcome before those.
+        """
+        selected, done = self.selected, not refusal
+        if refusal or selected.part:
+            note = refusal or f"this applies to all of {os.fsdecode(selected.record.root)!r}"
+            yield [Outcome(selected.path, done, note)]
+        async for page in self._small_files():
+            yield [Outcome(path, done, "", size_bytes) for path, size_bytes in page.files]
+
+        large_files = await self.context.on_disk(selected.large_files)
+        large = {
+            file.version_id: Outcome(path, done, "", file.size_bytes)
+            for path, file in large_files.items()
+            if file.version_id not in self.answered
+        }
+        self.answered.update(large)
+        outcomes = list(large.values())
+        for start in range(0, len(outcomes), _PAGE_MAX):
+            yield outcomes[start : start + _PAGE_MAX]
+
+    async def _small_files(self) -> AsyncIterator[SmallFiles]:
+        pages = self.selected.pages(self.earlier)
+        while (page := await self.context.on_disk(next, pages, None)) is not None:
+            if self.selected.record.scope is Scope.EXTRACTION:  # one line stands for all of it
+                yield replace(page, files=[(self.selected.path, size) for _, size in page.files])
+            elif page.files:
+                yield page
+
+    async def remove(self, *, even_pinned: bool) -> Outcomes:
+        if self.pinned_by and not even_pinned:
+            names = await self.context.on_disk(user_names, self.pinned_by)
+            async for outcomes in self.outcomes(pinned_by(names)):
+                yield outcomes
+            return
+        # The names are read first, since the snapshot is removed with the copy.
+        async for page in self._small_files():
+            yield [Outcome(path, True, "", size_bytes) for path, size_bytes in page.files]
+
+        copy = MountedCopy(self.selected.directory.registry, self.selected.cached)
+        if copy in self.mounted:
+            postpone_removal(copy, parts=[self.selected.part])
+            yield [Outcome(self.selected.path, True, POSTPONED)]
+            return
+
+        in_use = self.in_use or self.is_held()
+        if not await self.context.on_disk(self.selected.remove):
+            yield [Outcome(self.selected.path, False, "it is being fetched again")]
+        elif in_use:
+            yield [
+                Outcome(self.selected.path, True, "removed, although a process is still using it")
+            ]
+
+    async def verify(self) -> Outcomes:
+        context, record = self.context, self.selected.record
+        if not (record.digest or record.complete):
+            yield [Outcome(self.selected.path, True, "it has no checksums to compare with")]
+            return
+        async for page in self._small_files():
+            verdicts = await context.loop.run_in_executor(
+                context.threads.digest, self.selected.verify, page
+            )
+            yield [self._outcome(path, size, verdicts.get(path)) for path, size in page.files]
+
+    def _outcome(self, path: bytes, size_bytes: int, verdict: Verdict | None) -> Outcome:
+        """What ``verify`` says of a small file."""
+        if verdict is Verdict.REPLACED:
+            return Outcome(path, True, REPLACED)
+        if verdict is Verdict.CORRUPT:
+            note = CORRUPT if self.selected.record.digest else CHANGED
+            return Outcome(path, False, note, size_bytes, 1)
+        return Outcome(path, True, "", size_bytes, 0)
+
+    async def describe(
+        self, *, with_users: bool, whole: bool
+    ) -> AsyncIterator[Sequence[CachedFile | Outcome]]:
+        """Yield the lines of ``ls``: one for a ``whole`` directory, or else one per small file."""
+        selected, record, now_s = self.selected, self.selected.record, time.time()
+        line = CachedFile(
+            path=record.source or record.root,
+            version_id=record.directory_id.hex(),
+            size_bytes=record.size_bytes,
+            age_s=round(max(now_s - record.created_s, 0.0), 3),
+            idle_s=round(max(now_s - (record.used_s or record.created_s), 0.0), 3),
+            copies=[selected.copy_path],
+            pinned_by=await self.context.on_disk(user_names, self.pinned_by),
+            verified=record.complete,
+            in_use=self.in_use or self.is_held(),
+            replicas_elsewhere=None,
+            cached_by=[record.user.name] if with_users else None,
+            unpacked=record.scope is Scope.EXTRACTION,
+            outdated=record.outdated,
+        )
+        if whole and not selected.part:
+            large_files = await self.context.on_disk(selected.large_files)
+            self.answered.update(each.version_id for each in large_files.values())
+            line.files = record.files
+            line.replicas_elsewhere = await self._holders(record.snapshot_id)
+            yield [line]
+            if not record.is_finished:
+                note = "its copy is unfinished, so some of the listed files may be missing"
+                yield [Outcome(selected.path, True, note)]
+            return
+        async for page in self._small_files():
+            line.replicas_elsewhere = await self._holders(page.pack_id)
+            yield [_file(line, page, *file) for file in page.files]
+
+        if not selected.part and (unlisted_bytes := selected.unlisted_bytes()) > 0:
+            note = f"an unfinished directory takes up to {rounded_size(unlisted_bytes)}"
+            note += " ('swarmcache rm' frees it)"
+            yield [Outcome(selected.path, True, note, unlisted_bytes)]
+
+    async def _holders(self, version_id: VersionId) -> int | None:
+        """How many other nodes have a snapshot or pack; None if the tracker is unavailable."""
+        if not version_id:
+            return 0
+        holders, _ = await self.context.pending.holders([version_id])
+        return None if holders is None else holders[0].count
+
+
+def _file(whole: CachedFile, page: SmallFiles, path: bytes, size_bytes: int) -> CachedFile:
+    """Derive the ``ls`` line of one small file from the line of its ``whole`` directory."""
+    copies = [whole.copies[0] + path[len(whole.path) :]]
+    changes = {"path": path, "version_id": page.file_id(path).hex(), "size_bytes": size_bytes}
+    return structs.replace(whole, copies=copies, **changes)

@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
+from swarmcache.directories.store.catalog import select
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.logic.groups import Group, PackGroup
+from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.cache_listing import Forgotten
 from swarmcache.engine.store.downloads.partial_files import ListedPartial
 from swarmcache.engine.wire.snapshot import is_of_a_directory
 from swarmcache.system.clock import now_s
-from swarmcache.tools.cache.partial_catalog import PartialCatalog
 from swarmcache.values.ids import VersionId
 from swarmcache.values.paths import is_within
 
@@ -26,6 +28,8 @@ ENDING_MAX_S = 5.0
 ENDING_POLL_S = 0.02
 
 Matches = Callable[[bytes], bool]  # gets the path of a source
+
+Result = TypeVar("Result")
 
 
 class UnfinishedFiles:
@@ -43,7 +47,7 @@ class UnfinishedFiles:
 
         usable = context.cache.trees.disks()
         disks = [disk for disk in context.cache.disks.all if disk.registry in usable]
-        self._catalog = PartialCatalog(disks)
+        self._catalog = _PartialCatalog(disks)
 
     async def listed_at(self, path: bytes, user: str | None) -> list[ListedPartial]:
         """The partial files at or below a path, sorted by path."""
@@ -164,3 +168,34 @@ class UnfinishedFiles:
         if self._even_pinned:
             return False
         return await self._context.on_disk(self._catalog.is_pinned, version_id)
+
+
+class _PartialCatalog:
+    """The partial files on these disks. Methods block, and raise LocalError."""
+
+    def __init__(self, disks: Sequence[CacheDir]) -> None:
+        self._disks = disks
+
+    def listed(self) -> list[ListedPartial]:
+        by_disk = self._on_each(lambda disk: disk.partials.listed())
+        return [partial for partials in by_disk for partial in partials]
+
+    def incomplete_directories(self) -> list[bytes]:
+        """The sources of the directories whose copies are not complete."""
+        records = [copy.record for copy in select(self._disks, b"/", None)]
+        return [record.root for record in records if not record.complete]
+
+    def is_pinned(self, version_id: VersionId) -> bool:
+        """Whether a file has a pin, as a corrupt copy may have during its repair."""
+        return any(self._on_each(lambda disk: disk.index.pinned_by(version_id)))
+
+    def remove(self, version_id: VersionId) -> bool:
+        """Remove a partial file unless a download has it open; True if it did."""
+        return any(self._on_each(lambda disk: disk.partials.remove_if_closed(version_id)))
+
+    def _on_each(self, call: Callable[[CacheDir], Result]) -> list[Result]:
+        results = []
+        for disk in self._disks:
+            with disk.gate.visit():
+                results.append(call(disk))
+        return results

@@ -10,27 +10,31 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import random
 import secrets
 import select
 import shutil
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from rich.console import Console
 from rich.live import Live
+from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 import swarmcache
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.wire.local import Rm
 from swarmcache.errors import RemoteError, SwarmcacheError
-from swarmcache.tools.demo.display import Display, byte_sources
-from swarmcache.tools.demo.jobs import run_jobs, write_random
 from swarmcache.tools.demo.processes import DemoFailed, Interrupted, Program, Signals
 from swarmcache.values.units import rounded_size
 
@@ -44,6 +48,15 @@ SOCKET_PATH_MAX_BYTES = 107  # as in unix(7)
 # With --stay a node needs this long to upload the file once, so that transfers can be watched.
 STAY_UPLOAD_S = 20
 STAY_RATE_MIN_BYTES_PER_S = 1 << 20
+
+PLAIN_LINE_S = 1.0
+
+FILES_PER_ROUND = 2
+# The files of two rounds exist at a time, and are together at most as large as the first file.
+SIZE_DIVISOR = 2 * FILES_PER_ROUND
+START_SPREAD_S = 4.0
+PAUSE_S = 2.0
+PIECE_BYTES = 4 << 20
 
 
 def run_demo(size_bytes: int, *, stay: bool) -> int:
@@ -206,7 +219,7 @@ class Demo:
                 get = Program(f"get on node {number}", ["get", str(self._file)], environment)
                 self._gets.append(get)
 
-    def _wait_for_gets(self, show: Display) -> None:
+    def _wait_for_gets(self, show: _Display) -> None:
         running = select.poll()
         for get in self._gets:
             assert get.process.stdout is not None
@@ -224,9 +237,9 @@ class Demo:
         return [_status_of(client) for client in self._clients]
 
     @contextmanager
-    def _shown(self) -> Iterator[Display]:
+    def _shown(self) -> Iterator[_Display]:
         """Yield the progress display, which is live on a terminal during the block."""
-        display = Display(self._size_bytes, NODES)
+        display = _Display(self._size_bytes, NODES)
         if not self._console.is_terminal:
             display.print_line = lambda line: self._console.print(line, markup=False)
             yield display
@@ -265,7 +278,7 @@ class Demo:
             table.add_column(name, justify="right")
         read_bytes = 0
         for name, status in zip(self._node_names.values(), self._statuses(), strict=True):
-            from_file_server, from_nodes = byte_sources(status)
+            from_file_server, from_nodes = _byte_sources(status)
             read_bytes += from_file_server
             cells = [from_file_server, *(from_nodes.get(node, 0) for node in self._node_names)]
             table.add_row(name, *(rounded_size(cell) for cell in [*cells, sum(cells)]))
@@ -336,3 +349,101 @@ def _is_alive(pid: int) -> bool:
     except ProcessLookupError:
         return False
     return True
+
+
+class _Display:
+    """Shows each node's progress: a live table on a terminal, otherwise a line per second."""
+
+    def __init__(self, size_bytes: int, node_count: int) -> None:
+        self._size_bytes = size_bytes
+        self._sources = [(0, 0)] * node_count  # bytes from the file server, from other nodes
+        self._next_line_s = 0.0
+        self.print_line = _print_nothing
+
+    def update(self, statuses: list[dict[str, Any]]) -> None:
+        for number, status in enumerate(statuses):
+            if status:
+                from_file_server, from_nodes = _byte_sources(status)
+                self._sources[number] = (from_file_server, sum(from_nodes.values()))
+        if time.monotonic() >= self._next_line_s:
+            self._next_line_s = time.monotonic() + PLAIN_LINE_S
+            parts = [f"node {n + 1} {self._percent(n)} %" for n in range(len(self._sources))]
+            self.print_line("  " + ", ".join(parts))
+
+    def _percent(self, index: int) -> int:
+        return 100 * sum(self._sources[index]) // self._size_bytes if self._size_bytes else 100
+
+    def table(self) -> Table:
+        table = Table.grid(padding=(0, 2))
+        for index, (from_file_server, from_nodes) in enumerate(self._sources):
+            done_bytes = from_file_server + from_nodes
+            table.add_row(
+                f"  node {index + 1}",
+                ProgressBar(total=max(1, self._size_bytes), completed=done_bytes, width=30),
+                f"{self._percent(index):3} %",
+                f"{rounded_size(from_nodes)} from nodes",
+                f"{rounded_size(from_file_server)} from the file server",
+            )
+        return table
+
+
+def _print_nothing(line: str) -> None:
+    """Print nothing: a terminal shows the table instead."""
+
+
+def _byte_sources(status: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
+    """Return the bytes read from the file server, and those received from each peer address."""
+    return int(status.get("read_bytes", 0)), dict(status.get("received_bytes", {}))
+
+
+def run_jobs(directory: Path, sockets: Sequence[Path], size_bytes: int) -> NoReturn:
+    """For ``--stay``: fetch new files in rounds, so that the dashboard has activity.
+
+    Only a signal ends it. ``size_bytes``: of the first file.
+    """
+    size_max_bytes = size_bytes // SIZE_DIVISOR
+    previous: list[Path] = []
+    numbers = count(1)
+    while True:
+        files = [directory / f"job{next(numbers)}.bin" for _ in range(FILES_PER_ROUND)]
+        jobs = []
+        for file in files:
+            write_random(file, random.randint(size_max_bytes // 2, size_max_bytes))
+            chosen = random.sample(sockets, len(sockets) - random.randint(0, 1))
+            jobs += [(socket, file) for socket in chosen]
+        jobs += [(random.choice(sockets), file) for file in previous]  # mostly cache hits
+        # Daemon threads, so that an interrupted demo does not wait for them.
+        threads = [threading.Thread(target=_job, args=job, daemon=True) for job in jobs]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        time.sleep(PAUSE_S)
+        _remove_with_copies(previous, sockets)
+        previous = files
+
+
+def write_random(file: Path, size_bytes: int) -> str:
+    """Write a file of random bytes and return its SHA-256."""
+    digest = hashlib.sha256()
+    with open(file, "wb") as output:
+        for start in range(0, size_bytes, PIECE_BYTES):
+            piece = os.urandom(min(PIECE_BYTES, size_bytes - start))
+            digest.update(piece)
+            output.write(piece)
+    return digest.hexdigest()
+
+
+def _job(socket: Path, file: Path) -> None:
+    time.sleep(random.uniform(0, START_SPREAD_S))
+    with Client(socket) as client:
+        client.get(file)
+
+
+def _remove_with_copies(files: Sequence[Path], sockets: Sequence[Path]) -> None:
+    """Remove the files and their copies. A node that the user has killed is skipped."""
+    for file in files:
+        for socket in sockets:
+            with suppress(SwarmcacheError), Client(socket) as client:
+                list(cache_client.ask(client.connections, Rm(paths=[bytes(file)])))
+        file.unlink()

@@ -20,7 +20,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from swarmcache.directories.records.charges import Charges
-from swarmcache.directories.records.record_files import RecordFiles, read_records
+from swarmcache.directories.records.table import RecordFiles, read_records
 from swarmcache.engine.config import Config
 from swarmcache.engine.daemon.sources.mounts import misplaced_cache
 from swarmcache.engine.layout.user_tree import acl_for

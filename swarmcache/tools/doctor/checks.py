@@ -1,4 +1,4 @@
-"""Runs all checks of ``doctor``.
+"""Runs all checks of ``doctor``: those for a node or a head, depending on what runs here.
 
 The checks use the daemon's own code where possible, and work while the daemon is down. They change
 nothing except a temporary directory. Some need root or the daemon's user; other users get a note
@@ -8,7 +8,10 @@ about what was skipped.
 from __future__ import annotations
 
 import os
-from contextlib import closing
+import subprocess
+import time
+from collections.abc import Collection, Iterable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import cast
 
@@ -16,41 +19,63 @@ from swarmcache.engine.client.connection.local_socket import USE_RUN
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.config import Config
 from swarmcache.engine.config.loading import Loaded, load_with_origins
+from swarmcache.engine.config.running import differences
 from swarmcache.engine.daemon.local.socket_directory import check_socket_directory
-from swarmcache.engine.net.direct import daemon_traces, is_head
-from swarmcache.engine.wire.status import Document
+from swarmcache.engine.net.direct import daemon_traces, is_head, tracker_status
+from swarmcache.engine.wire.status import Cluster, Document, Node
 from swarmcache.errors import (
+    AuthenticationFailed,
     BadMessage,
     ConfigError,
     DaemonRefused,
     DaemonUnavailable,
     DirectoryUnusable,
     LocalProtocolMismatch,
+    RemoteError,
     SwarmcacheError,
 )
-from swarmcache.tools.doctor.address_checks import check_advertised
+from swarmcache.system.files.mount_table import Mount, MountTable
 from swarmcache.tools.doctor.cache_checks import check_directories, socket_owner
 from swarmcache.tools.doctor.cluster_checks import (
+    check_advertised,
+    check_connections,
     check_daemon,
+    check_disks,
+    check_encryption_setting,
     check_file_servers,
     check_members,
     check_ports,
+    check_rejected,
     check_secret,
+    check_site_list,
     check_tracker,
-)
-from swarmcache.tools.doctor.encryption_checks import (
-    check_connections,
-    check_encryption_setting,
     check_tracker_encryption,
+    connect_error,
 )
-from swarmcache.tools.doctor.findings import Finding, NoInstallation, Note, Report, name_list
-from swarmcache.tools.doctor.head_checks import check_head
+from swarmcache.tools.doctor.findings import (
+    Finding,
+    Found,
+    NoInstallation,
+    Note,
+    Report,
+    error_finding,
+    name_list,
+)
 from swarmcache.tools.doctor.job_checks import check_job, check_namespaces, check_run
-from swarmcache.tools.doctor.mount_checks import check_mounts
-from swarmcache.tools.doctor.running_checks import check_running_settings
+from swarmcache.values.file_servers import file_server_of
 from swarmcache.values.locations import is_swarm_socket, swarm_prefix
 
 SOCKET_KEY = ("daemon", "socket")
+
+RESTART = "restart the daemon, or undo the change"
+RELOAD = "reload the daemon (systemctl reload swarmcache), or undo the change"
+
+PROBE_MAX_S = 5.0
+PROBES_MAX = 64  # they run concurrently
+
+REMOUNT = (
+    "if other nodes can read it, check the network and the kernel log there, or mount it again"
+)
 
 
 def examine(socket_path: Path | None, config_file: Path | None) -> Report:
@@ -92,7 +117,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
         is_named = socket_path or os.environ.get("SWARMCACHE_SOCKET")
         may_be_head = listener_uid is None and not is_named and is_head(config)
         if may_be_head and not daemon_traces(config):
-            report.add(check_head(config))
+            report.add(_check_head(config))
             return report
         # A listening socket means that the daemon runs, or that systemd failed to start it.
         remedy = _start_remedy(config, may_be_head) if listener_uid is None else "check its log"
@@ -110,7 +135,7 @@ def examine(socket_path: Path | None, config_file: Path | None) -> Report:
             report.add([Note(what, str(listens_at)), *check_job(config)])
             return report
         if os.geteuid() in (0, daemon_uid):
-            report.add(check_running_settings(config, status["node"], listener_uid))
+            report.add(_check_running_settings(config, status["node"], listener_uid))
             cluster = status.get("cluster")
             if cluster and status["node"]["tracker_connected"] and is_head(config):
                 report.add(check_tracker_encryption(config, cluster))
@@ -164,3 +189,153 @@ def _start_remedy(config: Config, may_be_head: bool) -> str:
     if may_be_head:
         remedy += f"; if only the tracker is to run here, remove {name_list(daemon_traces(config))}"
     return f"{remedy}; without an admin, {USE_RUN}"
+
+
+def _check_head(config: Config) -> Found:
+    """Check a head node that runs the tracker and no daemon."""
+    address = str(config.cluster.tracker)
+    yield Note("this is the head, and it has no daemon: jobs here get the original paths", address)
+    cluster = None
+    if why := connect_error(config.cluster.tracker):
+        remedy = "start it here (swarmcache tracker, or its unit), or correct tracker.listen"
+        yield Finding(f"the tracker is unreachable: {why}", address, remedy)
+    else:
+        try:
+            cluster = tracker_status(config)
+        except ConfigError:
+            pass  # ``check_secret`` or ``check_encryption_setting`` says why
+        except AuthenticationFailed as error:
+            remedy = "restart it, so that it reads the secret and cluster.label again"
+            yield Finding(f"the tracker refuses these settings: {error.problem}", address, remedy)
+        except RemoteError as error:
+            yield error_finding(error, address, "check the tracker's log")
+        else:
+            yield from _check_cluster(config, cluster)
+    yield from check_secret(config, None, cluster)
+    yield from check_encryption_setting(config)
+
+
+def _check_cluster(config: Config, cluster: Cluster) -> Found:
+    """Check the status that the tracker has reported, also against this machine's settings."""
+    if nodes := [each["node"] for each in cluster["nodes"]]:
+        yield Note(f"nodes that are connected to the tracker: {len(nodes)}", name_list(nodes))
+    else:
+        yield Note("no node is connected to the tracker yet", str(config.cluster.tracker))
+    yield from check_rejected(cluster)
+    yield from check_connections(None, cluster)
+    yield from check_tracker_encryption(config, cluster)
+    yield from _check_hung_nodes(cluster)
+    yield from check_disks(cluster)
+    yield from check_site_list(cluster)
+    for server in cluster["file_servers"]:
+        if server["slots_max"] != (configured := config.slots_max(server["name"])):
+            yield Finding(
+                f"the tracker runs with slots_max = {server['slots_max']} for"
+                f" {name_list([server['name']])}, the settings have {configured}",
+                str(config.file or "the environment"),
+                "restart the tracker",
+            )
+
+
+def _check_running_settings(config: Config, node: Node, daemon_uid: int) -> Found:
+    """Report the settings in which the running daemon differs from a settings file.
+
+    That file is this command's or, if it has none, the one that the daemon has read.
+    """
+    running = node.get("settings")
+    if running is None:
+        what = "the daemon shows its settings only to root and its user, so they were not compared"
+        yield Note(what, str(config.daemon.socket))
+        return
+    daemon_file = running["file"]
+    file = (
+        os.path.abspath(config.file) if config.file and os.path.isfile(config.file) else daemon_file
+    )
+    if file is None:
+        return
+
+    remedy = RESTART
+    if daemon_file is None:
+        remedy = "restart the daemon, which started without a settings file"
+    elif os.path.realpath(daemon_file) != os.path.realpath(file):
+        remedy = (
+            f"the daemon reads {daemon_file}: give it and this command the same file (--config)"
+        )
+
+    try:
+        found = list(differences(running, Path(file), os.environ, daemon_uid))
+    except ConfigError as error:
+        yield Note(f"the daemon's settings could not be compared: {error}", file)
+        return
+    for name, value, in_file, override in found:
+        if override:
+            yield Note(f"the daemon's {override} sets {name} to {value}, not {in_file}", file)
+        else:
+            is_reloaded = name.startswith("site.") and remedy == RESTART
+            what = f"the daemon runs with {name} = {value}, the file gives {in_file}"
+            yield Finding(what, file, RELOAD if is_reloaded else remedy)
+
+
+def check_mounts(config: Config, status: Document) -> Found:
+    """Report the hung mounts that this node's daemon or a probe finds; then the other nodes'."""
+    node, cluster = status["node"], status.get("cluster")
+    for each in node.get("hung", []):
+        what = f"this node's mount of a file server has hung for {each['hung_s']:.0f} s"
+        yield Finding(what, name_list([each["file_server"]]), REMOUNT)
+    if cluster is None:
+        return
+
+    # Probe the file servers that the cluster uses, except those that were just reported.
+    reported = {
+        file_server_of(it["file_server"], config.file_servers) for it in node.get("hung", [])
+    }
+    used = {each["name"] for each in cluster.get("file_servers", [])} - reported
+    if silent := _silent(_mounts_of(config, used)):
+        what = f"these mounts did not respond within {PROBE_MAX_S:g} s"
+        yield Finding(what, name_list(os.fsdecode(mount.point) for mount in silent), REMOUNT)
+    yield from _check_hung_nodes(cluster, node.get("address", ""))
+
+
+def _check_hung_nodes(cluster: Cluster, own: str = "") -> Found:
+    """Report the nodes other than ``own`` that have a hung mount."""
+    for server in cluster.get("file_servers", []):
+        if nodes := [each["node"] for each in server.get("hung", []) if each["node"] != own]:
+            what = f"the mount of {name_list([server['name']])} hangs on these nodes"
+            yield Finding(what, name_list(nodes), REMOUNT)
+
+
+def _mounts_of(config: Config, file_servers: Collection[str]) -> list[Mount]:
+    """This node's network mounts of these file servers. Other mounts do not concern swarmcache."""
+    with closing(MountTable()) as table:
+        mounts = [mount for mount in table.current().values() if mount.remote]
+    return [
+        mount
+        for mount in mounts
+        if config.file_server_for_path(mount.point) in file_servers
+        or file_server_of(mount.source, config.file_servers) in file_servers
+    ][:PROBES_MAX]
+
+
+def _silent(mounts: Iterable[Mount]) -> list[Mount]:
+    """The mounts on which ``statfs``, which no client caches, does not return in time.
+
+    Each probe is a process, since a thread that waits for FUSE would keep this one from exiting.
+    """
+    probes: dict[Mount, subprocess.Popen[bytes]] = {}
+    for mount in mounts:
+        with suppress(OSError):  # no ``stat`` or no process: nothing is known then
+            probes[mount] = subprocess.Popen(
+                [b"stat", b"-f", b"--", mount.point],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+            )
+    end_s, silent = time.monotonic() + PROBE_MAX_S, []
+    for mount, probe in probes.items():
+        try:
+            probe.wait(max(end_s - time.monotonic(), 0.0))
+        except subprocess.TimeoutExpired:
+            probe.kill()
+            silent.append(mount)
+    return silent

@@ -1,28 +1,62 @@
-"""Checks of the cluster secret, the file servers, the daemon, the tracker and the other nodes."""
+"""Checks of this node's place in the cluster, and of what the tracker knows of the other nodes."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from swarmcache.engine.config import START_TRACKER, Config, load_secrets
 from swarmcache.engine.daemon.sources.mounts import unmatched_file_servers
+from swarmcache.engine.net.direct import direct_rpc, is_this_host
+from swarmcache.engine.net.interfaces import advice_on_advertised
+from swarmcache.engine.net.lifecycle import check_encryption_usable
+from swarmcache.engine.net.link import node_behind
+from swarmcache.engine.terminal.output import duration_text, shown_path
 from swarmcache.engine.wire.auth import ClusterKey
-from swarmcache.engine.wire.status import Cluster, Document, Member
-from swarmcache.errors import ConfigError
+from swarmcache.engine.wire.control import NodeAddress
+from swarmcache.engine.wire.status import (
+    INCOMPLETE,
+    UNLISTED,
+    UNREADABLE,
+    Cluster,
+    Document,
+    Encryption,
+    Member,
+    Node,
+    SiteNode,
+    SitePath,
+)
+from swarmcache.errors import ConfigError, ReasonCode, RemoteError
 from swarmcache.system.files.mount_table import MountTable
-from swarmcache.tools.doctor.coverage_checks import check_disks, check_site_list
-from swarmcache.tools.doctor.encryption_checks import refusing_nodes
-from swarmcache.tools.doctor.findings import Finding, Found, Note, error_finding, name_list
+from swarmcache.tools.doctor.findings import Caution, Finding, Found, Note, error_finding, name_list
 from swarmcache.tools.logic.version_order import version_order
+from swarmcache.tools.status.plain_nodes import refused_plain_nodes
 from swarmcache.values.units import HostPort
 
 CONNECT_MAX_S = 2.0
 PORTS_TRIED_MAX = 32  # two per node, probed concurrently
+_GAP_REMEDIES = {
+    UNLISTED: "give all nodes the same site.paths, and reload or upgrade their daemons",
+    UNREADABLE: "mount it there and let root read it, or take it off site.paths",
+    INCOMPLETE: "if root is squashed, let that user read all of it; or list only its other parts",
+    ReasonCode.NO_SPACE: (
+        "if jobs have just used the copies there, wait; or else free space there, raise"
+        " cache.max_usage, or shorten site.paths"
+    ),
+    ReasonCode.FILE_SERVER_HANGS: "check the file server, and the network of those nodes",
+}
+_OTHER_GAP_REMEDY = "the daemons keep trying; see their logs, and run doctor there"
+
+RENAME = (
+    "correct DNS or /etc/hosts, or advertise another name (daemon.advertise, or --advertise in"
+    " the daemon's unit)"
+)
 
 
 def check_secret(config: Config, status: Document | None, cluster: Cluster | None) -> Found:
@@ -210,7 +244,7 @@ def _check_gossip_ports(status: Document, members: list[Member]) -> Found:
 
     connected = {node["node"] for node in cluster.get("nodes", [])}
     # ``check_connections`` reports these.
-    connected.difference_update(refusing_nodes(status["node"], cluster))
+    connected.difference_update(_refusing_nodes(status["node"], cluster))
 
     silent = [member["node"] for member in members if member["state"] in ("suspect", "dead")]
     cut_off = connected.intersection(silent)
@@ -260,3 +294,227 @@ def check_tracker(config: Config) -> Found:
             str(address),
             START_TRACKER,
         )
+
+
+def check_site_list(cluster: Cluster) -> Found:
+    """Report the gaps of each listed path by their cause, and note how many nodes have it."""
+    for listed in cluster.get("site", []):
+        path = shown_path(listed["path"].encode())
+        share = f"{listed['holders']} of {listed['nodes']} nodes"
+
+        gaps: dict[str, list[SiteNode]] = defaultdict(list)
+        for node in listed["others"]:
+            if node["gap"]:
+                gaps[node["state"]].append(node)
+
+        for state, nodes in gaps.items():
+            yield Finding(
+                f"{path} is on {share}; {_gap_text(nodes)}",
+                _gap_nodes(listed, nodes),
+                _GAP_REMEDIES.get(state, _OTHER_GAP_REMEDY),
+            )
+        if not gaps:
+            yield Note(f"a path of site.paths is on {share}", path)
+
+
+def _gap_text(nodes: Sequence[SiteNode]) -> str:
+    """The reason of the node that has been failing for longest."""
+    worst = max(nodes, key=lambda node: node["failing_s"] or 0.0)
+    reason = shown_path((worst["reason"] or worst["state"].replace("_", " ")).encode())
+    if worst["state"] == INCOMPLETE:
+        return f"a part of it is not cached: {reason}"
+    if worst["failing_s"] is None:
+        return f"a node does not keep it: {reason}"
+    return f"its checks have been failing for {duration_text(worst['failing_s'])}: {reason}"
+
+
+def _gap_nodes(listed: SitePath, nodes: Sequence[SiteNode]) -> str:
+    names = name_list(node["node"] for node in nodes)
+    named = sum(node["gap"] for node in listed["others"])
+    return names if named == listed["gaps"] else f"{names} (of {listed['gaps']} nodes with a gap)"
+
+
+def check_disks(cluster: Cluster | None, members: Sequence[Member] = (), own: str = "") -> Found:
+    """Warn of the nodes with a lost or full disk.
+
+    ``members``: the gossip records, if this host has a daemon. ``own``: that daemon's address.
+    Other checks report its lost disks, and the nodes that have no disk left.
+    """
+    connected = cluster.get("nodes", []) if cluster else []
+    alive = [member for member in members if member["state"] in ("alive", "suspect")]
+
+    lost = {node["node"] for node in connected if node.get("disks_lost")}
+    lost -= {own, *(member["node"] for member in alive if member["disk"] == "sick")}
+    if lost:
+        remedy = "run doctor there, repair or mount the disk, then restart the daemon"
+        yield Caution("these nodes have lost a cache disk", name_list(lost), remedy)
+
+    full = {node["node"] for node in connected if node.get("disk_full")}
+    full |= {member["node"] for member in alive if member["disk"] == "full"}
+    if full:
+        remedy = "free space on their disks, remove pins, or raise cache.max_usage"
+        yield Caution("the caches of these nodes are full", name_list(full), remedy)
+
+
+def check_encryption_setting(config: Config) -> Found:
+    """Whether a server would start with this setting, and encrypt at full speed."""
+    try:
+        check_encryption_usable(config)
+    except ConfigError as error:
+        yield error_finding(error, "cluster.encryption", "correct it")
+        return
+    if config.cluster.encryption == "off":
+        return
+    from swarmcache.engine.wire.noise import FAST_LIBRARY, slow_library
+
+    if version := slow_library():
+        yield Note(
+            f"encryption is faster with cryptography {FAST_LIBRARY} or later, which uses several"
+            " cores: upgrade it if the other packages allow that",
+            f"cryptography {version}",
+        )
+
+
+def check_tracker_encryption(config: Config, cluster: Cluster) -> Found:
+    """Compare the running tracker with the settings of its own machine."""
+    running, configured = cluster.get("encryption", "off"), config.cluster.encryption
+    if running != configured:
+        yield Finding(
+            f'the tracker runs with cluster.encryption = "{running}",'
+            f' the settings have "{configured}"',
+            str(config.file or "the environment"),
+            "restart the tracker, or undo the change",
+        )
+
+
+def _nodes_with(mode: Encryption, cluster: Cluster) -> list[str]:
+    """The connected nodes that run with this value of ``cluster.encryption``."""
+    return [each["node"] for each in cluster.get("nodes", []) if each.get("encryption") == mode]
+
+
+def _refusing_nodes(node: Node, cluster: Cluster) -> list[str]:
+    """The connected nodes with which ``node`` can exchange nothing, because of its encryption."""
+    own = node.get("encryption", "off")
+    return [] if own == "prefer" else _nodes_with("require" if own == "off" else "off", cluster)
+
+
+def check_connections(node: Node | None, cluster: Cluster | None) -> Found:
+    """Say what is not encrypted yet, unless nothing is meant to be."""
+    node_mode = node.get("encryption", "off") if node else "off"
+    tracker_mode = cluster.get("encryption", "off") if cluster else "off"
+    if node and node_mode != "off":
+        counts = node["connections"]
+        text = f"since its start, the daemon had {counts['plain']} plain connections"
+        yield Note(
+            f"{text} and {counts['refused']} refused ones", f'cluster.encryption = "{node_mode}"'
+        )
+        if cluster and tracker_mode == "off":
+            yield Note("the tracker does not encrypt", node["tracker"])
+
+    if refused := refused_plain_nodes(node or {}, cluster):
+        yield Finding(
+            "these nodes do not encrypt; without the tracker, they may exchange files with each"
+            " other in clear",
+            name_list(refused),
+            'stop their daemons, or set cluster.encryption = "require" there',
+        )
+
+    if not cluster or tracker_mode == "off":
+        return
+    where = f'the tracker\'s cluster.encryption = "{tracker_mode}"'
+    if plain := [each["node"] for each in cluster["nodes"] if not each["encrypted"]]:
+        yield Note(f"nodes that do not encrypt: {len(plain)}", name_list(plain))
+    elif node and not node["tracker_connected"]:
+        yield Note("only the tracker can list all nodes that do not encrypt", node["tracker"])
+    elif not refused and tracker_mode == "prefer":
+        yield Note('all connected nodes encrypt; only "require" refuses one that does not', where)
+    elif not refused:
+        yield Note("all connected nodes encrypt", where)
+    yield from _check_modes(cluster)
+
+
+def _check_modes(cluster: Cluster) -> Found:
+    """Find nodes whose encryption setting lags behind that of the other nodes or the tracker."""
+    plain, strict = _nodes_with("off", cluster), _nodes_with("require", cluster)
+    if plain and strict:
+        yield Finding(
+            f"these nodes do not encrypt, and are refused by {name_list(strict)}",
+            name_list(plain),
+            'set cluster.encryption = "prefer" there and restart the daemon',
+        )
+    if cluster.get("encryption") == "require" and (lenient := _nodes_with("prefer", cluster)):
+        yield Finding(
+            'the tracker requires encryption, but these nodes run with "prefer" and still accept'
+            " plain connections",
+            name_list(lenient),
+            'set cluster.encryption = "require" there and restart the daemon',
+        )
+
+
+def check_advertised(config: Config, node: Node | None) -> Found:
+    """Check a running daemon's address or, if ``node`` is None, the configured one."""
+    address = config.daemon.advertise
+    if node is not None:
+        address = HostPort.parse(node["address"]) if node.get("address") else None
+    if address is None:
+        return
+    try:
+        hosts = _resolve(address)
+    except OSError as error:
+        what = f"the advertised name does not resolve: {error.strerror}"
+        yield Finding(what, str(address), RENAME)
+        return
+
+    where = str(address) if hosts == {address.host} else f"{address} ({name_list(hosts)})"
+    if advice := advice_on_advertised(address.host):
+        yield Note(advice, where)
+    if not is_this_host(address):
+        yield from _check_foreign(config, address, where, node)
+    elif not address.is_loopback and all(HostPort(host, 0).is_loopback for host in hosts):
+        # Debian maps the host name to 127.0.1.1, which says nothing about the other nodes' DNS.
+        what = "the advertised name resolves to a loopback address here"
+        if config.daemon.listen.host == address.host:
+            remedy = "correct /etc/hosts, or set daemon.listen to 0.0.0.0:PORT"
+            yield Finding(f"{what}, so the daemon listens only on that", where, remedy)
+        else:
+            yield Note(f"{what}; doctor on another node shows whether it works there", where)
+    elif node is not None and (why := connect_error(address)):
+        yield Finding(
+            f"the daemon cannot be reached at its advertised address: {why}",
+            where,
+            "make daemon.listen include that address and port; 0.0.0.0 stands for all addresses",
+        )
+
+
+def _resolve(address: HostPort) -> set[str]:
+    """The IP addresses of a host. Raises OSError."""
+    found = socket.getaddrinfo(address.host, 0, type=socket.SOCK_STREAM)
+    return {str(each[4][0]) for each in found}
+
+
+def _check_foreign(config: Config, address: HostPort, where: str, node: Node | None) -> Found:
+    """Check an advertised address that is not one of this machine's.
+
+    Port forwarding may lead such an address to this node, so ask who answers there.
+    """
+    what = "the advertised address is not an address of this machine"
+    if node is None:
+        yield Note(f"{what}; it works only if it is forwarded here", where)
+        return
+    try:
+        other = asyncio.run(_node_at(config, address))
+    except ConfigError:  # this user cannot read the secret
+        yield Note(f"{what}; run this as root to check that it is forwarded here", where)
+    except RemoteError as error:
+        yield Finding(f"{what}, and does not lead here: {error}", where, RENAME)
+    else:
+        if (other.name, other.node) != (node["name"], node["address"]):
+            yield Finding(f"{what}, and leads to {name_list([other.name])}", where, RENAME)
+
+
+async def _node_at(config: Config, address: HostPort) -> NodeAddress:
+    """The authenticated node at an address. Raises ConfigError, RemoteError."""
+    async with direct_rpc(config) as rpc:
+        link = await rpc.connect(str(address), "admin")
+        await link.wait_closed()
+        return await node_behind(link)

@@ -38,9 +38,8 @@ from swarmcache.engine.client.calls.threads import TimedOut, call
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, is_directory
 from swarmcache.engine.client.request import originals
 from swarmcache.errors import CopyFailed
-from swarmcache.tools.fsspec import destinations, patterns, writers
-from swarmcache.tools.fsspec.bulk_reads import BulkReader, Read
-from swarmcache.tools.fsspec.overlapping import list_details, map_steps
+from swarmcache.tools.fsspec import bulk, destinations, writers
+from swarmcache.tools.fsspec.bulk import BulkReader, Read, list_details, map_steps
 from swarmcache.tools.fsspec.recent import RecentCopies
 from swarmcache.tools.fsspec.source_files import STEP_BYTES, Reader, TimedFile, open_raw
 from swarmcache.values.batches import batches
@@ -353,7 +352,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """
         slash = "/" if stringify_path(path).endswith("/") else ""
         path = self._strip_protocol(path)
-        literal = patterns.literal_part(self, path)
+        literal = bulk.literal_part(self, path)
         pattern = glob.escape(literal) + path.removeprefix(literal) + slash
         return super().glob(pattern, maxdepth, **options)
 
@@ -365,13 +364,13 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         assume_literal: bool = False,
         **_: Any,
     ) -> list[str]:
-        return patterns.expand(self, path, recursive, maxdepth, literal=assume_literal)
+        return bulk.expand(self, path, recursive, maxdepth, literal=assume_literal)
 
     def cat(
         self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any
     ) -> Any:
         paths = self.expand_path(path, recursive, **options)
-        if patterns.is_one_path(path) and paths == [self._strip_protocol(path)]:
+        if bulk.is_one_path(path) and paths == [self._strip_protocol(path)]:
             return self.cat_file(paths[0], **options)
 
         def content_or_error(index: int, copy: str | None) -> Any:
@@ -396,7 +395,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        sources, targets = patterns.pair(self, rpath, lpath, recursive, maxdepth)
+        sources, targets = bulk.pair(self, rpath, lpath, recursive, maxdepth)
         callback.set_size(len(targets))
 
         for source, target, copy in callback.wrap(self._with_copies(sources, targets)):
@@ -431,7 +430,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         maxdepth: int | None = None,
         **options: Any,
     ) -> None:
-        paths = patterns.pair(self, lpath, rpath, recursive, maxdepth)
+        paths = bulk.pair(self, lpath, rpath, recursive, maxdepth)
         super().put(*paths, callback=callback, **options)
 
     def copy(
@@ -443,18 +442,18 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         on_error: str | None = None,
         **options: Any,
     ) -> None:
-        paths = patterns.pair(self, path1, path2, recursive, maxdepth)
+        paths = bulk.pair(self, path1, path2, recursive, maxdepth)
         super().copy(*paths, recursive=recursive, on_error=on_error, **options)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        for each in reversed(patterns.expand(self, path, False, maxdepth, removing=True)):
+        for each in reversed(bulk.expand(self, path, False, maxdepth, removing=True)):
             self._in_time(_remove, each, recursive)
 
     def mv(
         self, path1: Any, path2: Any, recursive: bool = True, maxdepth: int | None = None, **_: Any
     ) -> None:
         """Rename one path. The matches of a pattern, or a list, go where ``copy`` puts them."""
-        if not isinstance(path1, list) and not patterns.is_pattern(self, path1, removing=True):
+        if not isinstance(path1, list) and not bulk.is_pattern(self, path1, removing=True):
             if self.auto_mkdir:
                 self.makedirs(self._parent(path2), exist_ok=True)
             self._on_both(destinations.rename, path1, path2)
@@ -469,7 +468,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _move_matches(self, pattern: str, into: str, recursive: bool, maxdepth: int | None) -> None:
         """Move a pattern's matches entry by entry, and remove the directories that become empty."""
-        pairs = list(zip(*patterns.pair(self, pattern, into, recursive, maxdepth), strict=True))
+        pairs = list(zip(*bulk.pair(self, pattern, into, recursive, maxdepth), strict=True))
         into = self._strip_protocol(into)
         if any(source == into for source, _ in pairs):  # as in ``mv * old``
             pairs = [each for each in pairs if not f"{each[0]}/".startswith(f"{into}/")]

@@ -69,7 +69,7 @@ class TimedFile(io.RawIOBase):
         self._offset = file.tell() if self._seekable else 0
         self._uncertain = False  # it is unknown whether the last write has happened
         self._fd = os.dup(file.fileno())
-        if not self._writable:  # ``exits.py`` closes the others, after their last write
+        if not self._writable:  # ``writers.py`` closes the others, after their last write
             open_files.track(self._fd)
 
     def _in_time(self, function: Callable[..., _Result], *args: Any) -> _Result:

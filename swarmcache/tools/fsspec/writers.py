@@ -5,16 +5,23 @@ belongs to a running daemon thread. pyarrow's streams other than ``ParquetWriter
 buffered data. After an uncaught exception, a signal or ``os._exit``, the destination is unchanged.
 In the last two cases the spool file stays.
 
-Invariant: an upload changes its destination at most once, and only with all that was written to
-it. If it does not, the caller gets an exception or has called ``discard``, or the cause is logged.
+Invariant: an upload changes its destination at most once, and only with all that was written to it.
+If it does not, the caller gets an exception or has called ``discard``, or the cause is logged.
 
 An *upload* is written to a local *spool* file, and *published* by copying that to the file server.
 An *append*, which includes the mode ``r+``, is written there in place. A file is *dropped* if the
 program never closes it, so that a finalizer or the exit has to.
+
+A *wrapper* is an object that buffers data for such a file, such as a compressor. It must be closed
+first. If a wrapper closes the file, two kinds of exception go unnoticed: a bare ``raise`` that
+repeats the exception of an enclosing ``except`` clause, and one in another clean-up callback.
 """
 
 from __future__ import annotations
 
+import atexit
+import gc
+import inspect
 import io
 import logging
 import os
@@ -22,12 +29,15 @@ import shutil
 import sys
 import tempfile
 import threading
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
+from weakref import WeakValueDictionary
 
 from swarmcache.errors import CopyFailed
-from swarmcache.tools.fsspec import exits
+from swarmcache.system.open_files import close_before_exit
 
 if TYPE_CHECKING:
     _Buffered = io.BufferedRandom
@@ -57,13 +67,14 @@ class _Writer(_Buffered):
         self.fs = fs
         self.path = path
         _raw_files.add(raw)
-        exits.finish_at_exit(self)
+        _register_for_exit(self)
 
     def finish_at_exit(self) -> None:
+        """Raises nothing."""
         self._dropped = True
         if not self.closed:
             try:
-                exits.close_wrappers(self)
+                _close_wrappers(self)
             except Exception as cause:
                 self._report(cause)
             self.close()
@@ -105,7 +116,7 @@ class _Writer(_Buffered):
         # Without a path it failed to open. A finished one may outlive this module's globals.
         if hasattr(self, "path") and (self._pending or not self.closed):
             self._dropped = True
-            exits.after_wrappers(self, self._finish_dropped)
+            _after_wrappers(self, self._finish_dropped)
 
     def _finish_dropped(self) -> None:
         self.close()
@@ -160,7 +171,7 @@ class _Upload(_Writer):
         self._pending = True
         self._pid = os.getpid()
         self._thread = threading.current_thread()
-        self._opened_in = exits.failing_block()  # an ``__exit__`` may save a checkpoint
+        self._opened_in = _failing_block()  # an ``__exit__`` may save a checkpoint
         super().__init__(raw, fs, path, _SPOOL_BUFFER_BYTES)
 
     @property
@@ -179,10 +190,10 @@ class _Upload(_Writer):
 
         After a failure, discard it.
         """
-        if exits.failing_block() not in (None, self._opened_in):
+        if _failing_block() not in (None, self._opened_in):
             self._give_up(f"its block ended with {type(sys.exception()).__name__}")
             return
-        if self._dropped and exits.process_failed():
+        if self._dropped and _process_failed():
             self._give_up("it was open when the process failed")
             return
         self._close_spool()
@@ -213,7 +224,7 @@ class _Upload(_Writer):
 
     def _close_with_wrappers(self) -> None:
         self.autocommit = False  # a text wrapper closes its file too
-        exits.close_wrappers(self)
+        _close_wrappers(self)
         self._close_spool()
 
     def commit(self) -> None:
@@ -247,7 +258,7 @@ class _Upload(_Writer):
         self._dropped = True
         if self.closed or not self.autocommit:
             self._give_up("it was never committed")
-        elif exits.process_failed():
+        elif _process_failed():
             self._give_up("it was open when the process failed")
         elif self._thread.is_alive() and self._thread.daemon:
             self._give_up("the program ended before the thread that opened it")
@@ -373,3 +384,147 @@ class Text(io.TextIOWrapper):
 
     def __exit__(self, *error: Any) -> None:
         self.buffer.__exit__(*error)  # type: ignore[attr-defined]
+
+
+# --- what ends a file other than ``close``: an exception, garbage collection or the exit ----------
+
+
+_files: WeakValueDictionary[int, _Writer] = WeakValueDictionary()
+
+_collected: list[Callable[[], None]] = []  # see ``_after_wrappers``
+# The ``_bootstrap`` frames of a worker of multiprocessing, innermost first; by process id.
+_workers: dict[int, list[FrameType]] = {}
+os.register_at_fork(after_in_child=_files.clear)  # the parent finishes its own
+
+
+def _failing_block() -> tuple[int, int] | None:
+    """Identify the innermost ``with`` block of this thread that an exception is leaving.
+
+    Wrappers such as fsspec's ``OpenFile`` and pandas' ``IOHandles`` only call ``close``, however
+    their block ends. ``sys.exception()`` alone does not tell: it is also set in an ``except``
+    clause, where a program may well close a complete file. Such a clause is below the line that
+    raised, whereas a block is left on the line of its ``with`` or ``async with`` (PEP 626).
+
+    Returns the id of the block's frame and its line, or None if there is no such block.
+    """
+    raised_at: dict[FrameType, int] = {}
+    error, seen = sys.exception(), set()
+    while error is not None and id(error) not in seen:  # an ``__exit__`` may raise another one
+        seen.add(id(error))
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            raised_at.setdefault(frame, line)
+        error = error.__context__
+
+    for frame, line in traceback.walk_stack(inspect.currentframe()) if raised_at else ():
+        if line and line <= (raised_at.get(frame) or 0):
+            return id(frame), line
+    return None
+
+
+def _close_wrappers(file: Any) -> None:
+    """Close the objects that write to ``file``, outermost first, since they hold data back.
+
+    Only those with a finalizer are closed, which Python would do later and in any order. This
+    searches the whole heap.
+    """
+    for wrapper in [*_parquet_writers(file), *_wrappers(file, {id(file)})]:
+        if hasattr(type(wrapper), "__del__"):
+            wrapper.close()
+
+
+def _parquet_writers(file: Any) -> list[Any]:
+    """The pyarrow ``ParquetWriter`` objects that write to this file's path.
+
+    These refer to their file from C++, where the garbage collector does not look.
+    """
+    kind = getattr(sys.modules.get("pyarrow.parquet"), "ParquetWriter", None)
+    return [
+        writer
+        for writer in (gc.get_referrers(kind) if kind else [])
+        if type(writer) is kind
+        and isinstance(where := getattr(writer, "where", None), str)
+        and file.fs._strip_protocol(where.removeprefix("fsspec+")) == file.path
+    ]
+
+
+def _wrappers(file: object, seen: set[int]) -> list[Any]:
+    """The objects that write to ``file``, also through each other, outermost first."""
+    holders = gc.get_referrers(file)
+    # An object may refer to the file through its ``__dict__``.
+    if attributes := [each for each in holders if type(each) is dict]:
+        holders += gc.get_referrers(*attributes)
+    found = []
+    for holder in holders:
+        kind = type(holder)
+        writes = hasattr(kind, "write") and hasattr(kind, "close")
+        # A raw stream buffers nothing. One that refers to a compressor is a part of it.
+        if writes and not issubclass(kind, io.RawIOBase) and id(holder) not in seen:
+            seen.add(id(holder))
+            found += [*_wrappers(holder, seen), holder]
+    return found
+
+
+def _register_for_exit(file: _Writer) -> None:
+    """Have the exit of this process finish ``file``, if it still exists then."""
+    _files[id(file)] = file
+    # A forked worker of multiprocessing ends with ``os._exit``, after its own finalizers.
+    util = sys.modules.get("multiprocessing.util")
+    if util and util.process.parent_process() and os.getpid() not in _workers:
+        stack = traceback.walk_stack(sys._current_frames()[threading.main_thread().ident or 0])
+        _workers[os.getpid()] = [each for each, _ in stack if each.f_code.co_name == "_bootstrap"]
+        util.Finalize(None, _finish_all, exitpriority=-sys.maxsize)
+
+
+def _after_wrappers(file: object, finish: Callable[[], None]) -> None:
+    """For the finalizer of ``file``: call ``finish`` once no wrapper can write to it any more.
+
+    The garbage collector finalizes a file in a reference cycle before its wrappers. It has cleared
+    the weak references by then, which it has not when the last reference is dropped.
+    """
+    if id(file) in _files or sys.is_finalizing():
+        finish()
+        return
+    _collected.append(finish)
+    if _finish_collected not in gc.callbacks:
+        gc.callbacks.append(_finish_collected)
+
+
+def _finish_collected(*_: object) -> None:
+    """The garbage collector's callback: finish the files that ``_after_wrappers`` deferred."""
+    with suppress(ValueError):
+        gc.callbacks.remove(_finish_collected)
+    while _collected:
+        _collected.pop()()
+
+
+def _process_failed() -> bool:
+    """Whether an exception has ended the program, or the work of this worker."""
+    if frames := _workers.get(os.getpid()):
+        # Depending on the version of Python, finalizers run before or after it is handled.
+        error, frame = sys.exception(), frames[0]
+        if error and error.__traceback__ and error.__traceback__.tb_frame is frame:
+            return not isinstance(error, SystemExit) or error.code == 1
+        return frame.f_locals.get("exitcode") == 1
+    last = getattr(sys, "last_traceback", None)
+    # A prompt or a test runner also sets it, and goes on.
+    return last is not None and last.tb_frame.f_back is None and not hasattr(sys, "ps1")
+
+
+def _finish_all() -> None:
+    if files := list(_files.values()):
+        for file in files:
+            file.finish_at_exit()
+        close_before_exit()
+
+
+class _AfterExitHandlers:
+    """Finishes the open files after all exit handlers have run.
+
+    ``atexit`` releases its arguments after the last handler, which may still write to a file.
+    """
+
+    def __del__(self) -> None:
+        _finish_all()
+
+
+atexit.register(id, _AfterExitHandlers())

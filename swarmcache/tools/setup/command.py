@@ -109,8 +109,7 @@ def setup(
         if given is not None and not head:
             raise typer.BadParameter("requires --head", param_hint=option)
     from swarmcache.tools.setup.machine import Machine
-    from swarmcache.tools.setup.plan import make_plan
-    from swarmcache.tools.setup.report import report_lines
+    from swarmcache.tools.setup.plan import make_plan, report_lines
     from swarmcache.tools.setup.settings import Request
 
     machine = Machine.detect(os.environ, root, command)

@@ -38,8 +38,14 @@ from threading import Thread
 
 from swarmcache.engine.client.calls.threads import call, side_by_side
 from swarmcache.run.logic.changed_variables import callers_variables
-from swarmcache.tools.submit.job_script import JobScript, NoPreference
-from swarmcache.tools.submit.requests import OPTIONS_WITH_VALUE, Request, Use, inputs_of_run
+from swarmcache.tools.submit.job_script import (
+    OPTIONS_WITH_VALUE,
+    JobScript,
+    NoPreference,
+    Request,
+    Use,
+    inputs_of_run,
+)
 from swarmcache.tools.submit.samples import SAMPLE_FILES_MAX
 
 # Programs that have no option or command for writing.

@@ -1,4 +1,4 @@
-"""Parses a submission command line and finds the job script in it.
+"""A submission: its command line, the job script in it, and the paths that the script requests.
 
 Both schedulers have too many options to list those that take a value. The script is therefore
 identified by content: it is the first argument that names a file starting with ``#!`` or, for
@@ -12,17 +12,26 @@ import re
 import shlex
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import IntEnum, auto
 from itertools import islice, pairwise
 from pathlib import Path
+from typing import NamedTuple
 
+from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name
+from swarmcache.engine.commands.fast_parser import RUN
 from swarmcache.errors import LocalError
 
 SCRIPT_MAX_BYTES = 4 << 20  # Slurm's default max_script_size
 TASKS_MAX = 1000  # per array; each task needs its own dry run and placement
 # FIRST[-LAST[:STEP]]. No task id has more digits, and ``int`` refuses thousands of them.
 _TASK_RANGE = re.compile(r"(\d{1,20})(?:-(\d{1,20})(?::(\d{1,20}))?)?")
+
+OPTIONS_WITH_VALUE = tuple(name for name, (_, value) in RUN.items() if not isinstance(value, bool))
+_NAMED_INPUT_OPTIONS = ("--data", "--extract")  # their value is NAME=PATH
+_INPUT_OPTIONS = ("--mount", "--prefetch", "--env", *_NAMED_INPUT_OPTIONS)
+_EXCLUDING_OPTIONS = ("--exclude", "--writable")
 
 
 class NoPreference(LocalError):
@@ -214,3 +223,42 @@ def names_at_scheduler(nodes: Iterable[str], known: Iterable[str]) -> dict[str, 
 
 def _first_label(name: str) -> str:
     return name.partition(".")[0]
+
+
+class Use(IntEnum):
+    """How a script requests a path."""
+
+    COPY = auto()  # with ``get``, ``env`` or ``cf``, or as another input of ``run`` or ``start``
+    MOUNT = auto()  # with ``run --mount``
+
+
+class Request(NamedTuple):
+    """A path that a job script passes to swarmcache, as its dry run records it.
+
+    It is absolute. That of a mount may be a pattern or a prefix. Only a mount has ``exclusions``,
+    and the ``working_directory`` of its ``run``.
+    """
+
+    path: bytes
+    use: Use = Use.COPY
+    exclusions: tuple[bytes, ...] = ()
+    working_directory: bytes = b""
+
+
+def inputs_of_run(directory: bytes, words: Iterable[bytes]) -> Iterator[Request]:
+    """Yield the inputs of a ``run`` in ``directory``. Each word has the form ``--OPTION=VALUE``."""
+    parts = (word.partition(b"=") for word in words)
+    options = [(os.fsdecode(option), value) for option, _, value in parts]
+    exclusions = tuple(value for option, value in options if option in _EXCLUDING_OPTIONS)
+
+    for option, value in options:
+        typed = value.partition(b"=")[2] if option in _NAMED_INPUT_OPTIONS else value
+        is_no_path = is_hub_name(typed) or has_bucket_scheme(typed)
+        if option not in _INPUT_OPTIONS or not typed or is_no_path:
+            continue
+
+        path = os.path.join(directory, os.path.expanduser(typed))
+        if option == "--mount":
+            yield Request(path, Use.MOUNT, exclusions, directory)
+        else:
+            yield Request(path)

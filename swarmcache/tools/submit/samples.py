@@ -22,7 +22,7 @@ from swarmcache.errors import SourceUnreadable
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.protocol import Options
 from swarmcache.run.mounts.sources import parents_of
-from swarmcache.tools.submit.requests import Request, Use
+from swarmcache.tools.submit.job_script import Request, Use
 from swarmcache.values.globs import has_wildcard
 
 SAMPLE_FILES_MAX = 1000  # for all mounts together. Locating a file takes about 1.5 ms

@@ -10,12 +10,12 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, compress
 from pathlib import Path
 
-from swarmcache.engine.client.calls.threads import call
+from swarmcache.engine.client.calls.threads import call, side_by_side
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.terminal.output import printing
 from swarmcache.errors import SwarmcacheError, UsageError
@@ -32,17 +32,18 @@ from swarmcache.tools.submit.job_files import DRY_RUN_MAX_S, DryRun
 from swarmcache.tools.submit.job_script import (
     NoPreference,
     OversizedScript,
+    Request,
+    Use,
     array_tasks,
     names_at_scheduler,
     read_submission,
 )
-from swarmcache.tools.submit.prefetch import paths_to_prefetch
-from swarmcache.tools.submit.requests import Request, Use
-from swarmcache.tools.submit.samples import sample_inputs
+from swarmcache.tools.submit.samples import SAMPLE_FILES_MAX, sample_inputs
 from swarmcache.tools.submit.scheduler import Placement, Rankings, Scheduler, submit
 from swarmcache.tools.submit.slurm import Slurm
 from swarmcache.tools.submit.slurm_prolog import comment_for
 from swarmcache.values.escapes import shell_line
+from swarmcache.values.paths import is_within
 
 SCHEDULERS: dict[str, type[Scheduler]] = {"sbatch": Slurm, "qsub": GridEngine}
 TASK_VARIABLES = (b"SLURM_ARRAY_TASK_ID", b"SGE_TASK_ID")
@@ -192,3 +193,35 @@ def _rank(scheduler: Scheduler, client: Client, wanted: RequestsOfTasks) -> Rank
     return Rankings(
         whole, {task: rank(requests) for task, requests in wanted.items() if task is not None}
     )
+
+
+def paths_to_prefetch(of_tasks: Collection[Sequence[Request]]) -> list[bytes]:
+    """Return the existing paths that every task needs whole, given the requests of each task.
+
+    The prolog copies each one whole. Mounts come last: they tend to be large, and the comment has
+    room for only the first paths.
+    """
+    first, *others = of_tasks
+    common_paths = _without_exclusions(first)
+    for task in others:
+        common_paths &= _without_exclusions(task)
+    common = [each for each in first if each.path in common_paths and not each.exclusions]
+
+    copied = [request for request in common if request.use is not Use.MOUNT]
+    mounts = [request for request in common if request.use is Use.MOUNT]
+    del mounts[SAMPLE_FILES_MAX:]
+    are_whole = call(lambda _: side_by_side(_is_needed_whole, mounts), ())
+
+    chosen = [*copied, *compress(mounts, are_whole)]
+    return list(dict.fromkeys(request.path for request in chosen))
+
+
+def _without_exclusions(requests: Sequence[Request]) -> set[bytes]:
+    return {request.path for request in requests if not request.exclusions}
+
+
+def _is_needed_whole(mount: Request) -> bool:
+    """Whether a mount is neither a pattern nor a project, of which ``run`` omits recent work."""
+    if not os.path.exists(mount.path):
+        return False
+    return not is_within(os.path.realpath(mount.working_directory), os.path.realpath(mount.path))

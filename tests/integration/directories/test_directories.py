@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.directories.client import scan, scan_files, session, trees
+from swarmcache.directories.client import scan, scan_entries, session, trees
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.logic.grants import GRANT_S
 from swarmcache.directories.workers import operations
@@ -180,8 +180,8 @@ def test_files_with_one_inode_number_are_not_taken_for_one_file(cluster, tree, m
     tree.mkdir(parents=True)
     for name in ("cat", "dog"):
         (tree / name).symlink_to(put(tree.parent / name, name.encode()))
-    file_key, cat = scan_files._file_key, (tree / "cat").stat()
-    monkeypatch.setattr(scan_files, "_file_key", lambda path, _: file_key(path, cat))
+    file_key, cat = scan_entries._file_key, (tree / "cat").stat()
+    monkeypatch.setattr(scan_entries, "_file_key", lambda path, _: file_key(path, cat))
 
     assert contents(cluster.a.get(tree, strict=True)) == {"cat": b"cat", "dog": b"dog"}
 

@@ -23,8 +23,8 @@ import swarmcache
 from swarmcache.directories.client import trees
 from swarmcache.errors import NotCached
 from swarmcache.inputs.environments import prefetched
+from swarmcache.inputs.environments.plan import with_prompt
 from swarmcache.inputs.environments.prefixes import Relocation
-from swarmcache.inputs.environments.prompts import with_prompt
 from tests.support.local_daemons import COMMAND, LocalDaemons
 
 pytestmark = pytest.mark.slow

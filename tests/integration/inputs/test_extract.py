@@ -25,7 +25,7 @@ from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.inputs.archives.compression import zstd
-from swarmcache.inputs.archives.names import extraction_name
+from swarmcache.inputs.archives.variants import extraction_name
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons
 from tests.support.scripted_daemon import HELLO
@@ -374,7 +374,7 @@ def test_after_an_edit_the_next_job_gets_a_new_directory(node, client, tmp_path,
 def test_the_tree_of_an_earlier_unpacker_stays_but_is_not_answered(client, tmp_path, monkeypatch):
     archive = saved(tmp_path, tar(member("data", b"kept")))
     with monkeypatch.context() as earlier:
-        earlier.setattr("swarmcache.inputs.archives.names.UNPACKER_REVISION", 0)
+        earlier.setattr("swarmcache.inputs.archives.variants.UNPACKER_REVISION", 0)
         old = client.extract(archive)
 
     new = client.extract(archive)

@@ -15,7 +15,7 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.engine.commands.app import run
-from swarmcache.inputs.hub import lock, resolver
+from swarmcache.inputs.hub import coordination, resolver
 from swarmcache.inputs.hub.name import parse
 from swarmcache.inputs.hub.variables import Variables
 from testbed.box import wait_until
@@ -176,7 +176,7 @@ def test_a_killed_download_is_taken_over_and_leaves_nothing(client, node, hub, c
         patch.setenv("HF_HUB_OFFLINE", "1")
         client.get(NAME)
 
-    monkeypatch.setattr(lock, "STALE_S", 0.2)
+    monkeypatch.setattr(coordination, "STALE_S", 0.2)
     waits = []
 
     def resume(progress):

@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from swarmcache.membership import peers_file
+from swarmcache.membership.gossip import PEERS_MAX, PeersFile
 from swarmcache.membership.logic.gossip.datagram_auth import ENVELOPE_BYTES, VERSION
 from swarmcache.membership.logic.gossip.records import EPOCH_MAX
-from swarmcache.membership.peers_file import PEERS_MAX, PeersFile
 from swarmcache.system.clock import boot_id
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, LocalDaemons, LocalNode
@@ -170,7 +169,7 @@ def test_the_clusters_time_is_remembered_until_the_next_boot(
     file = PeersFile(str(tmp_path))
     assert (file.offset_s, file.peers) == (1.7e9, ["node:7381"])
     file.close()
-    monkeypatch.setattr(peers_file, "boot_id", lambda: bytes(16))
+    monkeypatch.setattr("swarmcache.membership.gossip.boot_id", lambda: bytes(16))
     file = PeersFile(str(tmp_path))
     assert (file.offset_s, file.peers) == (None, ["node:7381"])
     file.close()

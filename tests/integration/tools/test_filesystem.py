@@ -11,7 +11,7 @@ from fsspec.tests import abstract
 
 from swarmcache.api import Client
 from swarmcache.errors import NotCached
-from swarmcache.tools.fsspec import SwarmcacheFileSystem, bulk_reads
+from swarmcache.tools.fsspec import SwarmcacheFileSystem, bulk
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 
@@ -105,8 +105,8 @@ def test_missing_files_and_directories_raise_the_usual_errors(fs, tmp_path):
 @pytest.fixture
 def contents(tmp_path, monkeypatch, overlapping):
     """The bytes of files by path. Those with an even number are small, and the others large."""
-    monkeypatch.setattr(bulk_reads, "SMALL_FILE_MAX_BYTES", 2)
-    monkeypatch.setattr(bulk_reads, "LARGE_REQUESTS_MAX", 2)
+    monkeypatch.setattr(bulk, "SMALL_FILE_MAX_BYTES", 2)
+    monkeypatch.setattr(bulk, "LARGE_REQUESTS_MAX", 2)
 
     contents = {f"{tmp_path}/{number}": b"%d." % number * (1 + number % 2) for number in range(8)}
     for path, content in contents.items():
@@ -136,18 +136,18 @@ def test_the_reads_of_small_files_overlap(fs, contents, monkeypatch):
 
 def test_large_files_are_requested_a_few_at_a_time(fs, contents, monkeypatch):
     overlap = Overlap()
-    together = threading.Barrier(bulk_reads.LARGE_REQUESTS_MAX, timeout=DEADLINE_S)
+    together = threading.Barrier(bulk.LARGE_REQUESTS_MAX, timeout=DEADLINE_S)
     call_before(monkeypatch, Client, "get", overlap.round_trip)
     call_before(monkeypatch, Client, "get", lambda _: together.wait())
 
     assert fs.cat(list(contents)) == contents
     assert fs.cat_ranges(list(contents), 0, None) == list(contents.values())
-    assert overlap.most <= bulk_reads.LARGE_REQUESTS_MAX
+    assert overlap.most <= bulk.LARGE_REQUESTS_MAX
 
 
 def test_the_ranges_of_a_file_share_one_request(fs, contents, monkeypatch):
     requested = []
-    monkeypatch.setattr(bulk_reads, "LOOK_AHEAD_MAX", 3)
+    monkeypatch.setattr(bulk, "LOOK_AHEAD_MAX", 3)
     call_before(monkeypatch, Client, "get_many", requested.extend)
     urls = list(map(fs.unstrip_protocol, contents))
 

@@ -17,8 +17,7 @@ import uvloop
 
 from swarmcache.engine.net.dns import Resolver
 from swarmcache.membership import udp as module
-from swarmcache.membership.socket_filter import SO_ATTACH_FILTER
-from swarmcache.membership.udp import Address, Datagrams
+from swarmcache.membership.udp import SO_ATTACH_FILTER, Address, Datagrams
 from tests.support.descriptors import open_descriptors
 
 DEADLINE_S = 10.0

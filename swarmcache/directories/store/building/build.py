@@ -28,15 +28,19 @@ from itertools import chain
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.logic.loans import total_of
 from swarmcache.directories.logic.overlaps import NOTHING, Size
-from swarmcache.directories.logic.site import SITE_UID
+from swarmcache.directories.logic.site import SITE_UID, total_of
 from swarmcache.directories.records.charges import Sharer
 from swarmcache.directories.records.record import CachedDirectory, LargeFile, Listing, Record, Scope
-from swarmcache.directories.store.building.admission import Allowance, NoRoom, demand_for
+from swarmcache.directories.store.building.admission import (
+    Allowance,
+    NoRoom,
+    demand_for,
+    mark_ungiven,
+    release_after_abort,
+)
 from swarmcache.directories.store.building.planning import Plan, is_replica_of, new_record
 from swarmcache.directories.store.building.site_files import SiteFiles
-from swarmcache.directories.store.building.unfinished import mark_ungiven, release_after_abort
 from swarmcache.directories.store.building.writer import Writer
 from swarmcache.directories.store.building.written_files import PackAt, WrittenFiles
 from swarmcache.directories.store.checks import CopyCheck, missing_large_files

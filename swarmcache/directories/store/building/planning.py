@@ -15,10 +15,10 @@ from msgspec import structs
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.plan import Clearing, Found, Route, clearing_for, route_of
-from swarmcache.directories.logic.portion import DATA_PER_DIGEST_BYTE
 from swarmcache.directories.logic.provenance import is_stored_time
 from swarmcache.directories.logic.recency import Owner
 from swarmcache.directories.logic.reuse import is_version
+from swarmcache.directories.logic.revision import DATA_PER_DIGEST_BYTE
 from swarmcache.directories.records.charges import entry_bytes
 from swarmcache.directories.records.owners import ScanView, outdated
 from swarmcache.directories.records.record import (
@@ -29,10 +29,14 @@ from swarmcache.directories.records.record import (
     Scope,
     is_lock_file,
 )
-from swarmcache.directories.store.building.copy_states import overlapping_copies, states_of
-from swarmcache.directories.store.building.kept_files import KeptFiles, Unfinished
+from swarmcache.directories.store.building.admission import may_be_given
+from swarmcache.directories.store.building.copy_states import (
+    KeptFiles,
+    Unfinished,
+    overlapping_copies,
+    states_of,
+)
 from swarmcache.directories.store.building.site_files import SiteFile, SiteFiles
-from swarmcache.directories.store.building.unfinished import may_be_given
 from swarmcache.directories.store.checks import CopyCheck, Examined, missing_large_files
 from swarmcache.directories.store.file_digests import FILE_DIGEST_BYTES
 from swarmcache.directories.store.mounted import CacheMounts

@@ -14,9 +14,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import groupby
 
-from swarmcache.directories.logic.loans import Loan, Lot
 from swarmcache.directories.logic.overlaps import Size
-from swarmcache.directories.logic.site import SITE_UID, is_shareable, may_share
+from swarmcache.directories.logic.site import SITE_UID, Loan, Lot, is_shareable, may_share
 from swarmcache.directories.records.charges import entry_bytes
 from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.building.copy_states import CopyState, Matches

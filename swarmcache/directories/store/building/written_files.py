@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.records.record import UNHASHED, CachedDirectory, Record
-from swarmcache.directories.store.building.kept_files import Unfinished
+from swarmcache.directories.store.building.copy_states import Unfinished
 from swarmcache.directories.store.building.planning import Plan
 from swarmcache.directories.store.file_digests import checksum_of
 from swarmcache.directories.store.packs import Subpack

@@ -24,7 +24,7 @@ from dataclasses import replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.store.additions import Additions
-from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.eviction import Guard
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.logic.eviction import Candidate
 from swarmcache.engine.store.eviction.idle_partials import IdlePartials

@@ -16,9 +16,7 @@ from concurrent.futures import wait
 from dataclasses import dataclass
 
 from swarmcache.directories.records.record import copies_for
-from swarmcache.directories.store.eviction import DirectoryEviction
-from swarmcache.directories.store.ghost_keys import ghost_keys
-from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.eviction import DirectoryEviction, Guard, ghost_keys
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.remains import link_missing, replace_replica
 from swarmcache.directories.store.single_files import link_replica

@@ -20,8 +20,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import chain
 
-from swarmcache.directories.store.eviction import DirectoryEviction
-from swarmcache.directories.store.guard import Guard
+from swarmcache.directories.store.eviction import DirectoryEviction, Guard
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.logic.eviction import Candidate, choose_victims

@@ -1,6 +1,6 @@
 """Anti-entropy: finds the members and records that this node has missed.
 
-Builds the requests and selects what to reply; ``state.py`` and ``sync_replies.py`` send them.
+``AntiEntropy`` builds the requests, which ``state.py`` sends, and ``SyncReplies`` answers them.
 
 * When a cluster starts or a partition heals, each node must learn of thousands. A node that has
   just learned of several members requests more every ``SOON_S``, until replies covering the whole
@@ -21,25 +21,35 @@ Invariant: the interval between requests lies between ``FAST_SYNC_S`` and ``QUIE
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import filterfalse
 from random import Random
 
+from swarmcache.membership.logic.gossip.events import GossipEffect
 from swarmcache.membership.logic.gossip.introductions import Introduction
+from swarmcache.membership.logic.gossip.members import Members
 from swarmcache.membership.logic.gossip.payloads import (
     MARKS_MAX,
     STATUSES_MAX,
     Digests,
     IntroductionsWanted,
     encode_digests,
+    encode_introductions,
     encode_introductions_wanted,
+    encode_profiles,
+    encode_statuses,
+    profiles_for_datagrams,
+    stay,
 )
-from swarmcache.membership.logic.gossip.records import BUCKETS
+from swarmcache.membership.logic.gossip.records import BUCKETS, pack_profile
+from swarmcache.membership.logic.gossip.sender import Outbox
 from swarmcache.membership.logic.gossip.view import View
 
 SOON_S = 0.5
 QUIET_S = 10.0
 # Eight requests a second use up to three quarters of the budget, so they are sent only while this
-# fraction of it is left. Replies have priority (``sync_replies.py``). Status records, which never
+# fraction of it is left. Replies have priority (``SyncReplies``). Status records, which never
 # run out during a mass join, leave half (``broadcast.py``), less the cost of the last request.
 FAST_SYNC_S = 0.125
 FAST_SYNC_SAVED = 0.4
@@ -64,6 +74,16 @@ INTRODUCED_MAX = 300
 RECORDS_MAX = 3 * STATUSES_MAX
 OVERDUE_S = 4.0
 OVERDUE_MAX = 60
+
+# Replies stop below these fill levels of the budget. Profiles have priority over status records
+# (``broadcast.py``), since a member is unusable without one: when 300 nodes start at once, half of
+# all pairs know each other 3 s sooner than with equal levels.
+RECORDS_SAVED = 0.4
+PROFILES_SAVED = 0.1
+
+ASKED_MAX = 21
+PEERS_MAX = 4
+TRIES_MAX = 3
 
 
 class AntiEntropy:
@@ -187,3 +207,135 @@ class AntiEntropy:
 
     def check(self) -> None:
         assert SOON_S <= self._pause_s <= QUIET_S, "anti-entropy interval out of range"
+
+
+class SyncReplies:
+    """Sends the replies to the requests of ``sender``.
+
+    A reply may be partial or omitted; the requester then asks another peer.
+
+    Invariant: replying does not change the view, and leaves budget for this node's own updates.
+    """
+
+    def __init__(
+        self, view: View, members: Members, outbox: Outbox, anti_entropy: AntiEntropy
+    ) -> None:
+        self._view = view
+        self._members = members
+        self._outbox = outbox
+        self._anti_entropy = anti_entropy
+
+    def profiles(
+        self, subjects: Sequence[int], sender: int, now_s: float, effects: list[GossipEffect]
+    ) -> None:
+        known = [self._members.profile_of(subject) for subject in subjects[:ASKED_MAX]]
+        packed = [pack_profile(each) for each in known if each is not None]
+        for part in profiles_for_datagrams(packed):
+            if self._outbox.budget.saved(now_s) < PROFILES_SAVED:
+                return
+            self._outbox.send(sender, encode_profiles(part), effects)
+
+    def introductions(
+        self, wanted: IntroductionsWanted, sender: int, now_s: float, effects: list[GossipEffect]
+    ) -> None:
+        """Send the members that the requester lacks."""
+        if self._outbox.budget.saved(now_s) < PROFILES_SAVED:
+            return
+        for section in encode_introductions(self._anti_entropy.unknown_to(wanted, now_s)):
+            self._outbox.send(sender, section, effects)
+            if self._outbox.budget.saved(now_s) < PROFILES_SAVED:
+                return
+
+    def digests(
+        self, digests: Digests, sender: int, now_s: float, effects: list[GossipEffect]
+    ) -> None:
+        """Send the records of the buckets that differ, and our checksums for the reverse check."""
+        sums = self._view.sums
+        if list(sums) == list(digests.sums) or not self._outbox.reaches(sender):
+            return
+        if digests.answered:
+            self._anti_entropy.unequal_sums = True
+        else:
+            self._outbox.send(sender, encode_digests(sums, answered=True), effects)
+        self._records(self._anti_entropy.unequal(digests), sender, now_s, effects)
+
+    def statuses(
+        self,
+        subjects: Sequence[int],
+        since_s: float,
+        sender: int,
+        now_s: float,
+        effects: list[GossipEffect],
+    ) -> None:
+        """Send those of the requested records that were made since ``since_s``."""
+        view = self._view
+        found = [(subject, view.find(subject)) for subject in subjects[:OVERDUE_MAX]]
+        young = [each for each, index in found if index >= 0 and view.made_s[index] >= since_s]
+        self._records(young, sender, now_s, effects)
+
+    def _records(
+        self, subjects: Sequence[int], sender: int, now_s: float, effects: list[GossipEffect]
+    ) -> None:
+        for start in range(0, len(subjects), STATUSES_MAX):
+            if self._outbox.budget.saved(now_s) < RECORDS_SAVED:
+                return
+            part = subjects[start : start + STATUSES_MAX]
+            records = [self._members.packed(subject, now_s) for subject in part]
+            known = [record for record in records if record is not None]
+            self._outbox.send(sender, encode_statuses(stay(sender), known), effects)
+
+
+@dataclass(slots=True)
+class Missing:
+    """``sender``: the node that sent the record. ``limit``: how far to forward the record when the
+    profile arrives."""
+
+    sender: int
+    limit: int
+    tries: int = 0
+
+
+class MissingProfiles:
+    """The missing profiles by subject, in request order, and the peers to request them from.
+
+    Records are broadcast without profiles. The sender of a record has the profile, since a record
+    is forwarded only once its profile is known, so it is asked first. After ``TRIES_MAX`` tries a
+    random member is asked.
+
+    Invariant: missing profiles are requested round-robin, so none starves.
+    """
+
+    def __init__(self) -> None:
+        self._missing: dict[int, Missing] = {}
+
+    def __len__(self) -> int:
+        return len(self._missing)
+
+    def add(self, subject: int, sender: int, limit: int) -> None:
+        """A record has arrived whose profile is unknown or has changed."""
+        self._missing[subject] = Missing(sender, limit)
+
+    def pop(self, subject: int) -> Missing | None:
+        """The profile has arrived, or the member is gone."""
+        return self._missing.pop(subject, None)
+
+    def requests(
+        self, reachable: Callable[[int], bool], fallback: int | None
+    ) -> list[tuple[int, list[int]]]:
+        """The (peer, subjects) requests to send now. The peer for the longest-missing profile comes
+        first, then the peers that can supply the most."""
+        by_peer: dict[int, list[int]] = {}
+        for subject, each in self._missing.items():
+            told = each.tries < TRIES_MAX and reachable(each.sender)
+            peer = each.sender if told else fallback
+            if peer is not None:
+                by_peer.setdefault(peer, []).append(subject)
+        first = next(iter(by_peer), None)
+        peers = sorted(by_peer, key=lambda peer: (peer != first, -len(by_peer[peer])))
+        requests = [(peer, by_peer[peer][:ASKED_MAX]) for peer in peers[:PEERS_MAX]]
+        for _, subjects in requests:
+            for subject in subjects:
+                each = self._missing.pop(subject)
+                each.tries += 1
+                self._missing[subject] = each  # Move it to the end.
+        return requests

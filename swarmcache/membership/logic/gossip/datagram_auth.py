@@ -26,8 +26,8 @@ sender. Other senders' nonces must exceed a floor, initially the receiver's star
 recorded earlier are rejected.
 
 Cluster time is the tracker's wall clock (``ClusterTime``). A node learns it on connecting and keeps
-it across daemon restarts until the next boot (``peers_file.py``). Until then it uses
-its own wall clock, which may be off by half a minute.
+it across daemon restarts until the next boot (``PeersFile``). Until then it uses its own wall
+clock, which may be off by half a minute.
 
 Limits: any holder of the secret can impersonate any node. A node that boots while the tracker is
 down, with a clock more than a minute off, is isolated until the tracker returns. If the tracker
@@ -49,8 +49,8 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from swarmcache.engine.wire.auth import KEY_ID_BYTES, ClusterKey, Keyring
-from swarmcache.membership.logic.gossip.payloads import PAYLOAD_MAX_BYTES
-from swarmcache.membership.logic.gossip.plain_nodes import PlainNodes
+from swarmcache.errors import BadMessage
+from swarmcache.membership.logic.gossip.payloads import PAYLOAD_MAX_BYTES, Ping, decode_payload
 from swarmcache.membership.logic.gossip.records import ID_BYTES, node_id
 from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 
@@ -77,6 +77,10 @@ SENDERS_MAX = 16_384
 COPY_STEP_US = 256
 # Plain copies outlast the evidence by this long, in which all nodes reach a restarted tracker.
 COPIES_LINGER_US = 60_000_000
+
+# Without a tracker, a daemon contacts each node in its peers file every 4 minutes on average.
+LISTED_US = 15 * 60_000_000
+NODES_MAX = 64  # enough to show the cause
 
 
 class Opened(NamedTuple):
@@ -129,7 +133,7 @@ class DatagramAuth:
         self._sealed = 0
         self._floor = time_us
         self._senders.clear()
-        self.plain_nodes = PlainNodes()
+        self.plain_nodes = _PlainNodes()
 
     def datagrams(self, payload: bytes, node: str, time_us: int) -> list[bytes]:
         """What to send to the node with this advertised address: ``seal``, and any plain copy."""
@@ -231,6 +235,42 @@ class DatagramAuth:
             assert all(a < b for a, b in pairwise(recent)), "a duplicate nonce"
 
 
+class _PlainNodes:
+    """The nodes whose gossip a node with "require" drops because it is not encrypted.
+
+    ``status`` and ``doctor`` name them while the tracker, which lists the nodes that it rejects, is
+    down. The evidence is an authenticated ping, since that carries its sender's address. Every
+    probe and every attempt to join has one. All times are cluster times.
+
+    Invariant: at most ``NODES_MAX`` nodes are kept, those that were heard last.
+    """
+
+    def __init__(self) -> None:
+        self._heard: dict[bytes, tuple[str, int]] = {}  # address and time by id, oldest first
+
+    def dropped(self, sender_id: bytes, payload: bytes, sent_us: int) -> None:
+        """Take an authenticated plain datagram. A replay does not renew its sender's entry."""
+        address, heard_us = self._heard.get(sender_id, ("", 0))
+        address = address or _pinged_by(payload)
+        if address and sent_us > heard_us:
+            self.forget(sender_id)
+            self._heard[sender_id] = address, sent_us
+            if len(self._heard) > NODES_MAX:
+                del self._heard[next(iter(self._heard))]
+
+    def forget(self, sender_id: bytes) -> None:
+        """That node encrypts now."""
+        self._heard.pop(sender_id, None)
+
+    def ages_s(self, time_us: int) -> dict[str, float]:
+        """The recently heard nodes by address, each with the age of its last datagram."""
+        return {
+            address: max(round((time_us - heard_us) / 1e6, 3), 0.0)
+            for address, heard_us in sorted(self._heard.values())
+            if time_us - heard_us < LISTED_US
+        }
+
+
 def _apply_cipher(key: ClusterKey, mac: bytes, data: bytes) -> bytes:
     """Encrypt or decrypt the payload that has this MAC. In counter mode the two are the same."""
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # noqa: PLC0415
@@ -244,3 +284,11 @@ def _verify(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes, ma
 
 def _mac(key: ClusterKey, receiver_id: bytes, head: bytes, payload: bytes) -> bytes:
     return blake3(receiver_id + head + payload, key=key.datagram_key).digest(length=MAC_BYTES)
+
+
+def _pinged_by(payload: bytes) -> str:
+    """The sender's address if the payload has a ping, or else ""."""
+    try:
+        return next((it.address for it in decode_payload(payload) if isinstance(it, Ping)), "")
+    except BadMessage:
+        return ""

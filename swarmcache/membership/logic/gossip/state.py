@@ -3,10 +3,9 @@
 The daemon and the simulator feed it authenticated datagrams and send those that it returns. It
 decides which received records to accept and which peer to contact when. Its parts are:
 
-* ``local_record.py``: this node's own status record. ``view.py``: the membership table.
+* ``members.py``: this node's own status record. ``view.py``: the membership table.
 * ``broadcast.py``: dissemination of updates to all nodes.
-* ``anti_entropy.py`` and ``sync_replies.py``: requests for missed updates, and the replies.
-* ``profiles.py``: members whose address is still missing.
+* ``anti_entropy.py``: requests for missed updates and missing addresses, and the replies.
 * ``failure_detector.py``: probes. ``suspicion.py``: suspicions and tombstones.
 
 A node publishes its status when it changes, and at least every ``period_s``. The period grows with
@@ -28,7 +27,13 @@ from random import Random
 
 from swarmcache.engine.logic.timers import Timers
 from swarmcache.errors import BadMessage
-from swarmcache.membership.logic.gossip.anti_entropy import OVERDUE_S, SOON_S, AntiEntropy
+from swarmcache.membership.logic.gossip.anti_entropy import (
+    OVERDUE_S,
+    SOON_S,
+    AntiEntropy,
+    MissingProfiles,
+    SyncReplies,
+)
 from swarmcache.membership.logic.gossip.broadcast import CLAIMS_DEBT, Broadcast
 from swarmcache.membership.logic.gossip.events import (
     ConnectOutcome,
@@ -51,8 +56,7 @@ from swarmcache.membership.logic.gossip.failure_detector import (
     Probes,
 )
 from swarmcache.membership.logic.gossip.introductions import Introduction
-from swarmcache.membership.logic.gossip.local_record import LocalRecord
-from swarmcache.membership.logic.gossip.members import Members
+from swarmcache.membership.logic.gossip.members import LocalRecord, Members
 from swarmcache.membership.logic.gossip.payloads import (
     Ack,
     Digests,
@@ -81,7 +85,6 @@ from swarmcache.membership.logic.gossip.payloads import (
     encode_statuses_wanted,
     stay,
 )
-from swarmcache.membership.logic.gossip.profiles import MissingProfiles
 from swarmcache.membership.logic.gossip.records import (
     AGE_AT,
     AGE_UNIT_S,
@@ -105,7 +108,6 @@ from swarmcache.membership.logic.gossip.suspicion import (
     ClaimResult,
     Claims,
 )
-from swarmcache.membership.logic.gossip.sync_replies import SyncReplies
 from swarmcache.membership.logic.gossip.view import MEMBERS_MAX, Newcomer, View
 
 # A node's bandwidth budget, and the share for status records. With the burst after a pause, a node

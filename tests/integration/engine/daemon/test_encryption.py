@@ -18,8 +18,11 @@ from swarmcache.errors import ConfigError
 from swarmcache.run.logic.protocol import Options, Plan, Stop, encode
 from swarmcache.run.running_daemon import refusal
 from swarmcache.tools.doctor import checks
-from swarmcache.tools.doctor.cluster_checks import check_ports
-from swarmcache.tools.doctor.encryption_checks import check_connections, check_encryption_setting
+from swarmcache.tools.doctor.cluster_checks import (
+    check_connections,
+    check_encryption_setting,
+    check_ports,
+)
 from swarmcache.tools.doctor.findings import Finding, Note
 from swarmcache.values.locations import swarm_prefix
 from testbed import fork_server

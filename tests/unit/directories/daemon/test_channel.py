@@ -1,13 +1,14 @@
 """The daemon's end of a directory's session, with the test as the client."""
 
 import asyncio
+import os
 import socket
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from swarmcache.directories.daemon.channel import Channel
+from swarmcache.directories.daemon.channel import Channel, Inbox
 from swarmcache.engine.wire.directories import (
     HEADER,
     GetFiles,
@@ -17,7 +18,7 @@ from swarmcache.engine.wire.directories import (
     Reply,
     encode_frame,
 )
-from swarmcache.engine.wire.snapshot import Entry, Kind, Segment
+from swarmcache.engine.wire.snapshot import PACKS_IN_FLIGHT, Entry, Kind, Segment
 from swarmcache.errors import SourceFailed
 
 
@@ -78,3 +79,20 @@ async def test_a_reply_is_received_only_within_the_limit_on_receivers():
         serving.cancel()
         await asyncio.wait([serving])
         channel.close()
+
+
+SIZE_BYTES = 1 << 16
+
+
+def test_a_place_is_given_out_once_at_a_time_and_few_free_ones_keep_their_pages():
+    inbox = Inbox()
+    places = list(iter(inbox.take, None))
+    assert len({place.offset for place in places}) == len(places) == PACKS_IN_FLIGHT
+
+    for number in range(PACKS_IN_FLIGHT):
+        os.pwrite(inbox.fd, bytes([number]) * SIZE_BYTES, places[number].offset)
+    copies = [places.pop(0).copy_out(SIZE_BYTES) for _ in range(PACKS_IN_FLIGHT)]
+
+    assert [set(copy) for copy in copies] == [{number} for number in range(PACKS_IN_FLIGHT)]
+    assert 512 * os.fstat(inbox.fd).st_blocks == inbox.warm_max * SIZE_BYTES
+    assert len(list(iter(inbox.take, None))) == PACKS_IN_FLIGHT

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmcache.directories.logic import events as ev
-from swarmcache.directories.logic.pack_budget import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
+from swarmcache.directories.logic.pack_queue import DAEMON_MAX_BYTES, REQUEST_MAX_BYTES, PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal, ScanHangs, TimedOut
 from swarmcache.directories.logic.revision import Ration
 from swarmcache.directories.logic.scan_limits import SCANS_PER_REQUEST_MAX, scan_right_timeout_s

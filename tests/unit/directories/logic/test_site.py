@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from swarmcache.directories.logic import site
-from swarmcache.directories.logic.loans import Ledger, Loan, Lot, total_of
+from swarmcache.directories.logic.site import Ledger, Loan, Lot, total_of
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind
 
 ROOT = b"/data"

@@ -10,7 +10,7 @@ from msgspec import structs
 
 from swarmcache.directories.logic.subpacks import offered_pack
 from swarmcache.directories.records.record import UNHASHED
-from swarmcache.directories.records.record_files import DIRECTORY
+from swarmcache.directories.records.table import DIRECTORY
 from swarmcache.directories.store.donations import offer
 from swarmcache.directories.store.remains import DirectoryRemains
 from swarmcache.directories.store.scrub import Verdict, verify_segment

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.directories.records.record_files import RecordFiles
+from swarmcache.directories.records.table import RecordFiles
 from swarmcache.directories.store import trash
 from swarmcache.directories.store.extraction import Extractions
 from swarmcache.disk import Cache

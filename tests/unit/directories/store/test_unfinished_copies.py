@@ -9,7 +9,7 @@ import pytest
 from blake3 import blake3
 
 from swarmcache.chunks import SmallFile
-from swarmcache.directories.store.building import unfinished
+from swarmcache.directories.store.building import admission
 from swarmcache.disk import Cache
 from swarmcache.engine.layout.object_files import ObjectFiles
 from swarmcache.engine.layout.user_tree import User
@@ -314,7 +314,7 @@ def test_an_unfinished_copy_holds_just_the_old_files_of_all_disks(
     tmp_path, monkeypatch, is_flushed
 ):
     monkeypatch.setattr("swarmcache.disk.check_places", lambda _: None)  # they share one disk
-    monkeypatch.setattr(unfinished, "FILES_MAX", 1)
+    monkeypatch.setattr(admission, "FILES_MAX", 1)
     monkeypatch.setattr(ObjectFiles, "read_s", lambda *_: 0.0)  # the atime is not backdated
     roots = [tmp_path / "0", tmp_path / "1"]
     for root in roots:

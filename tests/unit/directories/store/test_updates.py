@@ -14,7 +14,7 @@ from blake3 import blake3
 from msgspec import structs
 
 from swarmcache.chunks import choose_chunk_size
-from swarmcache.directories.store import asides
+from swarmcache.directories.store import trash
 from swarmcache.directories.store.building.writer import Writer
 from swarmcache.directories.store.scrub import scrub_stalest
 from swarmcache.engine.client.files.link_names import replace_link
@@ -235,7 +235,7 @@ def test_a_name_is_whole_after_every_system_call_of_an_update(open_cache, tmp_pa
 
         assert content(Tree(str(source), files).get(cache)) == files
         assert seen == []
-    monkeypatch.setattr(asides, "REPLACED_KEPT_S", 0.0)
+    monkeypatch.setattr(trash, "REPLACED_KEPT_S", 0.0)
     cache.look_after()
     assert [each.name for each in (tmp_path / "cache/me").iterdir()] == [source.parts[1]]
 
@@ -245,7 +245,7 @@ def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
     open_cache, tmp_path, monkeypatch, killed
 ):
     """A descriptor stands for the kernel's place in a path, which no process shows as a use."""
-    monkeypatch.setattr(asides, "REPLACED_KEPT_S", math.inf)
+    monkeypatch.setattr(trash, "REPLACED_KEPT_S", math.inf)
     monkeypatch.setattr(Writer, "_is_entered", lambda *_: False)
     cache, source, data = (
         open_cache(),
@@ -268,7 +268,7 @@ def test_a_lookup_within_a_directory_that_becomes_a_link_still_ends_well(
     if killed:
         cache = open_cache(killed=True)
     else:
-        monkeypatch.setattr(asides, "REPLACED_KEPT_S", 0.0)
+        monkeypatch.setattr(trash, "REPLACED_KEPT_S", 0.0)
     cache.look_after()
     assert list(tmp_path.glob(f"cache/*/{ASIDE_PREFIX}*")) == []
 

@@ -16,7 +16,7 @@ from swarmcache.engine.logic.tracker.site_coverage import NAMED_MAX
 from swarmcache.engine.logic.tracker.state import TrackerState
 from swarmcache.engine.net.metrics import tracker_metrics
 from swarmcache.engine.wire.control import Heartbeat, NodeAddress, Register, SiteCopy
-from swarmcache.tools.doctor.coverage_checks import check_disks, check_site_list
+from swarmcache.tools.doctor.cluster_checks import check_disks, check_site_list
 from swarmcache.tools.doctor.findings import Report
 from swarmcache.tools.logic.overview import Overview
 from swarmcache.tools.status.tables import Limits, status_lines

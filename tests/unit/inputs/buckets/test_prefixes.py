@@ -13,9 +13,8 @@ from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import Kind, Snapshot, encode_snapshot
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
-from swarmcache.inputs.buckets import inventory, prefixes
-from swarmcache.inputs.buckets.inventory import Inventory
-from swarmcache.inputs.buckets.prefixes import Prefix
+from swarmcache.inputs.buckets import prefixes
+from swarmcache.inputs.buckets.prefixes import Inventory, Prefix
 from swarmcache.inputs.buckets.urls import BucketUrl
 from swarmcache.inputs.hub.name import parse
 from tests.support import mock_bucket
@@ -162,7 +161,7 @@ def test_an_empty_object_stays_as_it_is_listed(server, listed_as, reply):
 
 
 def test_what_a_selection_leaves_out_cannot_fail_it(server, listed_as, monkeypatch):
-    monkeypatch.setattr(inventory, "ENTRIES_MAX", 1)
+    monkeypatch.setattr(prefixes, "ENTRIES_MAX", 1)
     server.page_size = 1
     store(server, {"a//b": b"x", "c": b"large", "c/d": b"x", "e": b"", "model": b"m", "z": b"x"})
     listed_as["set/z"] = {"ETag": ""}
@@ -204,7 +203,7 @@ def test_a_listing_stops_when_it_exceeds_the_disks(server):
 
 
 def test_a_listing_stops_at_the_limit_of_entries(server, monkeypatch):
-    monkeypatch.setattr(inventory, "ENTRIES_MAX", 2)
+    monkeypatch.setattr(prefixes, "ENTRIES_MAX", 2)
     server.page_size = 1
     store(server, {"a": b"a", "b": b"", "c": b"c", "d": b"d"})
 

@@ -2,7 +2,7 @@
 
 import os
 
-from swarmcache.inputs.environments import layer, lock
+from swarmcache.inputs.environments import layer
 from swarmcache.inputs.environments.layer import Derived, Layer, Text
 
 
@@ -55,7 +55,7 @@ def test_a_running_job_keeps_its_base_python_when_a_later_call_cannot_cache_it(t
 
 
 def test_a_suspended_writer_is_overtaken_and_starts_again(tmp_path, monkeypatch):
-    monkeypatch.setattr(lock, "STALL_S", 0.05)
+    monkeypatch.setattr(layer, "STALL_S", 0.05)
     (tmp_path / "file").write_bytes(b"original")
     slow, other, overtaken = Layer(bytes(tmp_path)), Layer(bytes(tmp_path)), []
 

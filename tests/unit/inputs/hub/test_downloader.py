@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from swarmcache.inputs.hub import downloader, lock, messages
+from swarmcache.inputs.hub import coordination, downloader, tasks
 from swarmcache.inputs.hub.name import parse
 from swarmcache.inputs.hub.tasks import Cause, Task
 from tests.support.mock_hub import TOKEN, MockHub, blob_of, fill_cache
@@ -31,7 +31,7 @@ def message(text, cache):
     task = Task(bytes(cache), name.folder, name.kind, name.repository, name.revision)
     outcome = downloader.perform(task)
     assert outcome.cause is not None
-    return str(messages.failure(outcome, name, str(cache)))
+    return str(tasks.failure(outcome, name, str(cache)))
 
 
 @pytest.mark.slow
@@ -105,8 +105,8 @@ def test_the_librarys_lock_is_removed_once_nobody_downloads(tmp_path, monkeypatc
 
 
 def test_a_lock_is_broken_only_after_its_holder_has_stopped_renewing(tmp_path, monkeypatch):
-    monkeypatch.setattr(lock, "RENEW_S", 0.0)
-    holder, waiter = (lock.Lock(str(tmp_path / "lock")) for _ in range(2))
+    monkeypatch.setattr(coordination, "RENEW_S", 0.0)
+    holder, waiter = (coordination.Lock(str(tmp_path / "lock")) for _ in range(2))
     assert holder.acquire() and not waiter.acquire()
     pauses = []
 
@@ -117,7 +117,11 @@ def test_a_lock_is_broken_only_after_its_holder_has_stopped_renewing(tmp_path, m
             holder.renew(len(pauses))
 
     waiter.wait(pause)
-    assert lock.STALE_S <= sum(pauses[100:]) <= lock.STALE_S + 2 * lock.PAUSE_MAX_S
+    assert (
+        coordination.STALE_S
+        <= sum(pauses[100:])
+        <= coordination.STALE_S + 2 * coordination.PAUSE_MAX_S
+    )
     assert waiter.acquire()
     holder.renew(0)
     holder.release()

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from swarmcache.tools.submit import samples
-from swarmcache.tools.submit.requests import Request, Use
+from swarmcache.tools.submit.job_script import Request, Use
 from swarmcache.tools.submit.samples import sample_inputs
 
 

@@ -25,19 +25,19 @@ from swarmcache.engine.client.daemon_client import Client
 from swarmcache.errors import DaemonUnavailable, UsageError
 from swarmcache.locating.client import FileLocations, Replica
 from swarmcache.tools.submit import scheduler, slurm, slurm_prolog, submit
-from swarmcache.tools.submit.grid_engine_requests import read_requests
+from swarmcache.tools.submit.grid_engine import read_requests
 from swarmcache.tools.submit.job_script import (
     SCRIPT_MAX_BYTES,
     NoPreference,
+    Request,
     array_tasks,
     names_at_scheduler,
     read_submission,
 )
-from swarmcache.tools.submit.prefetch import paths_to_prefetch
-from swarmcache.tools.submit.requests import Request
 from swarmcache.tools.submit.scheduler import CannotSubmit
 from swarmcache.tools.submit.slurm_prolog import comment_for, files_in
 from swarmcache.tools.submit.slurm_prolog import main as prolog
+from swarmcache.tools.submit.submit import paths_to_prefetch
 
 pytestmark = pytest.mark.slow
 

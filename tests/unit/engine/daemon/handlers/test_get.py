@@ -14,7 +14,7 @@ import pytest
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.daemon.directory_downloads import DirectoryDownload
-from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.pack_queue import PackBudget
 from swarmcache.directories.logic.request import DirectoryRequest, Goal
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.handlers import get as get_module

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from blake3 import blake3
 
-from swarmcache.directories.client.large_progress import LargeProgress
+from swarmcache.directories.client.agent import LargeProgress
 from swarmcache.engine.client.answers import Progress
 from swarmcache.engine.daemon.progress import progress_of
 from swarmcache.engine.daemon.transfers import disk_progress, files

@@ -15,6 +15,7 @@ from swarmcache.membership.logic.gossip.anti_entropy import (
     FAST_SYNC_S,
     MARKED_MAX,
     NEWS_WORTH_ASKING,
+    PROFILES_SAVED,
     QUIET_S,
     SOON_S,
     UNANSWERED_MAX,
@@ -40,7 +41,6 @@ from swarmcache.membership.logic.gossip.records import (
 )
 from swarmcache.membership.logic.gossip.sender import Budget
 from swarmcache.membership.logic.gossip.state import BUDGET_BYTES_PER_S
-from swarmcache.membership.logic.gossip.sync_replies import PROFILES_SAVED
 from swarmcache.membership.logic.gossip.view import Newcomer, View
 
 

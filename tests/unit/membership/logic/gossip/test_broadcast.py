@@ -8,8 +8,7 @@ from swarmcache.engine.logic.timers import Timers
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.membership.logic.gossip.broadcast import WAITING_MAX, Broadcast, Route
 from swarmcache.membership.logic.gossip.events import GossipEffect, SendDatagram
-from swarmcache.membership.logic.gossip.local_record import LocalRecord
-from swarmcache.membership.logic.gossip.members import Members
+from swarmcache.membership.logic.gossip.members import LocalRecord, Members
 from swarmcache.membership.logic.gossip.payloads import STATUSES_MAX, Statuses, decode_payload, stay
 from swarmcache.membership.logic.gossip.records import (
     BODY_BYTES,

@@ -13,12 +13,13 @@ from swarmcache.engine.wire.auth import ClusterKey, Keyring
 from swarmcache.membership.logic.gossip.datagram_auth import (
     COPIES_LINGER_US,
     ENVELOPE_BYTES,
+    LISTED_US,
+    NODES_MAX,
     SKEW_US,
     DatagramAuth,
     Opened,
 )
 from swarmcache.membership.logic.gossip.payloads import encode_ping
-from swarmcache.membership.logic.gossip.plain_nodes import LISTED_US, NODES_MAX
 from swarmcache.membership.logic.gossip.records import node_id
 
 OLD, NEW = (ClusterKey.from_secret(secret) for secret in (b"the old secret", b"the new secret"))

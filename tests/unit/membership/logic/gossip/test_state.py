@@ -9,7 +9,7 @@ import pytest
 
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.membership.logic.gossip import state as gossip
-from swarmcache.membership.logic.gossip.anti_entropy import FAST_SYNC_ROUNDS, AntiEntropy
+from swarmcache.membership.logic.gossip.anti_entropy import ASKED_MAX, FAST_SYNC_ROUNDS, AntiEntropy
 from swarmcache.membership.logic.gossip.broadcast import (
     CONFIRM_S,
     CONFIRM_WAITS,
@@ -58,7 +58,6 @@ from swarmcache.membership.logic.gossip.payloads import (
     encode_statuses,
     encode_statuses_wanted,
 )
-from swarmcache.membership.logic.gossip.profiles import ASKED_MAX
 from swarmcache.membership.logic.gossip.records import (
     RING,
     MemberState,

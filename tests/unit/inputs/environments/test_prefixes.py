@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from swarmcache.inputs.environments import prefixes, shebangs
+from swarmcache.inputs.environments import prefixes
 from swarmcache.inputs.environments.prefixes import Relocation
 from tests.support.tools import installed
 
@@ -60,7 +60,7 @@ def test_a_perl_script_can_still_be_given_to_another_perl(tmp_path):
     [("3.10.0-1160.el7", 127), ("5.0.21", 127), ("5.1.0", 255), ("5.14.0-70.el9", 255)],
 )
 def test_a_shebang_stays_as_long_as_the_kernel_reads_it(monkeypatch, release, limit):
-    monkeypatch.setattr(prefixes, "SHEBANG_MAX_BYTES", shebangs.line_max_bytes(release))
+    monkeypatch.setattr(prefixes, "SHEBANG_MAX_BYTES", prefixes.line_max_bytes(release))
 
     fits, too_long = (
         Relocation([b"/env"], b"/".ljust(length - len("#!/bin/bash"), b"x")).text(

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from swarmcache.directories.logic import portion
+from swarmcache.directories.logic import revision
 from swarmcache.directories.logic.revision import OverQuota, Ration, Revision
 from swarmcache.engine.wire.directories import Quota
 from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
@@ -114,7 +114,7 @@ def test_a_flat_directory_gives_no_more_files_than_can_be_mounted(monkeypatch):
     whole = snapshot_of({f"{number}.jpg": KIB for number in range(100)})
 
     assert cut(whole, GIB, pieces_max=10).files == 10
-    monkeypatch.setattr(portion, "SPLIT_ENTRIES_MAX", 99)
+    monkeypatch.setattr(revision, "SPLIT_ENTRIES_MAX", 99)
     assert cut(whole, GIB, pieces_max=10).files == 0
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarmcache.directories.logic.pack_budget import PackBudget
+from swarmcache.directories.logic.pack_queue import PackBudget
 from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES
 
 

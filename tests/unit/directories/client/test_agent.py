@@ -5,7 +5,7 @@ import sys
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.directories.client.large_progress import LargeProgress
+from swarmcache.directories.client.agent import LargeProgress
 from swarmcache.engine.client.answers import Progress
 
 SUMMED = ("from_peers_bytes", "from_file_server_bytes", "recovered_bytes", "disk_work_done")

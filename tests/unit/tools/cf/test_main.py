@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.errors import UsageError
-from swarmcache.tools.cf.arguments import (
+from swarmcache.tools.cf.main import (
     COPY,
     DESTINATION,
     HELP,

@@ -4,7 +4,7 @@ import pytest
 from rich.cells import cell_len
 
 from swarmcache.engine.wire.local import CachedFile
-from swarmcache.tools.cache.table import FileTable
+from swarmcache.tools.cache.local import FileTable
 
 PATH = "/nfs/projects/speech/" + "模型/long-directory/" * 6 + "model.safetensors"
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.directories.daemon import access_check
-from swarmcache.directories.daemon.access_check import FILES_PER_CALL, AccessCheck
+from swarmcache.directories.daemon import permits
+from swarmcache.directories.daemon.permits import FILES_PER_CALL, AccessCheck
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.errors import SourceFailed
 from tests.support.descriptors import has_open
@@ -72,7 +72,7 @@ class Source:
 @pytest.fixture
 def source(tmp_path, monkeypatch):
     source = Source(tmp_path / "source")
-    monkeypatch.setattr(access_check, "os", SimpleNamespace(**vars(os) | {"open": source.open}))
+    monkeypatch.setattr(permits, "os", SimpleNamespace(**vars(os) | {"open": source.open}))
     return source
 
 
