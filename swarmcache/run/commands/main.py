@@ -8,10 +8,9 @@ from contextlib import suppress
 
 from swarmcache.engine.client.calls.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.run.commands import LOADED_S
-from swarmcache.run.coordinator.main import run_command
+from swarmcache.run.coordinator.main import run_command, start_swarm, stop_swarm
 from swarmcache.run.coordinator.planning import working_directory
 from swarmcache.run.coordinator.share import checked_name
-from swarmcache.run.coordinator.start_stop import start_swarm, stop_swarm
 from swarmcache.run.inputs import absolute, parse_inputs
 from swarmcache.run.logic.protocol import Input, Options
 from swarmcache.run.workspace.settings import is_turned_on

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.run.fetcher.earlier_states import EarlierStates
+from swarmcache.run.fetcher.requests import EarlierStates
 
 
 @pytest.mark.parametrize(
