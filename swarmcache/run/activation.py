@@ -27,8 +27,9 @@ import msgspec
 
 from swarmcache.errors import LocalError
 from swarmcache.run.job import Context
-from swarmcache.run.processes import die_with
-from swarmcache.run.reports import send_reply
+from swarmcache.run.logic.protocol import Reply
+from swarmcache.run.processes import fork_child
+from swarmcache.run.reports import parts_of, send
 from swarmcache.values.fs_encoding import fsdecoded, fsencoded
 
 # The output of the scripts goes to stderr. The shell's state comes back on the former stdout.
@@ -248,11 +249,8 @@ def start_activation(request: bytes, directory: bytes) -> None:
 
     ``directory``: the job's working directory.
     """
-    agent = os.getpid()
-    if os.fork():
-        return
-    try:
-        die_with(agent)
+
+    def answer() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
         with suppress(OSError):
             os.chdir(directory)
@@ -260,9 +258,10 @@ def start_activation(request: bytes, directory: bytes) -> None:
             result = _activate(msgspec.msgpack.decode(request, type=_Request))
         except Exception as error:  # the coordinator waits for a reply
             result = _Result(error=os.fsencode(f"--env: cannot activate it on a node: {error}"))
-        send_reply(msgspec.msgpack.encode(result))
-    finally:
-        os._exit(0)
+        for part in parts_of(msgspec.msgpack.encode(result)):
+            send(Reply(part))
+
+    fork_child(answer)
 
 
 def _activate(request: _Request) -> _Result:

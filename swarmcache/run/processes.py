@@ -8,6 +8,7 @@ import resource
 import shlex
 import signal
 import sys
+from collections.abc import Callable
 from typing import NoReturn
 
 from swarmcache.run import code_archive
@@ -41,6 +42,21 @@ def die_with(parent: int) -> None:
     libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     if os.getppid() != parent:
         os._exit(1)
+
+
+def fork_child(work: Callable[[], object]) -> int:
+    """Call ``work`` in a child that dies with this process, and return its id. Raises OSError.
+
+    The child exits however ``work`` ends, since it would otherwise run its parent's clean-up.
+    """
+    parent = os.getpid()
+    if child := os.fork():
+        return child
+    try:
+        die_with(parent)
+        work()
+    finally:
+        os._exit(0)
 
 
 def become_idle() -> NoReturn:

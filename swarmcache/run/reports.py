@@ -14,7 +14,6 @@ from swarmcache.run.logic.protocol import (
     Alive,
     Leaving,
     Problem,
-    Reply,
     Report,
     Unfit,
     Unsaved,
@@ -53,11 +52,6 @@ class Pulse:
 def clean_up_pulse() -> Callable[[], None]:
     """Return a function to call while a clean-up advances, which keeps the coordinator waiting."""
     return partial(Pulse().send, Leaving())
-
-
-def send_reply(reply: bytes) -> None:
-    for part in parts_of(reply):
-        send(Reply(part))
 
 
 def parts_of(data: bytes) -> list[bytes]:

@@ -32,22 +32,19 @@ def has_permanent_daemon() -> bool:
     return False
 
 
-def finds_daemon() -> bool:
-    """Whether a client finds a daemon that it can use: a permanent one, or that of ``start``."""
-    try:
-        connect(None, None).check_protocol()
-    except DaemonUnavailable:
-        return False
-    return True
-
-
-def protocol_mismatch() -> LocalProtocolMismatch | None:
-    """The error of a client here, if the daemon that it finds has another protocol number."""
+def daemon_fault() -> DaemonUnavailable | None:
+    """Why a client here finds no daemon that it can use: a permanent one, or that of ``start``."""
     try:
         connect(None, None).check_protocol()
     except DaemonUnavailable as error:
-        return error if isinstance(error, LocalProtocolMismatch) else None
+        return error
     return None
+
+
+def protocol_mismatch() -> LocalProtocolMismatch | None:
+    """The ``daemon_fault``, if it is that the daemon has another protocol number."""
+    fault = daemon_fault()
+    return fault if isinstance(fault, LocalProtocolMismatch) else None
 
 
 def configured_encryption() -> Encryption | None:

@@ -21,7 +21,6 @@ from swarmcache.writeback.copy import CopyOutcome, CopyProgress, copy_files
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from swarmcache.engine.client.daemon_client import AnyPath
-    from swarmcache.writeback.copy import CopyProgress
 
 # Without a progress bar, a copy that has waited this long for a slot says so on stderr.
 WAIT_S = 10.0
@@ -121,7 +120,7 @@ class _Bar:
     """Progress on stderr."""
 
     def __init__(self, wanted: bool) -> None:
-        self._tally, self._meter = CopyTally(), Meter() if wanted else None
+        self._tally, self._meter = _CopyTally(), Meter() if wanted else None
         self._started_s = time.monotonic()
         self._reported = False
 
@@ -144,7 +143,7 @@ class _Bar:
             self._meter.clear()
 
 
-class CopyTally:
+class _CopyTally:
     """The files of a ``cp``."""
 
     def __init__(self) -> None:

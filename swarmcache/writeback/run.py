@@ -65,10 +65,6 @@ class CopyProgress:
     waiting_for: str = ""
 
 
-def _show_nothing(_: CopyProgress) -> None:
-    pass
-
-
 class Run:
     """The state that the copies of one call share, in any of its threads.
 
@@ -87,7 +83,7 @@ class Run:
         self.register = register
         self.update = update
         self.abandoned: Callable[[str], list[CopyOutcome]] = lambda _: []
-        self.on_progress: Callable[[CopyProgress], None] = _show_nothing
+        self.on_progress: Callable[[CopyProgress], None] = lambda _: None
         self.timeout_s = math.inf if timeout_s is None else timeout_s
         self.end_s = now_s() + self.timeout_s
         self.fault = ""

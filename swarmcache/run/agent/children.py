@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING
 
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.logic import protocol as messages
@@ -29,8 +29,8 @@ from swarmcache.run.logic.protocol import (
     decode_report,
 )
 from swarmcache.run.mounts import namespace
-from swarmcache.run.observer.main import Assignment, Observer
-from swarmcache.run.processes import die_with
+from swarmcache.run.observer.main import Observer
+from swarmcache.run.processes import fork_child
 from swarmcache.run.reports import send, send_problem
 from swarmcache.run.watch.originals import report_changes
 from swarmcache.run.watch.removals import HeldCaches
@@ -96,22 +96,18 @@ def fork_apart(work: Callable[[], None], stdin: int | None, kept_fd: int = -1) -
     Returns the child's id and the end of that pipe to read from. Raises OSError.
     """
     read_fd, write_fd = os.pipe()
-    parent = os.getpid()
-    child = os.fork()
-    if child:
-        os.close(write_fd)
-        return child, read_fd
 
-    try:
-        die_with(parent)
+    def work_apart() -> None:
         os.dup2(write_fd if stdin is None else stdin, 0)
         for output_fd in (1, 2):
             os.dup2(write_fd, output_fd)
         os.closerange(3, kept_fd)
         os.closerange(max(3, kept_fd + 1), max(map(int, os.listdir("/proc/self/fd"))) + 1)
         work()
-    finally:
-        os._exit(0)
+
+    child = fork_child(work_apart)
+    os.close(write_fd)
+    return child, read_fd
 
 
 def _reporting_failure(work: Callable[[], None], purpose: str) -> None:
@@ -133,14 +129,12 @@ class ServerProcess:
         self.ready_fd, ready_write_fd = os.pipe()
         self._exited = False
 
-        agent_pid = os.getpid()
-        self._pid = os.fork()
-        if self._pid == 0:
-            die_with(agent_pid)
+        def serve() -> None:
             os.dup2(server_stdin_fd, 0)
             os.close(self._orders_fd)
             _become_server(plan, directories, alive_write_fd, ready_write_fd)
 
+        self._pid = fork_child(serve)
         os.close(server_stdin_fd)
         os.close(alive_write_fd)
 
@@ -185,11 +179,8 @@ def _wait_until(condition: Callable[[], bool], wait_max_s: float) -> bool:
     return True
 
 
-def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> NoReturn:
-    """Run the server in the forked child, then exit. SIGTERM stays blocked.
-
-    A return or an exception would run the agent's clean-up in the child.
-    """
+def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd: int) -> None:
+    """In the child: run the server. SIGTERM stays blocked."""
     try:
         with lasting_imports():
             from swarmcache.run.server.main import serve
@@ -199,8 +190,6 @@ def _become_server(plan: Plan, directories: Directories, alive_fd: int, ready_fd
         send_problem(str(error), fatal=True)
     except BaseException as error:
         send_problem(traceback.format_exception_only(error)[-1].strip(), fatal=True)
-    finally:
-        os._exit(0)
 
 
 class ObserverProcess:
@@ -224,8 +213,7 @@ class ObserverProcess:
         self._child: Child | None = None
 
         def observe() -> None:
-            explores = socket.gethostname() in request.explorers
-            Observer(Assignment(swarm, order, request, explores, copies, caches)).run()
+            Observer(swarm, order, request, copies, caches).run()
 
         with suppress(OSError):  # at the limit on processes, the job itself comes first
             stdin, self._orders = os.pipe()
@@ -348,8 +336,9 @@ class WatcherProcess:
             self._watcher.end(0.0, forks_max_s=_COMPANIONS_MAX_S if self._has_companions else 0.0)
 
         if compare_originals and not self._order.options.max_stale_s:
+            compare = partial(report_changes, self._order)
             with suppress(OSError):
-                Child(self._compare, _WATCHER_PURPOSE, _relay_problem).end(_COMPARISON_MAX_S)
+                Child(compare, _WATCHER_PURPOSE, _relay_problem).end(_COMPARISON_MAX_S)
 
     def _report_removals(self) -> None:
         """Tell the user and the watcher of each cache that has been removed."""
@@ -376,9 +365,6 @@ class WatcherProcess:
         from swarmcache.run.watch.watcher import Watcher
 
         Watcher(self._order, listener, self._save).run()
-
-    def _compare(self) -> None:
-        report_changes(self._order)
 
 
 def _listen(listener: socket.socket, order: Fetch) -> bool:

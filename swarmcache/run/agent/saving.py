@@ -89,12 +89,8 @@ def save_added_files(
 
 def save_undelivered(plan: Plan, environ: Mapping[str, str], files: Sequence[AddedFile]) -> None:
     """Save the results that a copy tool cannot deliver, while the job runs."""
-    if not save_added_files(plan, files, environ, _ignore, _ignore, lambda: None):
+    if not save_added_files(plan, files, environ, lambda _: None, lambda _: None, lambda: None):
         _report_unsaved(files, "they are only where the job has copied them from")
-
-
-def _ignore(_: list[AddedFile]) -> None:
-    return
 
 
 def run_name(plan: Plan) -> str:

@@ -56,7 +56,7 @@ def rank_variables(
     if not is_turned_on("launcher_hooks", environ):
         return {}
 
-    script = entering_script(swarm)
+    script = _entering_script(swarm)
     variables = flux.plugin_variables(environ)
 
     # Ranks on this host are children of the command, and under Slurm MPI starts the rest with srun.
@@ -70,7 +70,7 @@ def rank_variables(
     return variables
 
 
-def entering_script(swarm: str) -> str:
+def _entering_script(swarm: str) -> str:
     """A line of bash that executes its arguments, in the swarm's namespace if the host has that.
 
     The line passes through login shells. For csh it has no newline and no "!".

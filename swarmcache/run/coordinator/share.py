@@ -11,13 +11,12 @@ import select
 import signal
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from typing import NoReturn
 
 import msgspec
 
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.logic.protocol import ALONE, Plan
-from swarmcache.run.processes import die_with
+from swarmcache.run.processes import fork_child
 from swarmcache.system.console import BadOption, report
 from swarmcache.system.files.mount_table import MountTable, find_mount
 from swarmcache.values.locations import NO_JOB, SHARE_NAME_PATTERN
@@ -83,9 +82,7 @@ def _visit(root: str, name: str, timeout_s: float) -> _Found:
     if not os.path.isabs(root):
         return _Found(problem=f"there is no home directory for the meeting place: {_ELSEWHERE}")
     result, result_end = os.pipe()
-    parent, child = os.getpid(), os.fork()
-    if child == 0:
-        _visit_as_child(root, name, parent, result_end)
+    child = fork_child(lambda: _visit_as_child(root, name, result_end))
     os.close(result_end)
     with open(result, "rb") as pipe:
         if not select.select([pipe], [], [], min(timeout_s, _WAIT_MAX_S))[0]:
@@ -99,16 +96,12 @@ def _visit(root: str, name: str, timeout_s: float) -> _Found:
     return msgspec.msgpack.decode(data, type=_Found)
 
 
-def _visit_as_child(root: str, name: str, parent: int, result_fd: int) -> NoReturn:
-    try:
-        die_with(parent)
-        for fd in {0, 1, 2} - {result_fd}:  # a hung process must not keep the job's pipes open
-            os.dup2(os.open(os.devnull, os.O_RDWR), fd)
-        found = _read(root, name)
-        found.problem = found.problem.encode(errors="replace").decode()
-        os.write(result_fd, msgspec.msgpack.encode(found))
-    finally:
-        os._exit(0)
+def _visit_as_child(root: str, name: str, result_fd: int) -> None:
+    for fd in {0, 1, 2} - {result_fd}:  # a hung process must not keep the job's pipes open
+        os.dup2(os.open(os.devnull, os.O_RDWR), fd)
+    found = _read(root, name)
+    found.problem = found.problem.encode(errors="replace").decode()
+    os.write(result_fd, msgspec.msgpack.encode(found))
 
 
 def _read(root: str, name: str) -> _Found:

@@ -81,7 +81,7 @@ class _Fetcher:
             is_progress_due = isinstance(event, rounds.TimePassed | rounds.RequestsEnded)
             if is_progress_due and not self._rounds.is_ready:
                 send(self._context.requests.progress.take_report())
-            if _job_has_started():
+            if select.select([0], [], [], 0)[0]:  # the further line on stdin
                 self._handle(rounds.JobStarted())
             self._handle(event)
 
@@ -157,11 +157,6 @@ class _Fetcher:
         late = [job_input for job_input in self._inputs if not job_input.is_awaited]
         are_directories = side_by_side(os.path.isdir, [each.given.path for each in late])
         self._events.put(rounds.ReadyReported(set(compress(late, are_directories))))
-
-
-def _job_has_started() -> bool:
-    readable, _, _ = select.select([0], [], [], 0)
-    return bool(readable)
 
 
 def main(agent_began_s: float) -> NoReturn:

@@ -69,7 +69,6 @@ class Mounting:
         self._has_own_daemon = order.cache_users is not CacheUsers.ALL_JOBS
         self._is_cache_shared = order.cache_users is not CacheUsers.THIS_JOB
         self._own_trees = OwnTrees(order.directories, job.on_progress)
-        self._memory_bytes = order.memory_bytes
         self._working_directory = options.working_directory
         self._job = job
         self._channel = channel
@@ -299,7 +298,7 @@ class Mounting:
             data = [mount for mount in wholes if mount.point in self._findings.crowded_data]
             try:
                 if data:
-                    order_listings(namespace, tree, data, self._memory_bytes)
+                    order_listings(namespace, tree, data)
             except Unordered as error:
                 unordered |= {mount.point: str(error) for mount in data}
         return unordered

@@ -12,6 +12,7 @@ the addresses that the tracker's node offers. To *tell* is to print a line for t
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,7 @@ from swarmcache.run.logic import events, handover
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic.events import Effect, EndLauncher, Send, Tell
 from swarmcache.run.logic.lifetime import HEARTBEAT_S
-from swarmcache.run.logic.observers import Observers
+from swarmcache.run.logic.observers import NodeId, Observers
 from swarmcache.run.logic.origins import totals_of_job
 from swarmcache.run.logic.phases import PhaseTimes
 from swarmcache.run.logic.problems import READ_ONLY, Problems, choices, isolated, summary
@@ -213,6 +214,15 @@ class Coordinator:
     def has_mounts(self) -> bool:
         return any(node.has_mounts for node in self._nodes)
 
+    def _names_where(self, condition: Callable[[_Node], bool]) -> dict[NodeId, str]:
+        """The names of the running nodes that meet a condition."""
+        return {
+            (number, index): node.name
+            for number, launcher in self._launchers.items()
+            for index, node in enumerate(launcher.nodes)
+            if node.is_running and condition(node)
+        }
+
     def _comparer(self) -> str:
         """The node that compares the mounted files with their originals, on behalf of all."""
         return next((node.name for node in self._nodes if node.has_mounts and node.is_running), "")
@@ -303,12 +313,7 @@ class Coordinator:
     def _ask_observers(self, event: events.CommandDue, now_s: float) -> list[Effect]:
         if not self._plan.stays:
             return []
-        ready = {
-            (number, index): node.name
-            for number, launcher in self._launchers.items()
-            for index, node in enumerate(launcher.nodes)
-            if node.ready and node.is_running
-        }
+        ready = self._names_where(lambda node: node.ready)
         request = self.observers.ask(event, ready, len(self._nodes), now_s)
         return self._to_all(messages.Started(request))
 
@@ -355,12 +360,7 @@ class Coordinator:
         """Advance the rounds of releases. The heartbeats are frequent enough for their timeout."""
         if self._releases.is_idle:
             return []
-        awaited = {
-            (number, index): node.name
-            for number, launcher in self._launchers.items()
-            for index, node in enumerate(launcher.nodes)
-            if node.has_mounts and node.is_running and node.silent_beats < _SILENT_BEATS
-        }
+        awaited = self._names_where(lambda it: it.has_mounts and it.silent_beats < _SILENT_BEATS)
         orders = self._releases.advance(awaited.keys(), now_s)
         for late in self._releases.late & awaited.keys():
             self._problems.add(awaited[late], _LATE)

@@ -32,9 +32,7 @@ class Lifetime(Struct):
     terminated: bool = False
     stdin_ended: bool = False
     stopped: bool = False
-    is_comparer: bool = (
-        False  # this node compares the mounted files with their originals at the end
-    )
+    is_comparer: bool = False  # it compares the mounted files with their originals in the end
 
     def is_cut_off(self, now_s: float) -> bool:
         """Whether the coordinator is gone."""

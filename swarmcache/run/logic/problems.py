@@ -6,6 +6,7 @@ often, and there are at most ``LINES_MAX`` lines and a last one that says so.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from swarmcache.run.logic.protocol import Chosen, Totals
@@ -61,10 +62,7 @@ def isolated(totals: Mapping[str, Totals]) -> list[str]:
     Nodes that read different files need no peers. A node that was first gets nothing from its
     peers either, but sends to them.
     """
-    readers: dict[int, int] = {}
-    for each in totals.values():
-        for file in each.files:
-            readers[file] = readers.get(file, 0) + 1
+    readers = Counter(file for each in totals.values() for file in each.files)
     return [
         node
         for node, each in totals.items()

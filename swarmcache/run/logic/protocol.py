@@ -252,7 +252,7 @@ class CacheUsers(StrEnum):
 class Fetch(Message):
     """From an agent to its fetcher. ``directories``: those of the node's links.
 
-    ``has_daemon``: False after a reported failure. ``memory_bytes``: as in ``Plan``.
+    ``has_daemon``: False after a reported failure.
     """
 
     options: Options
@@ -260,7 +260,6 @@ class Fetch(Message):
     editable: bool
     has_daemon: bool
     cache_users: CacheUsers = CacheUsers.THIS_JOB
-    memory_bytes: int | None = None
 
 
 class Join(Message):

@@ -23,11 +23,11 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple
 
 from swarmcache.run import system_calls
 from swarmcache.run.logic.name_watch import Cover
-from swarmcache.run.processes import become_idle, die_with
+from swarmcache.run.processes import become_idle, fork_child
 from swarmcache.run.task.full_paths import wrapped_paths
 from swarmcache.system.files.stale_names import STALE_NAME_TYPES
 from swarmcache.system.job_mounts import RECORD, namespace_of, read_points
@@ -195,10 +195,7 @@ def _fork(work: Work, stack: ExitStack, timeout_s: float | None) -> tuple[int, b
     Returns the child's id and the result. Raises the child's OSError.
     """
     read_fd, write_fd = os.pipe()
-    parent = os.getpid()
-    child = os.fork()
-    if child == 0:
-        _reply_to(parent, work, write_fd)
+    child = fork_child(partial(_reply, work, write_fd))
     os.close(write_fd)
 
     with open(read_fd, "rb") as pipe:
@@ -216,19 +213,14 @@ def _fork(work: Work, stack: ExitStack, timeout_s: float | None) -> tuple[int, b
     return child, result
 
 
-def _reply_to(parent: int, work: Work, write_fd: int) -> NoReturn:
+def _reply(work: Work, write_fd: int) -> None:
     """In the child: do the work, and write ``:RESULT`` or ``ERRNO:``."""
     try:
-        die_with(parent)
-        try:
-            reply = b":" + (work() or b"")
-        except Exception as error:
-            reply = b"%d:" % (getattr(error, "errno", 0) or errno.EIO)
-
-        with open(write_fd, "wb") as pipe:
-            pipe.write(reply)
-    finally:
-        os._exit(0)
+        reply = b":" + (work() or b"")
+    except Exception as error:
+        reply = b"%d:" % (getattr(error, "errno", 0) or errno.EIO)
+    with open(write_fd, "wb") as pipe:
+        pipe.write(reply)
 
 
 def _os_error(number: int) -> OSError:

@@ -39,16 +39,14 @@ class Unordered(LocalError):
     """Directories keep the order of the cache's disk. The text says why."""
 
 
-def order_listings(
-    namespace: Namespace, tree: Tree, wholes: Sequence[Mount], job_memory_bytes: int | None
-) -> None:
+def order_listings(namespace: Namespace, tree: Tree, wholes: Sequence[Mount]) -> None:
     """Set the ``overlay`` of these mounts of one tree. It forks. Raises Unordered."""
     directories = tree.listings(mount.source for mount in wholes)
     if directories is None:
         raise Unordered("the scan of its copy has not recorded the order")
 
     copy = wholes[0].copy.removesuffix(wholes[0].source.removeprefix(tree.root))
-    memory_bytes = min(filter(None, [memory_limit_bytes(), job_memory_bytes]))
+    memory_bytes = memory_limit_bytes()
     try:
         hidden = os.statvfs(namespace.hidden_directory)
         if not names_fit_in_memory(directories, hidden.f_files - hidden.f_ffree, memory_bytes):

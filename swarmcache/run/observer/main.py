@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import os
 import select
+import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 from swarmcache.run.inotify_events import heads_of
 from swarmcache.run.logic import observations
@@ -46,32 +46,25 @@ from swarmcache.system.service.heap import trim_heap
 _GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.5
 
 
-class Assignment(NamedTuple):
-    """What to observe. ``caches``: the cache directories, or the user's directories in them.
-
-    ``explores``: this node's scout also guesses where the job may read.
-    """
-
-    swarm: str
-    order: Fetch
-    request: Observe
-    explores: bool
-    copies: Sequence[Cached]
-    caches: Sequence[bytes]
-
-
 class Observer:
-    """The observer of one node."""
+    """The observer of one node. ``caches``: the cache directories, or the user's in them."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment = assignment
-        order, explores = assignment.order, assignment.explores
+    def __init__(
+        self,
+        swarm: str,
+        order: Fetch,
+        request: Observe,
+        copies: Sequence[Cached],
+        caches: Sequence[bytes],
+    ) -> None:
+        self._order, self._request, self._caches = order, request, caches
+        explores = socket.gethostname() in request.explorers
         # The trial forks, so it comes before the threads.
         self._can_mount = bool(namespace.find(order.directories)) or not namespace.obstacle()
-        self._sampler = Sampler(assignment.swarm)
+        self._sampler = Sampler(swarm)
         self._inotify = Inotify()
         self._copies = Copies(order, self._inotify)
-        mounts = self._copies.add(assignment.copies)
+        mounts = self._copies.add(copies)
         self._inotify.take_events()  # those of its own listings
 
         self._scout = Scout(self._inotify, explores=explores)
@@ -82,7 +75,7 @@ class Observer:
         self._received = b""
 
     def run(self) -> None:
-        request, options = self._assignment.request, self._assignment.order.options
+        request, options = self._request, self._order.options
         if not is_swarmcache(request.command):
             environ = {"PATH": os.fsdecode(request.search_path)}
             self._scout.follow_program(Program(request.command, options.working_directory, environ))
@@ -141,7 +134,7 @@ class Observer:
                 self._originals.note_sample(found)
 
     def _result(self) -> observations.Observation:
-        fetched = FetchedFiles(self._assignment.caches)
+        fetched = FetchedFiles(self._caches)
         return observations.Observation(
             uses=self._copies.uses(),
             reads=self._originals.result(fetched, self._sampler.read_max_bytes),

@@ -85,7 +85,7 @@ class Scout:
         self._order = itertools.count()
         self._tasks: queue.PriorityQueue[tuple[int, int, Callable[[], object]]]
         self._tasks = queue.PriorityQueue()
-        self._later(0, own_places)  # before any watch, so that no other thread waits for it
+        self.soon(own_places)  # before any watch, so that no other thread waits for it
         threading.Thread(target=self._work, daemon=True).start()
 
     def server_mount_of(self, path: bytes) -> bytes | None:
@@ -99,20 +99,20 @@ class Scout:
     def follow_program(self, program: Program) -> None:
         subject = (*program.words, program.working_directory, len(program.environ))
         if self._spend("programs", hash(subject)):
-            self._later(0, partial(self._examine_program, program))
+            self.soon(partial(self._examine_program, program))
 
     def follow_directory(self, directory: bytes) -> None:
         """The job has listed this directory, or has opened a file in it."""
         if self._spend("directories", directory):
-            self._later(0, partial(self._examine_directory, directory))
+            self.soon(partial(self._examine_directory, directory))
 
     def follow_file(self, path: bytes) -> None:
         """The job has opened this path."""
         if self._spend("files", path):
-            self._later(0, partial(self._examine_file, path))
+            self.soon(partial(self._examine_file, path))
 
     def soon(self, task: Callable[[], object]) -> None:
-        """Run another's task that may wait for a file server, before any guess."""
+        """Run a task that may wait for a file server, before any guess."""
         self._later(0, task)
 
     def wait(self, wait_max_s: float, *, for_guesses: bool) -> None:

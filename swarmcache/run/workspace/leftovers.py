@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from swarmcache.run.processes import die_with
+from swarmcache.run.processes import fork_child
 from swarmcache.run.reports import clean_up_pulse
 from swarmcache.run.workspace.owners import IsNeeded, is_reserved
 from swarmcache.run.workspace.removal import remove_tree
@@ -35,21 +35,10 @@ def remove_in_background(
 
     That can take minutes, for which the job must not wait. Without a child, they stay for the next.
     """
-    agent = os.getpid()
     with ExitStack() as locks, suppress(OSError):
-        leftovers = seize(parents, locks, is_needed, swarm)
-        if not leftovers:
-            return
-
-        child = os.fork()
-        if child:
+        if leftovers := seize(parents, locks, is_needed, swarm):
+            child = fork_child(lambda: remove(leftovers, clean_up_pulse()))
             stack.callback(os.waitpid, child, 0)
-        else:
-            try:
-                die_with(agent)
-                remove(leftovers, clean_up_pulse())
-            finally:
-                os._exit(0)
 
 
 def seize(
