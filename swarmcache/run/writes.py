@@ -14,7 +14,7 @@ from contextlib import suppress
 
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.run import system_calls
-from swarmcache.run.inotify_events import events_in, name_in, watch_of
+from swarmcache.run.inotify import events_in, name_in, watch_of
 from swarmcache.system.procfs import descriptors_of, is_open_for_writing, processes_of
 from swarmcache.values.paths import with_ancestors
 

@@ -15,9 +15,8 @@ from functools import partial
 from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
-from swarmcache.run.inotify_events import HEAD, IN_MASK_ADD, IN_OPEN, name_in
+from swarmcache.run.inotify import HEAD, IN_MASK_ADD, IN_OPEN, Inotify, name_in
 from swarmcache.run.logic.protocol import Mount
-from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.own_reads import is_own
 from swarmcache.run.observer.scout import Scout
 from swarmcache.system.job_mounts import read_released

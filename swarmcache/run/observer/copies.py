@@ -19,10 +19,9 @@ from itertools import chain, compress
 
 from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.errors import SwarmcacheError
-from swarmcache.run.inotify_events import HEAD, IN_OPEN, OVERFLOW, heads_of, open_event, watch_of
+from swarmcache.run.inotify import HEAD, IN_OPEN, OVERFLOW, Inotify, heads_of, open_event, watch_of
 from swarmcache.run.logic.observations import InputUse, bitmap_of
 from swarmcache.run.logic.protocol import Cached, Fetch, Kind, Mount
-from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.watch.journal import Journal
 from swarmcache.system.copies import user_directory_of
 from swarmcache.values.locations import EXTRACTIONS_ROOT

@@ -17,7 +17,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 
-from swarmcache.run.inotify_events import heads_of
+from swarmcache.run.inotify import Inotify, heads_of
 from swarmcache.run.logic import observations
 from swarmcache.run.logic.observer_limits import Pace
 from swarmcache.run.logic.protocol import (
@@ -33,7 +33,6 @@ from swarmcache.run.logic.protocol import (
 from swarmcache.run.mounts import namespace
 from swarmcache.run.observer.bypass import Bypass
 from swarmcache.run.observer.copies import Copies
-from swarmcache.run.observer.inotify import Inotify
 from swarmcache.run.observer.originals import Originals
 from swarmcache.run.observer.own_reads import FetchedFiles, is_swarmcache
 from swarmcache.run.observer.sampling import Program, Sampler

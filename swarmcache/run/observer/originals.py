@@ -11,7 +11,7 @@ from collections.abc import Container
 from collections.abc import Set as AbstractSet
 from itertools import filterfalse
 
-from swarmcache.run.inotify_events import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
+from swarmcache.run.inotify import HEAD, IN_ISDIR, IN_OPEN, name_in, watch_of
 from swarmcache.run.logic.observations import (
     ENTRIES_MIN,
     FINDINGS_MAX,

@@ -22,8 +22,7 @@ from contextlib import suppress
 from functools import partial
 
 from swarmcache.errors import SourceUnreadable
-from swarmcache.run.inotify_events import IN_CLOSE_WRITE, IN_CREATE, IN_MOVED_TO, IN_OPEN
-from swarmcache.run.observer.inotify import Inotify
+from swarmcache.run.inotify import IN_CLOSE_WRITE, IN_CREATE, IN_MOVED_TO, IN_OPEN, Inotify
 from swarmcache.run.observer.own_reads import is_own, is_swarmcache, own_places
 from swarmcache.run.observer.sampling import Program
 from swarmcache.system.files.mount_table import MountTable, find_mount

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from swarmcache.run.inotify_events import heads_of
+from swarmcache.run import inotify
+from swarmcache.run.inotify import heads_of
 from swarmcache.run.logic.protocol import Mount
-from swarmcache.run.observer import inotify
 from swarmcache.run.observer.bypass import DIRECTORIES_MAX, Bypass
 
 COPIED = ["single/file", "tree/a/b/file", "tree/train.py", "tree/excluded", "tree/logs/file"]

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.run.inotify_events import heads_of
+from swarmcache.run import inotify
+from swarmcache.run.inotify import heads_of
 from swarmcache.run.logic.closing_report import united
 from swarmcache.run.logic.protocol import Fetch, Input, Kind, Mount, Options
-from swarmcache.run.observer import copies, inotify
+from swarmcache.run.observer import copies
 from swarmcache.run.observer.copies import Inventory
 from swarmcache.run.watch.journal import Journal
 

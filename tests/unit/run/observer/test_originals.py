@@ -2,8 +2,7 @@
 
 import pytest
 
-from swarmcache.run.inotify_events import heads_of
-from swarmcache.run.observer.inotify import Inotify
+from swarmcache.run.inotify import Inotify, heads_of
 from swarmcache.run.observer.originals import Originals
 from swarmcache.run.observer.sampling import OpenFile, Program
 from swarmcache.run.observer.scout import Scout

@@ -1,25 +1,66 @@
-"""The observer's inotify instance, within its share of the user's limits."""
+"""Reads inotify's events, within a share of the user's limits.
+
+An event stays the bytes that the kernel has sent. Sets of those are compared without running Python
+code for each open of the job.
+"""
 
 from __future__ import annotations
 
 import errno
 import mmap
 import os
+import re
+import struct
+from collections.abc import Iterable
 from contextlib import suppress
+from operator import itemgetter
 from pathlib import Path
 
 from swarmcache.run import system_calls
-from swarmcache.run.inotify_events import events_in
 from swarmcache.run.logic.observer_limits import watch_allowance
 from swarmcache.system.procfs import inotify_watch_counts
 
+IN_CLOSE_WRITE, IN_OPEN, IN_MOVED_TO, IN_CREATE = 0x8, 0x20, 0x80, 0x100
+IN_ISDIR, IN_MASK_ADD = 0x40000000, 0x20000000
+HEAD = struct.Struct("iI")  # the start of an event: its watch and its mask
+OVERFLOW = HEAD.pack(-1, 0x4000)
+
+_FIXED_PART = struct.Struct("iIII")  # struct inotify_event, without its name
+# An event ends with the length of its name, and the name. That is padded to a multiple of 16 bytes.
+_NAMES = (re.escape(struct.pack("I", length)) + b".{%d}" % length for length in range(0, 1025, 16))
+_EVENT = re.compile(b"(?s).{12}(?:%s)" % b"|".join(_NAMES))
 _IN_ONLYDIR, _IN_DONT_FOLLOW = 0x1000000, 0x2000000
 _READ_BYTES = 1 << 20  # about a full queue
 _LIMITS = Path("/proc/sys/fs/inotify")
 
 
+def events_in(buffer: bytes | mmap.mmap, size_bytes: int) -> list[bytes]:
+    """The events that one read has put at the start of a buffer."""
+    return _EVENT.findall(buffer, 0, size_bytes)
+
+
+def open_event(watch: int, name: bytes) -> bytes:
+    """The event that an open of this file causes."""
+    padded = name.ljust(len(name) // 16 * 16 + 16, b"\0")
+    return _FIXED_PART.pack(watch, IN_OPEN, 0, len(padded)) + padded
+
+
+def heads_of(events: Iterable[bytes]) -> set[bytes]:
+    return set(map(itemgetter(slice(HEAD.size)), events))
+
+
+def watch_of(event: bytes) -> int:
+    watch: int = HEAD.unpack_from(event)[0]
+    return watch
+
+
+def name_in(event: bytes) -> bytes:
+    """The file name in an event; empty if the event concerns the watched directory itself."""
+    return event[_FIXED_PART.size :].rstrip(b"\0")
+
+
 class Inotify:
-    """An instance. If the user has none to spare, it takes no watches."""
+    """The observer's instance. If the user has none to spare, it takes no watches."""
 
     def __init__(self) -> None:
         self._fd: int | None = None
