@@ -77,8 +77,12 @@ def run_demo(size_bytes: int, *, stay: bool) -> int:
         code = 1
     finally:
         signals.ignore()
+        bad_ends = demo.stop() if demo is not None else []
         left = demo.clean_up() if demo is not None else []
         signals.restore()
+    for bad_end in bad_ends:
+        console.print(bad_end, markup=False, soft_wrap=True)
+        code = code or 1
     if left:
         console.print("Cleanup failed: " + "; ".join(left), markup=False, soft_wrap=True)
         return code or 1
@@ -295,8 +299,8 @@ class Demo:
 
     # --- cleanup ----------------------------------------------------------------------------------
 
-    def clean_up(self) -> list[str]:
-        """Stop all processes and remove all files. Return a description of each failure."""
+    def stop(self) -> list[str]:
+        """Stop all processes. Return a line for each server that has not ended regularly."""
         for client in self._clients:
             client.close()
         # Terminate running gets too, or they would report their stopping daemon as a failure.
@@ -305,7 +309,11 @@ class Demo:
             program.process.terminate()
         for get in self._gets:
             get.end()  # a bad exit code has already been reported
-        left = [wrong for server in self._servers if (wrong := server.end())]
+        return [wrong for server in self._servers if (wrong := server.end())]
+
+    def clean_up(self) -> list[str]:
+        """Remove all files, after ``stop``. Return a description of each thing that is left."""
+        left = []
         for directory in {self._directory, self._socket_directory}:
             try:
                 if directory.exists():

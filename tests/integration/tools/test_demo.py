@@ -139,6 +139,7 @@ def test_a_node_that_dies_makes_the_demo_fail_and_clean_up(place: Path) -> None:
     assert demo.returncode == 1, output
     assert "The demo failed: get on node 3 did not print a cached path" in output
     assert "node 3 ended with exit code -9" in output
+    assert NOTHING_LEFT in output and "Cleanup failed" not in output
 
 
 def pid_of_node(place: Path, number: int) -> int:
