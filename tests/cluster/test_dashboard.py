@@ -5,8 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import signal
+import subprocess
+import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -27,10 +31,13 @@ from swarmcache.engine.wire.control import (
 )
 from swarmcache.system.clock import now_s
 from swarmcache.system.version import software_version
+from swarmcache.tools.logic.document import NodeCondition
 from testbed.box import wait_until
 from tests.support.browser import Browser
 from tests.support.dashboard import busy_tracker, serving
+from tests.support.fuse_server import FuseServer
 from tests.support.local_daemons import LocalDaemons
+from tests.support.loop_disks import loop_disk
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
@@ -55,12 +62,16 @@ def browser(chromium):
     return chromium
 
 
+def start_tracker(local):
+    tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
+    return tracker, tracker.said().partition(" dashboard at ")[2].split()[0]
+
+
 def test_the_page_follows_a_torrent_a_fallback_a_killed_node_and_a_lost_tracker(browser, tmp_path):
     source = tmp_path / SECRET_NAME
     source.write_bytes(os.urandom(64 << 20))
     with ThreadPoolExecutor() as threads, LocalDaemons(tmp_path) as local:
-        tracker = local.start_tracker("[tracker]\nmetrics = '127.0.0.1:0'\n")
-        url = tracker.said().partition(" dashboard at ")[2].split()[0]
+        tracker, url = start_tracker(local)
         browser.open(url)
         browser.wait_for_text("#node-footer", "No node has connected yet")
 
@@ -96,6 +107,53 @@ def test_the_page_follows_a_torrent_a_fallback_a_killed_node_and_a_lost_tracker(
         tracker.kill()
         browser.wait_for_text("#outage", "The tracker does not answer")
         assert browser.texts("#connection") == ["Disconnected"]
+
+
+def test_the_page_shows_a_suspended_daemon_a_hung_mount_and_a_full_disk(browser, tmp_path):
+    answering = threading.Event()
+    with (
+        ThreadPoolExecutor() as threads,
+        FuseServer(tmp_path / "nfs") as server,
+        loop_disk(tmp_path, "ext4", 64) as loop,
+        LocalDaemons(tmp_path) as local,
+        ExitStack() as stack,
+    ):
+        disk = loop.path
+        (disk / "other").write_bytes(bytes(shutil.disk_usage(disk).free * 3 // 4))
+        subprocess.run(["sync", "--file-system", disk], check=True)
+
+        stack.callback(answering.set)
+        _, url = start_tracker(local)
+        suspended, hung = local.start_daemon("suspended"), local.start_daemon("hung")
+        full = local.start_daemon("full", "[cache]\nmin_free = '50%'\n", disk / "cache")
+        browser.open(url)
+
+        def wait_for_row(node, text):
+            def is_shown():
+                rows = browser.texts("#node-table tbody tr")
+                return any(f"({node.address})" in row and text in row for row in rows)
+
+            wait_until(is_shown, 90, text)
+
+        server.on_read = lambda _: answering.wait()
+        threads.submit(hung.run, "get", server.put("file", bytes(8 << 20)))
+        suspended.process.send_signal(signal.SIGSTOP)
+
+        wait_for_row(suspended, "Not responding")
+        assert browser.texts("#summary .figure")[-1] == "2"  # connected nodes
+        suspended.process.send_signal(signal.SIGCONT)
+
+        wait_for_row(hung, "Mount hangs")
+        wait_for_row(full, "Disk full")
+        percent = subprocess.check_output(["df", "--output=pcent", disk], text=True).split()[1]
+        wait_for_row(full, percent.replace("%", " % ("))
+        warnings = " ".join(browser.texts("#warnings li"))
+        assert f"({hung.address})" in warnings and f"({full.address})" in warnings
+
+        answering.set()
+        wait_for_row(hung, "Idle")
+        wait_for_row(suspended, "Idle")
+        assert browser.console() == []
 
 
 async def watch(state, check):
@@ -159,7 +217,7 @@ async def test_text_from_nodes_stays_text(browser):
         browser.open(url)
         for part in ("#warnings", "#transfers", "#file-servers"):
             browser.wait_for_text(part, MARKUP)
-        assert [row.count(MARKUP) for row in browser.texts("#node-table tbody tr")] == [4, 4]
+        assert [row.count(MARKUP) for row in browser.texts("#node-table tbody tr")] == [5, 5]
         assert browser.evaluate("document.querySelectorAll('main img').length") == 0
         assert browser.console() == []
         with pytest.raises(AssertionError, match="TrustedHTML"):
@@ -205,3 +263,67 @@ async def test_ten_thousand_nodes_can_be_paged_sorted_and_filtered_on_a_phone(br
         assert browser.console() == []
 
     await watch(busy_tracker(10_000, 0), check)
+
+
+async def test_the_legend_opens_by_keyboard_and_has_each_column_state_and_colour(browser):
+    def colours(selector):
+        swatches = f"[...document.querySelectorAll('{selector} .swatch')]"
+        return set(browser.evaluate(f"{swatches}.map((it) => getComputedStyle(it).background)"))
+
+    def check(url):
+        browser.open(url)
+        browser.wait_for_text("#connection", "Live")
+        assert browser.texts("#legend dt") == []
+
+        browser.focus("#periods button:last-child")
+        browser.press(":focus", "Tab")
+        browser.press(":focus")
+
+        assert set(browser.texts("#column-meanings dt")) > set(browser.texts("thead th"))
+        assert len(browser.texts("#state-meanings dt")) == len(NodeCondition)
+        assert all(browser.texts("#legend dd"))
+        assert colours("#legend") == colours("main") and len(colours("#legend")) == 6
+
+    await watch(busy_tracker(1, 1), check)
+
+
+async def test_a_reload_keeps_the_period_and_the_order(browser):
+    def check(url):
+        browser.open(url)
+        browser.wait_for_text("#connection", "Live")
+        browser.press("#periods button:last-child")
+        browser.press("#node-table button[value=name]")
+        browser.press("#node-table button[value=name]")
+
+        browser.reload()
+        browser.wait_for_text("#connection", "Live")
+
+        assert browser.texts("#periods [aria-pressed=true]") == ["24 h"]
+        assert browser.texts(NAMES) == ["node2", "node1", "node0"]
+        periods = browser.texts("h2 .period")
+        assert len(periods) == 5 and all("since the tracker started" in each for each in periods)
+
+    await watch(busy_tracker(3, 0), check)
+
+
+async def test_the_focused_heading_and_the_tooltip_are_visible_at_320_pixels(browser):
+    def edges(selector):
+        box = f"document.querySelector('{selector}').getBoundingClientRect()"
+        return browser.evaluate(f"[{box}.left, {box}.right].map(Math.round)")
+
+    def check(url):
+        browser.open(url, width=320)
+        browser.wait_for_text("#connection", "Live")
+
+        columns = range(2, len(browser.texts("thead th")) + 1)
+        for column in (*columns, *reversed(columns)):
+            browser.focus(f"thead th:nth-child({column}) button")
+            left, right = edges(":focus")
+            assert edges("thead th")[1] <= left < right <= 320, column
+
+        for _ in range(60):
+            browser.press("#traffic", "ArrowLeft")
+            left, right = edges(".tooltip")
+            assert 0 <= left < right <= 320
+
+    await watch(busy_tracker(3, 0), check)

@@ -112,6 +112,12 @@ class Browser:
         self.resize(width, height)
         self.call("Page.navigate", url=url)
 
+    def reload(self) -> None:
+        """Load the page again, and wait until the new one has replaced it."""
+        started = self.evaluate("performance.timeOrigin")
+        self.call("Page.reload")
+        wait_until(lambda: self.evaluate("performance.timeOrigin") != started, PATIENCE_S, "a page")
+
     def resize(self, width: int, height: int) -> None:
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.call("Emulation.setDeviceMetricsOverride", **size)

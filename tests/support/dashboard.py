@@ -29,7 +29,8 @@ def busy_tracker(node_count: int, file_count: int) -> TrackerState:
         address = control.NodeAddress(host, 7382, f"node{number}")
         used_bytes = rng.randrange(1 << 40)
         free_bytes = (2 << 40) - used_bytes - rng.randrange(1 << 39)
-        disk = control.DiskStatus(2 << 40, free_bytes, used_bytes, rng.randrange(10_000))
+        copies, occupied_bytes = rng.randrange(10_000), (2 << 40) - free_bytes
+        disk = control.DiskStatus(2 << 40, free_bytes, used_bytes, copies, occupied_bytes)
         progress = {file: rng.randrange(100) for file in files}
         messages: list[control.ToTracker] = [
             control.Register(address, at_s, version="1.0"),

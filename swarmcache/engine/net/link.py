@@ -132,6 +132,11 @@ class Link:
         if self._closing is None and self._socket.close_code != aiohttp.WSCloseCode.OK:
             raise PeerUnavailable("the connection broke")
 
+    @property
+    def timed_out(self) -> bool:
+        """Whether the connection has ended because the other side did not answer pings."""
+        return self._keepalive.timed_out
+
     def close(self) -> None:
         """Close now and discard queued messages."""
         self._queue.clear()

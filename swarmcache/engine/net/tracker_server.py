@@ -125,7 +125,7 @@ class TrackerServer:
             self._plain_nodes.discard(session)
             self._told_rejected.pop(session, None)
             if not self._closed:
-                self._driver.handle(NodeLost(session))
+                self._driver.handle(NodeLost(session, link.timed_out))
             await link.wait_closed()
 
     def close(self) -> None:

@@ -273,6 +273,7 @@ class CacheDir:
             free_bytes=disk.f_bavail * disk.f_frsize,
             used_bytes=stored_bytes + self.account.reserved_bytes(),
             file_count=file_count,
+            occupied_bytes=max(disk.f_blocks - disk.f_bfree, 0) * disk.f_frsize,
         )
 
     def unfinished_bytes(self) -> int:

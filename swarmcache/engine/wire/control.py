@@ -102,12 +102,17 @@ class NodeAddress(Struct, frozen=True, omit_defaults=True):
 
 
 class DiskStatus(Struct, frozen=True):
-    """Space on the disks of a node's cache."""
+    """Space on the disks of a node's cache.
+
+    ``used_bytes`` is what the cache takes, and ``occupied_bytes`` what all files take. Blocks that
+    are reserved for root are neither occupied nor free.
+    """
 
     capacity_bytes: Count = 0
     free_bytes: Count = 0
     used_bytes: Count = 0
     file_count: Count = 0
+    occupied_bytes: Count = 0
 
 
 class NodeTotals(Struct, frozen=True):

@@ -31,7 +31,7 @@ class NodeCondition(StrEnum):
 class NodeRow(Struct, array_like=True, gc=False):
     """One row of the table of nodes.
 
-    ``since_at_s``: when the node connected, or when it was lost.
+    ``name``: unique among the rows. ``since_at_s``: when the node connected, or when it was lost.
     """
 
     address: str
@@ -39,11 +39,13 @@ class NodeRow(Struct, array_like=True, gc=False):
     rack: str
     version: str
     condition: NodeCondition
+    is_connected: bool
     since_at_s: int
     capacity_bytes: int
     free_bytes: int
     used_bytes: int
     file_count: int
+    occupied_bytes: int
 
 
 class FileServerRow(Struct):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterator
 from itertools import count
 
@@ -21,7 +22,7 @@ from swarmcache.tools.logic.document import (
     Transfer,
 )
 from swarmcache.tools.logic.history import History
-from swarmcache.tools.logic.warnings import current_warnings
+from swarmcache.tools.logic.warnings import LOST_WARNING_S, current_warnings
 from swarmcache.values.file_servers import metric_label
 from swarmcache.values.ids import VersionId
 
@@ -66,6 +67,7 @@ class Overview:
         at_s = now_s + self._wall_offset_s
         listed = view.site(now_s)
         nodes = list(self._nodes(view, len(listed), now_s))
+        _tell_apart(nodes)
         file_servers = _file_servers(view)
         recent = self._history.recent()
         site = dict(zip(public_names(listed, show_paths=self._show_paths), listed, strict=True))
@@ -99,24 +101,39 @@ class Overview:
                 condition = NodeCondition.TRANSFERRING
             else:
                 condition = NodeCondition.IDLE
-            yield self._row(node, condition, node.connected_s)
+            yield self._row(node, condition, node.connected_s, is_connected=True)
         for node, lost_s in view.nodes.lost(now_s):
-            yield self._row(node, NodeCondition.LOST, lost_s)
+            was_silent = node.timed_out or lost_s > node.clock_at_s + OVERDUE_S
+            is_recent = now_s < lost_s + LOST_WARNING_S
+            condition = NodeCondition.SILENT if was_silent and is_recent else NodeCondition.LOST
+            yield self._row(node, condition, lost_s, is_connected=False)
 
-    def _row(self, node: Node, condition: NodeCondition, since_s: float) -> NodeRow:
+    def _row(
+        self, node: Node, condition: NodeCondition, since_s: float, *, is_connected: bool
+    ) -> NodeRow:
         address, disk = node.address, node.disk
         return NodeRow(
             address.node,
-            address.name,
+            address.name or address.node,
             address.rack,
             node.version,
             condition,
+            is_connected,
             int(since_s + self._wall_offset_s),
             disk.capacity_bytes,
             disk.free_bytes,
             disk.used_bytes,
             disk.file_count,
+            disk.occupied_bytes,
         )
+
+
+def _tell_apart(rows: list[NodeRow]) -> None:
+    """Add the address to each name that several daemons have, such as those of one host."""
+    counts = Counter(row.name for row in rows)
+    for row in rows:
+        if counts[row.name] > 1:
+            row.name = f"{row.name} ({row.address})"
 
 
 def _site_row(name: str, path: SitePath) -> SiteRow:

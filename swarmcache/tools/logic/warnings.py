@@ -25,11 +25,11 @@ LONG_WAIT_S = 60.0
 _OF_CONDITION = {
     NodeCondition.LOST: (
         "lost in the last hour",
-        "The daemon was stopped or killed, or cannot reach the tracker.",
+        "The daemon was stopped or killed, or its connection to the tracker broke.",
     ),
     NodeCondition.SILENT: (
         "not responding",
-        "Heartbeats are overdue: the node hangs, is off, or has lost its network.",
+        "The daemon is suspended, or its node hangs, is off or has lost its network.",
     ),
     NodeCondition.DISK_FAILED: (
         "with a failed cache disk",
@@ -77,7 +77,7 @@ def _of_conditions(nodes: Sequence[NodeRow], at_s: float) -> Iterator[Alert]:
         if row.condition in names and (
             row.condition is not NodeCondition.LOST or at_s < row.since_at_s + LOST_WARNING_S
         ):
-            names[row.condition].append(row.name or row.address)
+            names[row.condition].append(row.name)
     for condition, (what, advice) in _OF_CONDITION.items():
         if names[condition]:
             alert = _about(names[condition], "node", what, advice, severe=True)
@@ -121,12 +121,12 @@ def _of_file_servers(file_servers: Sequence[FileServerRow]) -> Iterator[Alert]:
 
 
 def _of_versions(nodes: Sequence[NodeRow]) -> Iterator[Alert]:
-    connected = [row for row in nodes if row.condition is not NodeCondition.LOST]
+    connected = [row for row in nodes if row.is_connected]
     versions = Counter(row.version for row in connected)
     if len(versions) > 1:
         # The most common version; of several, the newest.
         usual = max(versions, key=lambda version: (versions[version], version_order(version)))
-        names = [row.name or row.address for row in connected if row.version != usual]
+        names = [row.name for row in connected if row.version != usual]
         advice = "Install the same version everywhere; the versions work together until then."
         yield _about(names, "node", "with a different version", advice)
 

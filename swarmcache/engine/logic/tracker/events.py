@@ -33,9 +33,10 @@ class MessageReceived(Struct):
 
 
 class NodeLost(Struct):
-    """The connection of this session has ended."""
+    """The connection of this session has ended. ``timed_out``: because pings got no answer."""
 
     session: int
+    timed_out: bool = False
 
 
 class TimePassed(Struct):

@@ -58,6 +58,7 @@ class Node(Struct):
     read_bytes_per_s: float = 0.0  # the rate of a recent read of a range; 0 if unknown
     has_kept_up: bool = False  # in its last download beside others; see ``reader_choice.py``
     silent: bool = False  # it missed a query's deadline, and has sent nothing since
+    timed_out: bool = False  # it was lost because pings got no answer
     seeds_at_s: float = -math.inf  # when it was last sent gossip seeds
     key_tags: list[str] = field(default_factory=list)  # they identify its cluster secrets
     remote: str = ""  # where its connection comes from, for messages

@@ -132,6 +132,7 @@ class TrackerState:
                 self._admission.discard(event.session)
                 node = self._nodes.disconnect(event.session)
                 if node is not None:
+                    node.timed_out = event.timed_out
                     self._nodes.remember_lost(node, now_s)
                     self._lose_node(node, now_s, effects)
             case ev.TimePassed():

@@ -29,7 +29,7 @@ const noWarnings = () =>
 function warning({ title, advice, subjects, count, severe, condition }) {
   const more = count > subjects.length ? ` and ${number(count - subjects.length)} more` : "";
   const names = subjects.map((name, index) =>
-    [index > 0 && ", ", html("bdi", { class: "clipped" }, name)]);
+    [index > 0 && ", ", html("bdi", { class: "name" }, name)]);
   return html("li", { class: severe ? "bad" : "warn" },
     html("span", { class: "sign", role: "img", "aria-label": severe ? "Error" : "Warning" }, "!"),
     html("p", {},
@@ -68,7 +68,7 @@ function fileServer({ name, slots_max, slots_used, waiting, waiting_longest_s, r
       html("b", {}, `${number(slots_used)} of ${number(slots_max)}`)),
     slots,
     html("div", { class: "line muted" },
-      html("span", {}, `${size(read_bytes)} read`),
+      html("span", {}, `${size(read_bytes)} read since the tracker started`),
       html("span", { class: waiting ? "queue" : "" }, waiting
         ? `${number(waiting)} waiting, longest ${duration(waiting_longest_s)}`
         : "None waiting")));

@@ -109,6 +109,16 @@ export class Chart {
         svg("g", {}, this.#bars(plot, y))),
       html("div", { "aria-live": "polite" }, this.#selected !== null && this.#tooltip(plot)),
       !largest && html("p", { class: "nothing" }, emptyText));
+    if (this.#selected !== null) this.#placeTooltip(plot);
+  }
+
+  // Beside the selected bar, on the side with more room, and always within the chart.
+  #placeTooltip({ left, right, bar }) {
+    const tooltip = this.#element.querySelector(".tooltip");
+    const x = left + (this.#selected + 0.5) * bar;
+    const wanted = x < (left + right) / 2 ? x + 12 : x - 12 - tooltip.offsetWidth;
+    const rightmost = this.#element.clientWidth - tooltip.offsetWidth;
+    tooltip.style.left = `${Math.max(Math.min(wanted, rightmost), 0)}px`;
   }
 
   // The time before the tracker's start, and the selected bar.
@@ -153,15 +163,11 @@ export class Chart {
     });
   }
 
-  #tooltip({ left, right, start_s, bar }) {
+  #tooltip({ start_s }) {
     const { period: { step_s, steps }, series, describe } = this.#data;
     const index = this.#selected;
     const time = (step) => clock(start_s + step * step_s, step_s < 60);
-    const x = left + (index + 0.5) * bar;
-    const style = x < (left + right) / 2
-      ? `left: ${x + 12}px`
-      : `right: ${this.#element.clientWidth - x + 12}px`;
-    return html("div", { class: "tooltip", style },
+    return html("div", { class: "tooltip" },
       html("strong", {}, `${time(index)} to ${index === steps - 1 ? "now" : time(index + 1)}`),
       series.toReversed().map(({ kind, label, values }) =>
         html("div", {},

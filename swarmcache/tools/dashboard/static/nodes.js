@@ -1,5 +1,6 @@
 // The node table. It is sorted, filtered and paged here, so that all viewers share one document.
 
+import { choose, chosen } from "./choices.js";
 import { byId, choice, empty, html, meter, onChoice, render } from "./dom.js";
 import { duration, number, size } from "./format.js";
 
@@ -15,10 +16,10 @@ const CONDITIONS = {
   transferring: { label: "Transferring", kind: "busy" },
   idle: { label: "Idle", kind: "good" },
 };
-// The tooltips of the State column.
+// For the legend, and the tooltips of the State column.
 const MEANINGS = {
   lost: "The daemon has stopped or lost the tracker. The node stays listed for 24 hours",
-  silent: "No heartbeat for 15 s",
+  silent: "The daemon no longer answers the tracker. After an hour it counts as lost",
   disk_failed: "A cache directory is out of use, because its disk failed, is missing or hangs",
   mount_hangs: "A file server has not answered this node for 10 s",
   disk_full: "Even eviction would make almost no room in the cache",
@@ -26,12 +27,26 @@ const MEANINGS = {
   transferring: "The node takes part in a download",
   idle: "The node is connected, and takes part in no download",
 };
+const COLUMN_MEANINGS = {
+  name: "The host's name, with the daemon's address if several daemons have that name",
+  condition: "The first of the states that applies",
+  disk: "Use%, Used and Size of df, over the cache's disks. Blocks that are reserved for root"
+    + " count as neither used nor free",
+  used: "What the copies take, with the room that is reserved for downloads",
+  free: "Avail of df. The cache's limits may let it take less",
+  files: "The number of cached files",
+  version: "The daemon's version of swarmcache",
+  rack: "The setting daemon.rack. The column appears once a node has it",
+  address: "Where other nodes reach the daemon",
+  since: "How long the node has been connected to this tracker",
+};
 const ORDER = Object.keys(CONDITIONS);
 
 // A sort key under which node2 precedes node10.
 const natural = (text) => text.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(12, "0"));
 const text = (value) => html("span", { class: "clipped", title: value }, value);
-const fullness = (node) => (node.capacity_bytes ? 1 - node.free_bytes / node.capacity_bytes : 0);
+const usableBytes = (node) => node.occupied_bytes + node.free_bytes;
+const fullness = (node) => node.occupied_bytes / usableBytes(node) || 0;
 
 const textColumn = (title, field, missing = "–") => ({
   title,
@@ -46,7 +61,7 @@ const numberColumn = (title, field, format) => ({
 });
 
 const COLUMNS = {
-  name: textColumn("Node", "name"),
+  name: { ...textColumn("Node", "name"), cell: ({ name }) => html("bdi", { class: "name" }, name) },
   condition: { title: "State", key: (node) => ORDER.indexOf(node.condition), cell: badge },
   disk: { title: "Disk in use", key: fullness, cell: disk, largestFirst: true },
   used: numberColumn("Cached", "used_bytes", size),
@@ -58,37 +73,44 @@ const COLUMNS = {
   since: { title: "Connected", numeric: true, key: (node) => -node.since_at_s, cell: since },
 };
 
-const view = { sort: null, descending: false, condition: "", page: 0 };
+const view = {
+  sort: Object.keys(COLUMNS).find((name) => name === chosen("sort")) ?? null,
+  descending: chosen("descending") === "true",
+  condition: "",
+  page: 0,
+};
 let data;
 
 // An array of the document as an object. The order is that of NodeRow in document.py.
 export function parseNode(row) {
-  const [address, name, rack, version, condition, since_at_s, ...disk] = row;
-  const [capacity_bytes, free_bytes, used_bytes, file_count] = disk;
+  const [address, name, rack, version, condition, is_connected, since_at_s, ...disk] = row;
+  const [capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes] = disk;
   return {
-    address, name: name || address, rack, version, condition, since_at_s,
-    capacity_bytes, free_bytes, used_bytes, file_count,
+    address, name, rack, version, condition, is_connected, since_at_s,
+    capacity_bytes, free_bytes, used_bytes, file_count, occupied_bytes,
   };
 }
 
-function badge(node) {
-  const { label, kind } = CONDITIONS[node.condition];
-  return html("span", { class: `badge ${kind}`, title: MEANINGS[node.condition] }, label);
+function badge({ condition }) {
+  const { label, kind } = CONDITIONS[condition];
+  return html("span", { class: `badge ${kind}`, title: MEANINGS[condition] }, label);
 }
 
 function disk(node) {
   if (!node.capacity_bytes) return "–";
-  const cached = Math.min(node.used_bytes / node.capacity_bytes, 1);
-  const other = Math.max(fullness(node) - cached, 0);
-  const title = `${size(node.used_bytes)} cached, ${size(other * node.capacity_bytes)} other`;
+  const cached_bytes = Math.min(node.used_bytes, node.occupied_bytes);
+  const other_bytes = node.occupied_bytes - cached_bytes;
+  const part = (bytes) => bytes / usableBytes(node);
+  const percent = Math.ceil((100 * node.occupied_bytes) / usableBytes(node) || 0); // as df rounds
+  const title = `${size(cached_bytes)} cached, ${size(other_bytes)} other`;
   return html("div", { class: "disk", title },
-    meter(["peers", cached], ["other", other]),
-    `${Math.round(100 * fullness(node))} % of ${size(node.capacity_bytes)}`);
+    meter(["peers", part(cached_bytes)], ["other", part(other_bytes)]),
+    `${percent} % (${size(node.occupied_bytes)} of ${size(node.capacity_bytes)})`);
 }
 
 function since(node) {
   const time = duration(data.at_s - node.since_at_s);
-  return node.condition === "lost" ? `Until ${time} ago` : time;
+  return node.is_connected ? time : `Until ${time} ago`;
 }
 
 function change(changes) {
@@ -101,7 +123,14 @@ onChoice(byId("conditions"), (condition) => change({ condition }));
 onChoice(byId("node-footer"), (page) => change({ page: Number(page) }));
 onChoice(byId("node-table"), (sort) => {
   const { numeric, largestFirst = Boolean(numeric) } = COLUMNS[sort];
-  change({ sort, descending: sort === view.sort ? !view.descending : largestFirst });
+  const order = { sort, descending: sort === view.sort ? !view.descending : largestFirst };
+  choose(order);
+  change(order);
+});
+// The browser would leave a focused heading under the first column, which does not scroll.
+byId("node-table").addEventListener("focusin", ({ target, currentTarget: table }) => {
+  table.parentElement.style.scrollPaddingLeft = `${table.querySelector("th").offsetWidth}px`;
+  target.scrollIntoView({ block: "nearest", inline: "nearest" });
 });
 onChoice(byId("warnings"), (condition) => {
   byId("filter").value = "";
@@ -109,6 +138,12 @@ onChoice(byId("warnings"), (condition) => {
   byId("conditions").querySelector("[aria-pressed=true]").focus({ preventScroll: true });
   byId("nodes").scrollIntoView();
 });
+
+const explained = (term, meaning) => [html("dt", {}, term), html("dd", {}, meaning)];
+render(byId("column-meanings"),
+  Object.entries(COLUMNS).map(([name, { title }]) => explained(title, COLUMN_MEANINGS[name])));
+render(byId("state-meanings"),
+  ORDER.map((condition) => explained(badge({ condition }), MEANINGS[condition])));
 
 export function showNodes(latest) {
   data = latest;
@@ -165,7 +200,7 @@ function showTable(nodes) {
       { scope: "col", class: kind(column), "aria-sort": name === view.sort ? direction : undefined },
       choice(name, undefined, column.title));
   const row = (node) =>
-    html("tr", { class: node.condition }, columns.map(([name, column]) => (name === "name"
+    html("tr", { class: node.is_connected ? undefined : "lost" }, columns.map(([name, column]) => (name === "name"
       ? html("th", { scope: "row" }, column.cell(node))
       : html("td", { class: kind(column) }, column.cell(node)))));
   render(byId("node-table"),

@@ -1,6 +1,7 @@
 // The parts of the page that cover a period: the summary, the traffic, fallbacks and evictions.
 
 import { Chart } from "./chart.js";
+import { choose, chosen } from "./choices.js";
 import { byId, choice, empty, html, meter, onChoice, render } from "./dom.js";
 import { showEvictions } from "./evictions.js";
 import { counted, duration, number, percent, rateAxis, size, sum } from "./format.js";
@@ -31,16 +32,15 @@ const DEFAULT_PERIOD_MAX_S = 6 * 3600;
 const trafficChart = new Chart(byId("traffic"));
 const fallbackChart = new Chart(byId("fallback-chart"));
 const hiddenSources = new Set();
-let chosen_s = null; // the length of the period, once the viewer has chosen one
 let data;
 
 const lengthOf = (period) => period.step_s * period.steps;
 
-onChoice(byId("periods"), (value) => {
-  chosen_s = Number(value);
+onChoice(byId("periods"), (period) => {
+  choose({ period });
   showTraffic(data);
 });
-onChoice(byId("legend"), (key) => {
+onChoice(byId("sources"), (key) => {
   if (!hiddenSources.delete(key)) hiddenSources.add(key);
   showTraffic(data);
 });
@@ -48,10 +48,15 @@ onChoice(byId("legend"), (key) => {
 export function showTraffic(latest) {
   data = latest;
   // By default the longest period that the tracker's history fills by half.
-  const limit_s = chosen_s ?? Math.min(2 * (data.at_s - data.started_at_s), DEFAULT_PERIOD_MAX_S);
+  const running_s = data.at_s - data.started_at_s;
+  const limit_s = Number(chosen("period")) || Math.min(2 * running_s, DEFAULT_PERIOD_MAX_S);
   const period = data.periods.findLast((each) => lengthOf(each) <= limit_s) ?? data.periods[0];
   render(byId("periods"), data.periods.map((each) =>
     choice(lengthOf(each), each === period, duration(lengthOf(each)))));
+  const covered = running_s < lengthOf(period)
+    ? `since the tracker started, ${duration(running_s)} ago`
+    : `in the last ${duration(lengthOf(period))}`;
+  for (const label of document.querySelectorAll(".period")) render(label, covered);
   showSummary(period);
   showSources(period);
   showFallbacks(period);
@@ -64,7 +69,7 @@ function showSummary(period) {
   const all = server + peers + hits;
   const share = (bytes) => (all ? `${percent(bytes, all)} of all bytes` : "None in this period");
   const requests = total("requests");
-  const lost = data.nodes.filter((node) => node.condition === "lost").length;
+  const lost = data.nodes.filter((node) => !node.is_connected).length;
   const tile = (kind, label, value, note) =>
     html("div", { class: "card" },
       html("dt", {}, kind && html("i", { class: `swatch ${kind}` }), label),
@@ -77,14 +82,13 @@ function showSummary(period) {
     tile("peers", "From peers", size(peers), share(peers)),
     tile("hits", "From cache hits", size(hits),
       `${number(total("hits"))} of ${counted(requests, "request")}`),
-    tile("fallback", "Fallbacks", number(total("fallbacks")),
-      `In the last ${duration(lengthOf(period))}`),
-    tile("", "Nodes connected", number(data.nodes.length - lost),
-      lost ? `${number(lost)} lost` : "None lost"));
+    tile("fallback", "Fallbacks", number(total("fallbacks")), "Original path returned"),
+    tile("", "Nodes connected now", number(data.nodes.length - lost),
+      `${lost ? number(lost) : "None"} lost in 24 h`));
 }
 
 function showSources(period) {
-  render(byId("legend"), SOURCES.map(({ key, kind, label }) =>
+  render(byId("sources"), SOURCES.map(({ key, kind, label }) =>
     choice(key, !hiddenSources.has(key), html("i", { class: `swatch ${kind}` }), label)));
   trafficChart.show({
     period,

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from swarmcache.engine.logic.tracker import nodes
-from swarmcache.engine.logic.tracker.events import NodeRejected
+from swarmcache.engine.logic.tracker.events import NodeLost, NodeRejected
 from swarmcache.engine.wire.control import (
     PROGRESS_MAX,
     Heartbeat,
@@ -201,3 +201,14 @@ def test_the_document_names_no_user_and_no_file(bench):
     text = msgspec.json.encode(document).decode()
     assert [(row.name, row.slots_used) for row in document.file_servers] == [("user mounts", 2)]
     assert [each for each in ("ada", "bob", "uid", FILE.hex()[:8], "ZmZm") if each in text] == []
+
+
+def test_a_node_that_stopped_answering_pings_is_not_responding_for_an_hour(bench):
+    bench.connect("hung", "killed")
+    bench.state.handle(NodeLost(bench.sessions["hung"], timed_out=True), bench.now_s)
+    bench.lose("killed")
+    assert bench.conditions() == {"hung": "silent", "killed": "lost"}
+    assert not any(row.is_connected for row in bench.describe().nodes)
+
+    bench.wait_until(bench.now_s + LOST_WARNING_S)
+    assert bench.conditions() == {"hung": "lost", "killed": "lost"}
