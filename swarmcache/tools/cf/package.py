@@ -6,7 +6,7 @@
     path = cm.cacheFile("/nfs/corpus/train.hdf")
 
 ``swarmcache install-cf`` copies this file to ``PREFIX/cache-manager/__init__.py``. Its callers have
-their own, often older, Python environments without swarmcache. It therefore supports Python 3.8,
+their own, often older, Python environments without swarmcache. It therefore supports Python 3.7,
 uses only the standard library, and runs the ``cf`` program next to it. The public names are
 CacheManager's.
 """

@@ -128,8 +128,8 @@ def test_an_unwritable_prefix_is_reported(tmp_path: Path) -> None:
 # --- the Python package --------------------------------------------------------------------------
 
 
-def test_the_package_is_valid_python_3_8() -> None:
-    tree = ast.parse(Path(cf_package.__file__).read_text(), feature_version=(3, 8))
+def test_the_package_is_valid_python_3_7() -> None:
+    tree = ast.parse(Path(cf_package.__file__).read_text(), feature_version=(3, 7))
 
     imported = {
         alias.name for node in tree.body if isinstance(node, ast.Import) for alias in node.names
