@@ -172,7 +172,7 @@ def _import_everything():
     import swarmcache.engine.client.branches
     import swarmcache.engine.client.directory_options
     import swarmcache.engine.client.lanes
-    import swarmcache.engine.config.running
+    import swarmcache.engine.config.listing
     import swarmcache.inputs.bundle_get
     import swarmcache.peer
     import swarmcache.system.service.logs

@@ -115,7 +115,7 @@ BUGS = (
     ),
     PlantedBug(
         "a chunk whose request failed is forgotten",
-        "engine.logic.node.torrenting.chunk_states:ChunkStates.request_ends",
+        "engine.logic.node.torrenting.availability:ChunkStates.request_ends",
         "self._miss_again(chunks)",
         "pass",
     ),
@@ -133,19 +133,19 @@ BUGS = (
     ),
     PlantedBug(
         "a busy peer is not asked again",
-        "engine.logic.node.torrenting.backoffs:Backoffs.wait_for_busy",
+        "engine.logic.node.torrenting.peer_view:Backoffs.wait_for_busy",
         "now_s + peer.busy_backoff_s",
         "now_s + 1e6",
     ),
     PlantedBug(
         "hedged requests have no limit",
-        "engine.logic.node.torrenting.endgame:Endgame._may_hedge",
+        "engine.logic.node.torrenting.pickers:Endgame._may_hedge",
         "self.hedges >= self._hedges_max",
         "False",
     ),
     PlantedBug(
         "the unread chunks of an ended lease are forgotten",
-        "engine.logic.node.torrenting.chunk_states:ChunkStates.read_ends",
+        "engine.logic.node.torrenting.availability:ChunkStates.read_ends",
         "self._miss_again(chunks)",
         "pass",
     ),
@@ -391,7 +391,7 @@ BUGS = (
     # --- racks ----
     PlantedBug(
         "a partner's incoming chunk never expires",
-        "engine.logic.node.torrenting.rack_view:RackView.brings",
+        "engine.logic.node.torrenting.pickers:RackView.brings",
         "self._timers.set(chunk, now_s + COMING_S)",
         "pass",
     ),

@@ -19,8 +19,8 @@ from simulations.model.cluster import Cluster
 from simulations.model.disks import Replica
 from simulations.model.nodes import Node
 from swarmcache.engine.logic.node.torrenting.download import Download
-from swarmcache.engine.logic.node.torrenting.endgame import HEDGES_MIN
-from swarmcache.engine.logic.node.torrenting.in_flight import PIPELINES_MAX
+from swarmcache.engine.logic.node.torrenting.pickers import HEDGES_MIN
+from swarmcache.engine.logic.node.torrenting.pipelines import PIPELINES_MAX
 from swarmcache.engine.logic.node.torrenting.upload_slots import WAITING_MAX
 from swarmcache.engine.wire.control import SLOW_READ_S
 from swarmcache.values.ids import VersionId

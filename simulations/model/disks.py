@@ -28,8 +28,7 @@ from swarmcache.engine.logic.eviction import (
     choose_victims,
     replicas_elsewhere_first,
 )
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import BaseGroup
+from swarmcache.engine.logic.groups import BaseGroup, GroupLayout
 from swarmcache.values.ids import Digest, VersionId
 
 

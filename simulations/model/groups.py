@@ -15,8 +15,13 @@ from simulations.model.disks import GroupOnDisk, NoSpace, content_digests
 from simulations.model.nodes import Node
 from simulations.model.runtime import Runtime
 from swarmcache.chunks import ChunkLayout
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, BaseGroup, Group, PackGroup
+from swarmcache.engine.logic.groups import (
+    MEMBER_CHUNK_BYTES,
+    BaseGroup,
+    Group,
+    GroupLayout,
+    PackGroup,
+)
 from swarmcache.engine.logic.node.events import (
     CheckCopy,
     ChunksRecovered,

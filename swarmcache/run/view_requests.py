@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
-from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.connection.cache_client import LISTED_MAX_BYTES, batches_of_paths
 from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.wire.local import (
@@ -55,7 +55,7 @@ def _ask(connections: Connections, request: AboutViews, on_progress: OnProgress)
         began_s = time.time()
         replies: list[ViewNews] = []
         try:
-            for reply in reply_stream.ask(
+            for reply in cache_client.ask_stream(
                 connections, encoded, decode_view_answer, LISTED_MAX_BYTES
             ):
                 assert isinstance(reply, ViewNews)

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 from msgspec import structs
 
+from swarmcache.engine.config.listing import site_values
 from swarmcache.engine.config.loading import load_site
-from swarmcache.engine.config.running import site_values
 from swarmcache.engine.config.schema import SiteSettings
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.layout.user_tree import User

@@ -69,7 +69,7 @@ def daemon(
     log_level: LogLevelOption = LogLevel.info,
 ) -> None:
     """Run the node daemon in the foreground, until SIGTERM."""
-    from swarmcache.engine.daemon.local.socket_activation import passed_socket
+    from swarmcache.engine.daemon.local.listener import passed_socket
 
     options = {
         "daemon.listen": listen,
@@ -83,7 +83,7 @@ def daemon(
         _start_log(log_level)
         settings = _settings(config_file, options)
         with lasting_imports():
-            from swarmcache.engine.config.running import describe
+            from swarmcache.engine.config.listing import describe
             from swarmcache.peer import run_daemon
 
         _serve(run_daemon(settings.config, passed, describe(settings, os.environ)))

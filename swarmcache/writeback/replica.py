@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
-from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.client.files.source import open_source
@@ -198,7 +198,7 @@ def _ask(
     fds = [fd for file in files for fd in (file.file_fd, file.source_fd)]
     timeout_s = max(0.0, run.end_s - now_s())
     connections, line = run.client.connections, encode_request(request)
-    return list(reply_stream.ask(connections, line, decode, REPLY_MAX_BYTES, fds, timeout_s))
+    return list(cache_client.ask_stream(connections, line, decode, REPLY_MAX_BYTES, fds, timeout_s))
 
 
 def _digest_of(written: Written) -> Digest:

@@ -14,7 +14,7 @@ from swarmcache.directories.logic.pack_groups import pack_group
 from swarmcache.directories.logic.site import encode_permit, permit_key
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.commands.app import build_app
-from swarmcache.engine.daemon.sources import claims
+from swarmcache.engine.daemon.sources import relayed
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
 from swarmcache.engine.net.chunk_connections import Connection
@@ -23,10 +23,9 @@ from swarmcache.engine.net.encrypted_data import send_encrypted
 from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire import control, local, noise, relay, status
 from swarmcache.engine.wire import directories as trees
-from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring
+from swarmcache.engine.wire.auth import Acceptor, ClusterKey, Initiator, Keyring, Release
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.engine.wire.path_digests import path_digest
-from swarmcache.engine.wire.release import Release
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.inputs.archives.variants import extraction_name
 from swarmcache.inputs.buckets import objects, urls
@@ -290,11 +289,11 @@ def source_path_of_url(endpoint, bucket, rest):
 
 
 def object_behind(packet, uid):
-    return _examine_relay(claims.claimed_object, packet, uid)
+    return _examine_relay(relayed.claimed_object, packet, uid)
 
 
 def prefix_behind(packet, uid):
-    return _examine_relay(claims.claimed_prefix, packet, uid)
+    return _examine_relay(relayed.claimed_prefix, packet, uid)
 
 
 def _examine_relay(examine, packet, uid):
@@ -305,7 +304,7 @@ def _examine_relay(examine, packet, uid):
 
 
 def bucket_server(path):
-    return claims.bucket_server(path)
+    return relayed.bucket_server(path)
 
 
 def entries_of_prefix(prefix, facts_by_key):

@@ -23,21 +23,16 @@ from simulations.scenarios.catalogue import SCENARIOS
 SOME_MODULES = (
     "swarmcache/engine/logic/node/torrenting/chunk_picker.py",
     "swarmcache/chunks.py",
-    "swarmcache/engine/logic/group_layout.py",  # these two have subclasses of its classes
-    "swarmcache/engine/logic/groups.py",
+    "swarmcache/engine/logic/groups.py",  # it has subclasses of its classes
     "swarmcache/engine/logic/node/torrenting/download.py",
     "swarmcache/engine/logic/node/torrenting/announcements.py",
     "swarmcache/engine/logic/node/torrenting/availability.py",
-    "swarmcache/engine/logic/node/torrenting/backoffs.py",
-    "swarmcache/engine/logic/node/torrenting/chunk_states.py",
-    "swarmcache/engine/logic/node/torrenting/endgame.py",
+    "swarmcache/engine/logic/node/torrenting/peer_view.py",
+    "swarmcache/engine/logic/node/torrenting/pickers.py",
     "swarmcache/engine/logic/node/torrenting/pace.py",
-    "swarmcache/engine/logic/node/torrenting/peer_picker.py",
-    "swarmcache/engine/logic/node/torrenting/span_picker.py",
     "swarmcache/engine/logic/node/torrenting/window.py",
     "swarmcache/engine/logic/timers.py",
     "swarmcache/engine/logic/node/torrenting/upload_slots.py",
-    "swarmcache/engine/logic/node/torrenting/rack_view.py",
 )
 
 

@@ -8,7 +8,7 @@ from simulations.model.clients import Client
 from simulations.model.nodes import Trap
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic.groups import CLAIM_WAIT_S
-from swarmcache.engine.logic.node.groups import SERVED_S
+from swarmcache.engine.logic.node.batched_files import SERVED_S
 from swarmcache.engine.logic.node.leases import HUNG_S
 from tests.support.engine.daemon.simulated_site import MIB, Site
 

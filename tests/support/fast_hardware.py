@@ -22,7 +22,7 @@ from typing import Any
 from swarmcache.engine.daemon.transfers import chunk_io
 from swarmcache.engine.logic.node import downloads, events
 from swarmcache.engine.logic.node.state import NodeState
-from swarmcache.engine.logic.node.torrenting.in_flight import FetchEnded
+from swarmcache.engine.logic.node.torrenting.pipelines import FetchEnded
 from swarmcache.engine.logic.node.torrenting.spans import SPAN_MAX_BYTES, PeerRates, RateMeter
 from swarmcache.engine.net import chunk_client, chunk_server
 from swarmcache.engine.store.downloads.partial import Partial

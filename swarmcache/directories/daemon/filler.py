@@ -26,7 +26,7 @@ from swarmcache.directories.store.building.local_files import Assembly, LocalFil
 from swarmcache.directories.store.building.written_files import PackAt
 from swarmcache.directories.store.store import Build
 from swarmcache.directories.workers.pool import file_workers
-from swarmcache.engine.logic.group_layout import Fragment
+from swarmcache.engine.logic.groups import Fragment
 from swarmcache.engine.wire.snapshot import DirectorySource, Segment, Snapshot
 from swarmcache.system.service.buffers import ReadData
 from swarmcache.values.ids import VersionId

@@ -27,7 +27,7 @@ from swarmcache.directories.records.record import UNHASHED
 from swarmcache.directories.store.packs import Pack
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO, read_failure
-from swarmcache.engine.logic.group_layout import Fragment, GroupLayout
+from swarmcache.engine.logic.groups import Fragment, GroupLayout
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.store.chunk_sources import ChunkSource
 from swarmcache.system.clock import now_s

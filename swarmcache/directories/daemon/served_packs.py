@@ -15,11 +15,10 @@ from swarmcache.chunks import FileVersion, Manifest
 from swarmcache.directories.records.record import UNHASHED
 from swarmcache.directories.store.packs import Pack, PackSource, pack_layout, read_from_copy
 from swarmcache.engine.daemon.context import Context
-from swarmcache.engine.logic.group_layout import Fragment, GroupLayout
-from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.groups import Fragment, GroupLayout, PackGroup
 from swarmcache.engine.logic.node.torrenting.spans import SPAN_PACKS_MAX
 from swarmcache.engine.store.chunk_sources import BufferedSource, ChunkSource
-from swarmcache.engine.store.downloads.member_buffers import MemberBuffers
+from swarmcache.engine.store.downloads.group_files import MemberBuffers
 from swarmcache.errors import LocalError
 from swarmcache.values.ids import Digest, VersionId
 

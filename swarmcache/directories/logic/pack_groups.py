@@ -12,8 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmcache.chunks import FileVersion
-from swarmcache.engine.logic.group_layout import Fragment, GroupLayout, part_count
-from swarmcache.engine.logic.groups import READ_MAX_BYTES, PackGroup
+from swarmcache.engine.logic.groups import (
+    READ_MAX_BYTES,
+    Fragment,
+    GroupLayout,
+    PackGroup,
+    part_count,
+)
 from swarmcache.engine.wire.snapshot import Entry, Segment
 
 READ_FILES_MAX = 256  # with more, listing the files again costs more than a further read

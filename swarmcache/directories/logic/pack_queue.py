@@ -1,6 +1,6 @@
 """The packs that a build still lacks, and whether each travels in a group or singly.
 
-The tracker divides a *page* of packs into groups (``engine/logic/tracker/pack_groups.py``), and the
+The tracker divides a *page* of packs into groups (``engine/logic/tracker/groups.py``), and the
 next page follows when these have ended. A pack that is in no group is a download of its own.
 
 Invariant: a missing pack is in exactly one place: a page, a group, or among the single packs.

@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     from swarmcache.engine.client.call_hold import CallHold
     from swarmcache.engine.client.connection.local_socket import Connections
     from swarmcache.engine.client.directory_options import DirectoryOptions
-    from swarmcache.engine.client.files.namesakes import Namesakes
-    from swarmcache.engine.client.files.siblings import Siblings
+    from swarmcache.engine.client.files.siblings import Namesakes, Siblings
     from swarmcache.run.view_follower import Follower
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
@@ -156,8 +155,7 @@ class SiblingCheck:
 
     def _check(self, new: NewCopy) -> None:
         with IMPORTING:
-            from swarmcache.engine.client.files.namesakes import Namesakes
-            from swarmcache.engine.client.files.siblings import Siblings
+            from swarmcache.engine.client.files.siblings import Namesakes, Siblings
 
         if self._namesakes is None:
             self._namesakes = Namesakes()

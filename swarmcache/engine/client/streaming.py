@@ -17,11 +17,11 @@ import os
 import stat
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, MappingView, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby, islice
-from typing import Any, Self
+from typing import Any, Generic, Self, TypeVar
 
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import opened_sources
@@ -45,7 +45,6 @@ from swarmcache.engine.client.daemon_client import AnyPath, Client
 from swarmcache.engine.client.files.messages import get_line
 from swarmcache.engine.client.files.source import Relayed, Source, open_source
 from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
-from swarmcache.engine.client.iterables import is_container, iterator_of
 from swarmcache.engine.client.request import originals
 from swarmcache.engine.client.single_name import openable
 from swarmcache.engine.client.small_batches import PATIENCE_S, has_time_for_batch
@@ -65,6 +64,7 @@ BUSY_POLL_S = 0.1
 IDLE_ATTEMPTS_MAX = 3  # releases travel on other connections, and can arrive after a retry
 _HOLD = 1  # the number of a connection's only hold
 _FAILURES = (SourceUnreadable, DaemonUnavailable, BadMessage, OSError)
+Item = TypeVar("Item")
 
 
 def daemon_is_busy(connections: Connections) -> bool:
@@ -157,9 +157,9 @@ class FileStream:
         if not 0 <= ahead <= AHEAD_MAX:
             raise ValueError(f"ahead must be from 0 to {AHEAD_MAX}, not {ahead}")
         self._client = client
-        self._names = map(os.fsencode, iterator_of(paths))
+        self._names = map(os.fsencode, _iterator_of(paths))
         self._ahead = ahead
-        self._has_batches = is_container(paths) and ahead > 0 and has_time_for_batch(timeout_s)
+        self._has_batches = _is_container(paths) and ahead > 0 and has_time_for_batch(timeout_s)
         self._names_max = BATCHED_AHEAD_MAX + BATCH_FILES_MAX if self._has_batches else ahead + 1
         self._timeout_s = timeout_s
         self._strict = strict
@@ -449,3 +449,35 @@ def _size_of(name: bytes) -> int | None:
         status = os.stat(name)
         return status.st_size if stat.S_ISREG(status.st_mode) else None
     return None
+
+
+def _is_container(items: Iterable[object]) -> bool:
+    """Whether an iterable holds its items. Any other may block, or share them among workers.
+
+    ``Collection`` would include wrappers such as ``tqdm``, whatever they wrap.
+    """
+    is_array = hasattr(type(items), "__array__")
+    return is_array or isinstance(items, Sequence | Set | Mapping | MappingView)
+
+
+def _iterator_of(items: Iterable[Item]) -> Iterator[Item]:
+    """``iter``, except that the iterator of a list goes on after its end if the list grows.
+
+    So a caller's list can be read far ahead of the loop that consumes it.
+    """
+    return _ListIterator(items) if type(items) is list else iter(items)
+
+
+class _ListIterator(Generic[Item]):
+    def __init__(self, items: list[Item]) -> None:
+        self._items = items
+        self._taken = 0
+
+    def __iter__(self) -> Iterator[Item]:
+        return self
+
+    def __next__(self) -> Item:
+        if self._taken >= len(self._items):
+            raise StopIteration
+        self._taken += 1
+        return self._items[self._taken - 1]

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from swarmcache.engine.commands.usage import PlainUsage
+from swarmcache.engine.commands.options import PlainUsage
 from swarmcache.errors import SwarmcacheError
 from swarmcache.system.console import fail
 

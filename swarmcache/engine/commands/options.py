@@ -1,4 +1,4 @@
-"""Options and arguments that several commands share."""
+"""What the typer commands share: options, arguments and the form of their usage line."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, NoReturn
 
 import typer
+from typer.core import TyperCommand
 
 from swarmcache.engine.client.calls.names import is_too_long
 from swarmcache.engine.client.calls.threads import side_by_side
@@ -111,3 +112,36 @@ def _source_path_of(name: bytes) -> bytes:
         return BucketUrl(name).source_path
     except SourceUnreadable as error:
         raise SourceUnreadable(f"{os.fsdecode(name)!r}: {error}") from error
+
+
+class PlainUsage(TyperCommand):
+    """A command whose usage line has each argument's ``metavar``, in brackets if it is optional.
+
+    Some versions of typer add braces, and dots that the ``metavar`` has already. Some also put the
+    Python type, such as ``<list[str]>``, into the list of arguments.
+    """
+
+    # The type of the context is click's or typer's private one, depending on its version.
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        pieces = ["[OPTIONS]"]
+        for parameter in self.params:
+            if parameter.param_type_name == "argument":
+                name = str(parameter.metavar)
+                pieces.append(name if parameter.required else f"[{name}]")
+        return pieces
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": []}
+        for parameter in self.get_params(ctx):
+            row = parameter.get_help_record(ctx)
+            if row is None:
+                continue
+            if parameter.param_type_name == "argument":
+                sections["Arguments"].append((str(parameter.metavar), row[1]))
+            else:
+                sections["Options"].append(row)
+
+        for title, rows in sections.items():
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)

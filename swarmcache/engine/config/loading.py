@@ -10,13 +10,21 @@ loopback addresses.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from swarmcache.engine.config.ambiguities import ambiguous_paths, ambiguous_quantity
-from swarmcache.engine.config.keys import SETTINGS, Key, find_setting, format_key, show_value
+from swarmcache.engine.config.keys import (
+    SETTINGS,
+    Key,
+    Setting,
+    find_setting,
+    format_key,
+    show_value,
+    toml_value,
+)
 from swarmcache.engine.config.origins import (
     Given,
     from_defaults,
@@ -29,8 +37,18 @@ from swarmcache.engine.config.schema import SECTIONS, Config, FileServerSettings
 from swarmcache.errors import ConfigError
 from swarmcache.values.locations import find_config_file
 from swarmcache.values.path_expansion import expand_path
+from swarmcache.values.quantities import parse_size
+from swarmcache.values.units import DiskLimit
 
 SOCKET_PATH_MAX_BYTES = 107  # sun_path has 108 bytes, one of them for the NUL: unix(7)
+# A bare number below these was probably meant in a larger unit.
+BARE_MAX_AGE_MIN_S = 3600
+BARE_RATE_MIN_BYTES_PER_S = 2000
+BARE_DISK_LIMIT_MIN_BYTES = 1 << 20
+
+_NUMBER = r"([0-9]+(?:\.[0-9]+)?)\s*"
+_PATTERN = re.compile(r"[*?]|\{.*,.*\}|\[[0-9]+-[0-9]+\]")
+_SEPARATOR = re.compile(r"[:,;\s]+(?=/)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,11 +182,11 @@ class _Reader:
             value = setting.parse(self._expanded(given.value) if has_paths else given.value)
             if setting.is_list:
                 value = tuple(_absolute(each, given) for each in value)
-                found = list(ambiguous_paths(value, in_environment=given.origin == "environment"))
+                found = list(_ambiguous_paths(value, in_environment=given.origin == "environment"))
             elif isinstance(value, Path):
                 value, found = _absolute(value, given), []
             else:
-                found = list(filter(None, [ambiguous_quantity(key, setting, given.value)]))
+                found = list(filter(None, [_ambiguous_quantity(key, setting, given.value)]))
         except ValueError as error:
             if isinstance(error, BadEntry) and isinstance(given.value, (list, tuple)):
                 entry = show_value(given.value[error.index])
@@ -264,3 +282,67 @@ def _check(config: Config, given: Mapping[Key, Given]) -> None:
                     prefix,
                     f"a path that file server {owners[prefix]} does not have already",
                 )
+
+
+class _Ambiguity(NamedTuple):
+    """The warning about a value that is valid, but probably not what its author meant.
+
+    ``reading`` completes "is read as", and ``remedy`` has the unambiguous spellings.
+    """
+
+    reading: str
+    remedy: str
+
+
+def _ambiguous_quantity(key: Key, setting: Setting, value: object) -> _Ambiguity | None:
+    """Check a valid raw value for a missing or doubtful unit, as in "100Mb/s" or "3M"."""
+    text = str(value).strip()
+    bare_number = float(text) if re.fullmatch(_NUMBER, text) else 0
+    if setting.unit == "bytes_per_s":
+        if match := re.fullmatch(_NUMBER + r"([kmgtpKMGTP]i?)b(?:/s|/sec)?", text):
+            amount = match[1] + match[2].capitalize()
+            return _Ambiguity(
+                f"{parse_size(amount + 'B')} bytes per second",
+                f'write "{amount}bit/s" for bits, or "{amount}B/s" for bytes',
+            )
+        if 0 < bare_number < BARE_RATE_MIN_BYTES_PER_S:
+            return _Ambiguity(f"{text} bytes per second", f'add a unit, such as "{text}MB/s"')
+    elif setting.unit == "s":
+        if match := re.fullmatch(_NUMBER + "M", text):
+            return _Ambiguity(
+                _counted(match[1], "minute"),
+                f'write "{_counted(match[1], "month")}" or "{match[1]}min"',
+            )
+        if key == ("cache", "max_age") and 0 < bare_number < BARE_MAX_AGE_MIN_S:
+            return _Ambiguity(
+                _counted(text, "second"), f'write "{text}d" for days, or "{text}s" for seconds'
+            )
+    elif DiskLimit in setting.types and 0 < bare_number < BARE_DISK_LIMIT_MIN_BYTES:
+        return _Ambiguity(f"{text} bytes", f'add a unit, such as "{text}GiB"')
+    return None
+
+
+def _ambiguous_paths(paths: tuple[Path, ...], *, in_environment: bool) -> Iterator[_Ambiguity]:
+    """Check the items of a list of paths for patterns, and for several paths written as one.
+
+    Such a name is legal, so it is only ambiguous if it exists. Otherwise this raises BadEntry
+    with a text that can follow "expected".
+    """
+    for index, path in enumerate(map(str, paths)):
+        if pattern := _PATTERN.search(path):
+            parent = os.path.dirname(path[: pattern.start()])
+            expected = "each path written out, because patterns are not expanded"
+            if path.removeprefix(parent).strip("/*") == "":
+                expected = f"{toml_value(parent)}, because patterns are not expanded"
+        elif len(parts := _SEPARATOR.split(path)) > 1:
+            expected = toml_value(":".join(parts) if in_environment else parts)
+            expected += " for several paths"
+        else:
+            continue
+        if not os.path.lexists(path):
+            raise BadEntry(expected, index)
+        yield _Ambiguity(f"the one directory {toml_value(path)}", f"write {expected}")
+
+
+def _counted(number: str, unit: str) -> str:
+    return f"{number} {unit}{'' if number == '1' else 's'}"

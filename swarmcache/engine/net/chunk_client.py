@@ -29,11 +29,15 @@ from weakref import WeakValueDictionary
 from blake3 import blake3
 
 from swarmcache.chunks import DIGEST_BYTES, SmallFile
-from swarmcache.engine.logic.node.torrenting.in_flight import PIPELINES_MAX
+from swarmcache.engine.logic.node.torrenting.pipelines import PIPELINES_MAX
 from swarmcache.engine.net.buffer_pool import BufferPool
-from swarmcache.engine.net.chunk_connections import Connection, ConnectionPool, Timeout
+from swarmcache.engine.net.chunk_connections import (
+    Connection,
+    ConnectionPool,
+    PendingRequests,
+    Timeout,
+)
 from swarmcache.engine.net.data import ABSENT_FILE, FILES_MAX, ChunkRequest, FilesRequest
-from swarmcache.engine.net.pending_requests import PendingRequests
 from swarmcache.engine.net.rate_limit import RateLimit
 from swarmcache.engine.wire.auth import Keyring
 from swarmcache.errors import ChunkCorrupt, NoThread

@@ -15,10 +15,9 @@ from functools import partial
 from typing import Any, cast
 
 from swarmcache.engine.config import Config
-from swarmcache.engine.net.admin_calls import NodeReply, ask_each, remote_pages
 from swarmcache.engine.net.lifecycle import cluster_keyring
 from swarmcache.engine.net.link import client_session
-from swarmcache.engine.net.rpc import Rpc
+from swarmcache.engine.net.rpc import NodeReply, Rpc, ask_each, remote_pages
 from swarmcache.engine.wire.control import (
     Status,
     StatusRequest,

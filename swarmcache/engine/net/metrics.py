@@ -28,7 +28,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from swarmcache.engine.logic.tracker.site_coverage import public_names
+from swarmcache.engine.logic.tracker.view import public_names
 from swarmcache.engine.net.http import serving_http
 from swarmcache.engine.wire.status import Cluster, Directory, Evictions, Histogram, Node, SitePath
 from swarmcache.errors import LocalError

@@ -54,7 +54,7 @@ from swarmcache.engine.store.eviction.remover import Remover
 from swarmcache.engine.store.eviction.retention import Retention
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.lookups import Lookups
-from swarmcache.engine.store.migrations.sequence import migrate
+from swarmcache.engine.store.migrations import migrate
 from swarmcache.engine.store.partial_store import PartialStore
 from swarmcache.engine.store.replicas.index_rebuild import IndexRebuild
 from swarmcache.engine.store.replicas.replica_checks import ReplicaChecks

@@ -10,8 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol, TypeVar
 
-from swarmcache.engine.logic.disk_choice import Offer, order_offers
-from swarmcache.engine.logic.eviction import Candidate
+from swarmcache.engine.logic.eviction import Candidate, Offer, order_offers
 from swarmcache.engine.store.space import Demand
 from swarmcache.errors import DiskFailed, NoSpace
 from swarmcache.system.files.disk_gate import DiskGate

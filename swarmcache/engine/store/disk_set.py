@@ -4,8 +4,8 @@ Disk faults affect only the directory on that disk:
 
 * A disk that fails, turns read-only or is unmounted is *lost* until the daemon restarts, because it
   cannot be trusted before an admin has checked it.
-* A disk that hangs is skipped until it responds (``disk_gate.py``, ``disk_health.py``). If
-  it hangs at start-up, it is opened when it responds.
+* A disk that hangs is skipped until it responds (``disk_gate.py``,
+  ``daemon/upkeep/maintenance.py``). If it hangs at start-up, it is opened when it responds.
 * A directory that a tmp cleaner has emptied on a healthy disk is created again (``reopen``).
 
 Invariant: a lost directory is never written again, and no result is read from it.

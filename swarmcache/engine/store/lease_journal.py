@@ -49,7 +49,7 @@ class LeaseJournal:
 
     ``earlier``: node by lease id, for the leases that may be outstanding. ``first_lease_id``:
     larger than every id used before. ``away_s``: how long no tracker has run; None if none ever
-    has, infinite if unknown. ``roster``: the nodes of ``logic/tracker/roster.py``.
+    has, infinite if unknown. ``roster``: the nodes of ``logic/tracker/nodes.py``.
 
     Raises LocalError if the directory is unusable, locked by another tracker, or writable by other
     users. Later write failures are only logged.

@@ -23,10 +23,9 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.single_files import link_replica
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_header, encode_manifest
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.downloads.commit import commit
 from swarmcache.engine.store.downloads.file_batch import FileBatch
 from swarmcache.engine.store.downloads.partial import JOURNAL_MAGIC, Partial, journal_size_bytes
-from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX
+from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
 from swarmcache.engine.store.eviction.estimates import Estimates
 from swarmcache.engine.store.eviction.evictor import Evictor
 from swarmcache.engine.store.eviction.victims import Search

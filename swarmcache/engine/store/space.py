@@ -27,7 +27,7 @@ from enum import Enum
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.layout.object_files import INODES_PER_COPY
-from swarmcache.engine.logic.shares import Shares
+from swarmcache.engine.logic.eviction import Shares
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.errors import NoSpace, ReasonCode
 from swarmcache.system.files.disk_calls import disk_errors

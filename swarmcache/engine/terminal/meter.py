@@ -6,7 +6,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from swarmcache.engine.terminal.estimate import time_left_s
+from swarmcache.engine.terminal.tally import time_left_s
 from swarmcache.system.console import report
 from swarmcache.values.quantities import rounded_size
 

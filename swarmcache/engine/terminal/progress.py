@@ -19,7 +19,7 @@ from rich.progress import Progress as RichProgress
 from rich.table import Table
 from rich.text import Text
 
-from swarmcache.engine.terminal.estimate import work_bytes
+from swarmcache.engine.terminal.tally import work_bytes
 from swarmcache.values.quantities import rounded_size
 
 
@@ -32,7 +32,7 @@ class _RateColumn(ProgressColumn):
 
 
 class _TimeLeftColumn(TimeRemainingColumn):
-    """The remaining time of the hidden task that counts work; see ``estimate.py``."""
+    """The remaining time of the hidden task that counts work; see ``tally.py``."""
 
     def render(self, task: Task) -> Text:
         return super().render(task.fields["work"])

@@ -6,7 +6,6 @@ import os
 from operator import neg
 from typing import TYPE_CHECKING, NamedTuple
 
-from swarmcache.engine.terminal.estimate import work_bytes
 from swarmcache.values.quantities import rounded_size
 
 if TYPE_CHECKING:
@@ -14,6 +13,8 @@ if TYPE_CHECKING:
 
 
 NAME_COLUMNS_MAX = 28
+# A node copies about this much of a large file in the time that it needs for an empty one.
+FILE_WORK_BYTES = 128 << 10
 
 
 class Figures(NamedTuple):
@@ -119,3 +120,19 @@ def _sources_text(counts: _ByteCounts, latest: Progress) -> str:
     if latest.waiting_for:
         parts.append(f"waiting for {latest.waiting_for}")
     return ", ".join(parts)
+
+
+def work_bytes(size_bytes: int, files: int) -> int:
+    """The work of copying this many files, with this many bytes in all.
+
+    Bytes alone mislead while small files come first, and files alone while large ones do. So
+    progress is measured as *work*: the bytes, plus a fixed amount for each file.
+    """
+    return size_bytes + files * FILE_WORK_BYTES
+
+
+def time_left_s(recent_bytes: int, elapsed_s: float, left_bytes: int) -> float | None:
+    """How long the work that is left takes at the recent pace. None if it is stalled or done."""
+    if recent_bytes < max(1.0, elapsed_s) or left_bytes <= 0:
+        return None
+    return left_bytes * elapsed_s / recent_bytes

@@ -40,7 +40,6 @@ from typing import TYPE_CHECKING, Literal
 from blake3 import blake3
 
 from swarmcache.engine.wire.records import TAG_BYTES, Records
-from swarmcache.engine.wire.release import Release
 from swarmcache.engine.wire.status import Encryption
 from swarmcache.errors import (
     AuthenticationFailed,
@@ -48,6 +47,7 @@ from swarmcache.errors import (
     EncryptionMismatch,
     NetworkProtocolMismatch,
 )
+from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL, UNNUMBERED, describe_release
 
 if TYPE_CHECKING:
     from swarmcache.engine.wire.noise import Handshake
@@ -84,6 +84,10 @@ _LABEL_ACCEPTOR = b"acceptor proves "
 _LABEL_INITIATOR = b"initiator proves"
 _LABEL_TO_ACCEPTOR = b"to the acceptor "
 _LABEL_TO_INITIATOR = b"to the initiator"
+# Releases without a number send zeros or random bytes in this place, which lack the tag.
+_RELEASE_TAG = b"rlse"
+_RELEASE = struct.Struct("!4sB3s")  # tag, protocol number, a byte for each part of the version
+_NO_VERSION = bytes(3)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -469,3 +473,32 @@ def _unpadded(identity: bytes, size_bytes: int, sender: str) -> bytes:
     if any(identity[size_bytes:]):
         raise BadMessage(f"the {sender} side sent an identity longer than it says")
     return identity[:size_bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """A process's version and network protocol number, as it states them in a handshake.
+
+    ``protocol`` decides whether two processes work together; ``version`` is for display.
+    """
+
+    version: str
+    protocol: int = NETWORK_PROTOCOL
+
+    @classmethod
+    def decode(cls, data: bytes) -> Release:
+        tag, protocol, parts = _RELEASE.unpack(data)
+        if tag != _RELEASE_TAG:
+            return cls("", UNNUMBERED)
+        return cls("" if parts == _NO_VERSION else ".".join(map(str, parts)), protocol)
+
+    def encode(self) -> bytes:
+        """Eight bytes. Only a version that begins with three numbers below 256 is included."""
+        try:
+            parts = bytes(map(int, self.version.split(".")[:3]))
+        except ValueError:
+            parts = _NO_VERSION
+        return _RELEASE.pack(_RELEASE_TAG, self.protocol, parts)
+
+    def __str__(self) -> str:
+        return describe_release(self.version, self.protocol)

@@ -9,10 +9,10 @@ import typer
 from swarmcache.engine.commands.options import (
     ExtractLimitOption,
     MaxStaleOption,
+    PlainUsage,
     execute,
     timeout_option,
 )
-from swarmcache.engine.commands.usage import PlainUsage
 from swarmcache.run.commands.main import START_TIMEOUT_S, prepare_run, prepare_start, prepare_stop
 from swarmcache.run.task.enter import prepare_exec
 

@@ -17,8 +17,7 @@ from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.dispatch import cancel_on_disconnect
 from swarmcache.engine.daemon.local.ipc import LocalConnection, is_admin
 from swarmcache.engine.daemon.transfers.files import FileTransfers
-from swarmcache.engine.net.admin_calls import NodeReply, Query, ask_each, remote_pages
-from swarmcache.engine.net.rpc import Channel
+from swarmcache.engine.net.rpc import Channel, NodeReply, Query, ask_each, remote_pages
 from swarmcache.engine.store.cache_listing import Forgotten
 from swarmcache.engine.store.index.rows import Surveyed
 from swarmcache.engine.wire.control import (

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from swarmcache.engine.client.calls import threads
-from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.commands.head_advice import referring_to_nodes
@@ -197,7 +197,7 @@ class Nodes(ExitStatus):
         asked = list(self.names) if nodes is None else list(nodes)
         for start in range(0, len(asked), NODES_MAX):
             request.nodes = asked[start : start + NODES_MAX]
-            answers: Iterator[NodeReply] = reply_stream.ask(
+            answers: Iterator[NodeReply] = cache_client.ask_stream(
                 client.connections, encode_request(request), decode_node_answer, REPLY_MAX_BYTES
             )
             yield from answers

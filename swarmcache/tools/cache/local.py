@@ -16,7 +16,7 @@ from swarmcache.engine.client.calls.names import is_hub_name
 from swarmcache.engine.client.connection.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
-from swarmcache.engine.terminal.layout import GAP, shortened
+from swarmcache.engine.terminal.layout import GAP, Screen, shortened
 from swarmcache.engine.terminal.output import (
     ExitStatus,
     JsonArray,
@@ -26,7 +26,6 @@ from swarmcache.engine.terminal.output import (
     readable_path,
     shown_path,
 )
-from swarmcache.engine.terminal.screen import Screen
 from swarmcache.engine.wire import json_output
 from swarmcache.engine.wire.local import (
     AboutCache,

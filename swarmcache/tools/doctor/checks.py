@@ -18,9 +18,9 @@ from typing import cast
 from swarmcache.engine.client.connection.local_socket import USE_RUN
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.config import Config
+from swarmcache.engine.config.listing import differences
 from swarmcache.engine.config.loading import Loaded, load_with_origins
-from swarmcache.engine.config.running import differences
-from swarmcache.engine.daemon.local.socket_directory import check_socket_directory
+from swarmcache.engine.daemon.local.listener import check_socket_directory
 from swarmcache.engine.net.direct import daemon_traces, is_head, tracker_status
 from swarmcache.engine.wire.status import Cluster, Document, Node
 from swarmcache.errors import (

@@ -9,9 +9,8 @@ from itertools import count
 
 from swarmcache.engine.logic.node.session import HEARTBEAT_IDLE_S
 from swarmcache.engine.logic.tracker.nodes import Node
-from swarmcache.engine.logic.tracker.site_coverage import has_gap, public_names
 from swarmcache.engine.logic.tracker.torrents import Torrent
-from swarmcache.engine.logic.tracker.view import TrackerView
+from swarmcache.engine.logic.tracker.view import TrackerView, has_gap, public_names
 from swarmcache.engine.wire.status import SitePath
 from swarmcache.tools.logic.document import (
     Document,

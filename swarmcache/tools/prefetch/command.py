@@ -15,7 +15,7 @@ import typer
 from swarmcache.engine.client.answers import Progress
 from swarmcache.engine.client.batches import opened_sources
 from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import Source
 from swarmcache.engine.commands.head_advice import referring_to_nodes
@@ -285,7 +285,7 @@ class _Run:
         nodes = self._nodes[:PREFETCH_NODES_MAX]
         request = PrefetchTo(len(fds), nodes, self._copies, directories)
         line = encode_request(request)
-        replies: Iterator[Reply] = reply_stream.ask(
+        replies: Iterator[Reply] = cache_client.ask_stream(
             self._client.connections, line, decode_prefetch_answer, LINE_MAX_BYTES, fds
         )
         for reply in replies:

@@ -15,9 +15,8 @@ import typer
 
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption
-from swarmcache.engine.terminal.layout import ERROR, Line, paragraph
+from swarmcache.engine.terminal.layout import ERROR, Line, Screen, paragraph
 from swarmcache.engine.terminal.output import DAY_S, printing
-from swarmcache.engine.terminal.screen import Screen
 from swarmcache.errors import DaemonUnavailable, PeerUnavailable, RemoteError
 from swarmcache.system.console import report
 from swarmcache.tools.status.tables import Limits, statistics_lines, status_lines

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.config.listing import describe, differences
 from swarmcache.engine.config.loading import load_with_origins
-from swarmcache.engine.config.running import describe, differences
 from swarmcache.engine.wire.local import NodeStatus
 from swarmcache.tools.doctor.checks import examine
 from tests.support.disk_helpers import needs_root

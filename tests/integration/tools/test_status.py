@@ -18,7 +18,7 @@ import pytest
 
 from swarmcache.engine.commands.app import run
 from swarmcache.engine.net.direct import is_this_host
-from swarmcache.engine.terminal.screen import CLEAR_BELOW, CLEAR_LINE, HOME
+from swarmcache.engine.terminal.layout import CLEAR_BELOW, CLEAR_LINE, HOME
 from swarmcache.values.units import HostPort
 from testbed.box import wait_until
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode, Server

@@ -1,20 +1,24 @@
-"""The client side of the ls, rm, pin, unpin, verify and space requests."""
+"""The client side of requests about the cache, whose reply is a stream of lines."""
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
-from swarmcache.engine.client.connection import reply_stream
 from swarmcache.engine.client.connection.local_socket import SILENCE_MAX_S, Connections
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     AboutCache,
     AboutFile,
+    End,
+    Failed,
     Rm,
     Space,
     SpaceAt,
+    Working,
     decode_cache_answer,
     decode_place_answer,
     encode_request,
@@ -26,6 +30,7 @@ BATCH_MAX_BYTES = LINE_MAX_BYTES // 2
 PATH_EXTRA_BYTES = 8
 # Limit of one reply line: several users' copies with the longest possible paths.
 LISTED_MAX_BYTES = 1 << 20
+Answer = TypeVar("Answer")
 
 
 def ask(
@@ -38,7 +43,7 @@ def ask(
     """
     for paths in batches_of_paths(request.paths):
         request.paths = paths
-        answers: Iterator[AboutFile] = reply_stream.ask(
+        answers: Iterator[AboutFile] = ask_stream(
             connections,
             encode_request(request),
             decode_cache_answer,
@@ -81,7 +86,7 @@ def space_at(connections: Connections, paths: Sequence[bytes]) -> Space:
     total = Space(0, 0)
     for batch in batches_of_paths(paths):
         request = encode_request(SpaceAt(batch))
-        for answer in reply_stream.ask(connections, request, decode_place_answer, LINE_MAX_BYTES):
+        for answer in ask_stream(connections, request, decode_place_answer, LINE_MAX_BYTES):
             if not isinstance(answer, Space):
                 raise BadMessage("the daemon's reply does not state the free space")
             held_bytes = total.held_bytes + answer.held_bytes
@@ -100,3 +105,35 @@ def batches_of_paths(paths: Sequence[bytes]) -> Iterator[list[bytes]]:
             batch, size_bytes = [], len(path) + PATH_EXTRA_BYTES
         batch.append(path)
     yield batch
+
+
+def ask_stream(
+    connections: Connections,
+    request: bytes,
+    decode: Callable[[bytes], Answer | End | Failed | Working],
+    line_max_bytes: int,
+    fds: Sequence[int] = (),
+    timeout_s: float = math.inf,
+) -> Iterator[Answer]:
+    """Send an encoded request with ``fds``, and yield the replies until ``End``.
+
+    Keepalives are skipped. Raises DaemonUnavailable, DaemonRefused, BadMessage.
+    """
+    end_s = time.monotonic() + timeout_s
+    connection, _ = connections.send(request, *fds)
+    try:
+        for line in connection.lines(line_max_bytes, min(SILENCE_MAX_S, timeout_s)):
+            match decode(line):
+                case End():
+                    break
+                case Failed() as failed:
+                    raise DaemonRefused(failed.reason)
+                case Working():
+                    if time.monotonic() >= end_s:
+                        raise DaemonUnavailable("the daemon did not finish in time")
+                case answer:
+                    yield answer
+    except BaseException:  # also GeneratorExit: the connection has unread replies
+        connection.close()
+        raise
+    connections.give_back(connection)

@@ -25,9 +25,8 @@ from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from swarmcache.engine.daemon.credentials import ClientFile, Credentials
-from swarmcache.engine.daemon.local.socket_directory import check_socket_directory
-from swarmcache.engine.daemon.local.user_names import UserNames
+from swarmcache.engine.daemon.credentials import ClientFile, Credentials, UserNames
+from swarmcache.engine.daemon.local.listener import listen
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.local import (
@@ -47,7 +46,6 @@ from swarmcache.engine.wire.local import (
 )
 from swarmcache.errors import BadMessage, LocalError, LocalProtocolMismatch, NoThread
 from swarmcache.system.clock import now_s
-from swarmcache.system.files.own_directory import checked_path
 from swarmcache.system.service.executor import BulkheadPool
 from swarmcache.system.side_by_side import parallel_map
 from swarmcache.system.socket_owners import process_behind
@@ -438,7 +436,7 @@ class LocalServer:
         self.loop = asyncio.get_running_loop()
         self._own_path = path if passed is None else None
         self.connections: dict[LocalConnection, None] = {}
-        self._listener = _listen(path) if passed is None else passed.dup()
+        self._listener = listen(path, ACCEPTS_MAX) if passed is None else passed.dup()
         self.loop.add_reader(self._listener.fileno(), self._accept)
         self._checker = BulkheadPool("socket", 1, 1)  # the socket's disk may hang
         self._keeping = self.loop.create_task(self._keep_socket(path))
@@ -451,7 +449,7 @@ class LocalServer:
             try:
                 if await self._checker.run(None, None, os.path.lexists, path):
                     continue
-                listener = _listen(path)
+                listener = listen(path, ACCEPTS_MAX)
             except (LocalError, NoThread, OSError) as error:
                 if str(error) != failure:
                     failure = str(error)
@@ -573,44 +571,3 @@ def descriptors_per_user_max() -> int:
     """One user's limit of open descriptors. A daemon that is not root's has only one user."""
     most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return int(most * (USER_SHARE if os.getuid() == 0 else OWNER_SHARE))
-
-
-def _listen(path: Path) -> socket.socket:
-    """Bind the socket, for all users if the daemon is root's, and else for its own user.
-
-    Raises LocalError, also if clients would not trust the directory, or if another user could swap
-    the path and make root chmod their file.
-    """
-    shared = os.getuid() == 0
-    path.parent.mkdir(mode=0o755 if shared else 0o700, parents=True, exist_ok=True)
-    if shared:
-        checked_path(os.path.abspath(path), "daemon.socket", 0)
-    check_socket_directory(path)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    try:
-        _remove_stale(path)
-        listener.bind(os.fspath(path))
-        os.chmod(path, 0o666 if shared else 0o600)
-        listener.listen(ACCEPTS_MAX)
-    except OSError as error:
-        listener.close()
-        raise LocalError(f"cannot listen on {path}: {error}") from error
-    except LocalError:
-        listener.close()
-        raise
-    return listener
-
-
-def _remove_stale(path: Path) -> None:
-    """Remove the socket of a dead daemon. Raises LocalError if it is live, or is no socket."""
-    if path.exists() and not path.is_socket():
-        raise LocalError(f"{path} exists and is not a socket")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
-        try:
-            probe.connect(os.fspath(path))
-        except FileNotFoundError:
-            return
-        except ConnectionRefusedError:
-            path.unlink()
-            return
-    raise LocalError(f"another daemon listens on {path}")

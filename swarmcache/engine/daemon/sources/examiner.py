@@ -1,8 +1,8 @@
 """Identifies the source file behind a client's file descriptor.
 
 The daemon trusts nothing in a request except the descriptor. The real path is the kernel's name for
-it, and must resolve to the same file in the daemon's mount namespace; see ``path_check.py``. A
-socket in place of a file stands for an object or prefix of a bucket; see ``claims.py``.
+it, and must resolve to the same file in the daemon's mount namespace; see ``check_name``. A
+socket in place of a file stands for an object or prefix of a bucket; see ``relayed.py``.
 """
 
 from __future__ import annotations
@@ -19,10 +19,8 @@ from dataclasses import dataclass
 from swarmcache.chunks import FileVersion, sparse_data_bytes
 from swarmcache.engine.config import Config
 from swarmcache.engine.daemon.credentials import Credentials, acting_as, side_by_side_as
-from swarmcache.engine.daemon.sources.claims import bucket_server, claimed_object, claimed_prefix
 from swarmcache.engine.daemon.sources.identity import FileSystem, Identities
-from swarmcache.engine.daemon.sources.path_check import access_denied, check_name
-from swarmcache.engine.daemon.sources.volumes import Volumes
+from swarmcache.engine.daemon.sources.relayed import bucket_server, claimed_object, claimed_prefix
 from swarmcache.engine.wire.relay import BUCKETS_VOLUME, is_bucket_path
 from swarmcache.engine.wire.snapshot import DirectorySource
 from swarmcache.errors import SourceFailed, SourceUnreadable
@@ -31,6 +29,7 @@ from swarmcache.system.files.attributes import own_account, rights_of
 from swarmcache.system.files.mount_table import LOCAL_FILE_SYSTEMS, Mount, MountTable, find_mount
 from swarmcache.system.linux import O_PATH
 from swarmcache.system.logic.copy_modes import Account, CopyModes, Rights, needs_own_version
+from swarmcache.system.procfs import mount_id_of
 from swarmcache.values.file_servers import user_mount_name
 
 log = logging.getLogger(__name__)
@@ -40,6 +39,12 @@ WITHOUT_SIZES = frozenset({"cgroup", "cgroup2", "configfs", "debugfs", "proc", "
 # Manifests and the index store times as 64-bit nanoseconds.
 TIME_NS_MAX = 2**63 - 1
 DIRECTORIES_MAX = 4096
+_NAME_FAULT = (
+    "the daemon cannot resolve this path to the open file"
+    " (it was deleted or renamed, or is mounted only in this job or container)"
+)
+_NFS = frozenset({"nfs", "nfs4"})
+EXPORTS_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,6 +348,97 @@ def _named(fd: int, what: str, client: Credentials | None) -> tuple[bytes, os.st
             status = os.fstat(fd)
         return os.readlink(b"/proc/self/fd/%d" % fd), status
     except PermissionError as error:
-        raise access_denied(what) from error
+        raise _access_denied(what) from error
     except OSError as error:
         raise SourceFailed(f"cannot stat {what}: {error}") from error
+
+
+def check_name(
+    fd: int,
+    path: bytes,
+    status: os.stat_result,
+    mounts: dict[bytes, Mount],
+    client: Credentials | None = None,
+) -> None:
+    """Require that ``path`` leads to the open file in the daemon's mount namespace.
+
+    Any user can create a mount namespace and mount a directory of their own over another user's.
+    The kernel then reports the other user's path for their file, which must not be cached under
+    that path.
+
+    The lookup is made as ``client``, since root may be squashed. If it is denied, a file opened on
+    the daemon's own mount needs none. For a file from another mount namespace, the daemon repeats
+    it with its own rights. Raises SourceUnreadable, SourceFailed.
+    """
+    if not path.startswith(b"/"):
+        raise SourceUnreadable(_NAME_FAULT)
+    with acting_as(client):
+        seen = _look_up(path)
+    if seen is None:
+        same_mount = _mount_id(fd) == find_mount(mounts, path).mount_id
+        if same_mount and not path.endswith(b" (deleted)"):
+            return
+        with acting_as(None):
+            seen = _look_up(path)
+    if seen is None or not os.path.samestat(seen, status):
+        raise SourceUnreadable(_NAME_FAULT)
+
+
+def _access_denied(what: str) -> SourceFailed:
+    """The error for a descriptor on which the daemon may not even call ``fstat``."""
+    return SourceFailed(
+        f"the file system denies the daemon access to {what}: "
+        "if it is a private FUSE mount, mount it with -o allow_root or -o allow_other"
+    )
+
+
+def _look_up(path: bytes) -> os.stat_result | None:
+    """The ``lstat`` of a path; None if permission is denied."""
+    try:
+        return os.stat(path, follow_symlinks=False)
+    except (FileNotFoundError, NotADirectoryError) as error:
+        raise SourceUnreadable(_NAME_FAULT) from error
+    except PermissionError:
+        return None
+    except OSError as error:
+        raise SourceFailed(f"cannot stat the source: {error}") from error
+
+
+def _mount_id(fd: int) -> int:
+    """The mount that the descriptor was opened on."""
+    try:
+        return mount_id_of(fd)
+    except OSError as error:
+        raise SourceFailed(f"cannot stat the source: {error}") from error
+
+
+class Volumes:
+    """The mounts on which an inode number and a ctime identify a file. Thread-safe.
+
+    The type of an NFS mount does not tell. If the server exports Btrfs, its subvolumes repeat inode
+    numbers behind one device, and two files that were written in one tick of the clock look the
+    same. Btrfs gives every directory one link, and other file systems give it at least two.
+    """
+
+    def __init__(self) -> None:
+        self._has_unique_inodes: dict[Mount, bool] = {}
+
+    def examine(self, mount: Mount) -> None:
+        """Look at an NFS mount, unless that is done. May block on a slow file server."""
+        if mount.fs_type not in _NFS or mount in self._has_unique_inodes:
+            return
+        try:
+            links = os.stat(mount.point).st_nlink
+        except OSError as error:
+            log.debug("cannot stat a mount point: %s", error)
+            return
+
+        if len(self._has_unique_inodes) >= EXPORTS_MAX:
+            self._has_unique_inodes.clear()
+        self._has_unique_inodes[mount] = links > 1
+
+    def of(self, mount: Mount) -> str:
+        """``Mount.volume``; empty for an NFS mount that is not known to have one. Never blocks."""
+        if mount.fs_type in _NFS and not self._has_unique_inodes.get(mount):
+            return ""
+        return mount.volume

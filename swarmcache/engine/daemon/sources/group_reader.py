@@ -19,8 +19,12 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from swarmcache.chunks import FileVersion, chunk_digests
-from swarmcache.engine.daemon.sources.piece_buffers import drop_idle_buffers
-from swarmcache.engine.daemon.sources.reader import Source, SourceAccess, direct_io
+from swarmcache.engine.daemon.sources.reader import (
+    Source,
+    SourceAccess,
+    direct_io,
+    drop_idle_buffers,
+)
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES
 from swarmcache.engine.logic.node.torrenting.spans import SPAN_MAX_BYTES
 from swarmcache.engine.logic.read_sizes import ReadWindow, further_requests_for

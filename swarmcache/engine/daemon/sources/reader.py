@@ -17,6 +17,7 @@ import mmap
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ from swarmcache.engine.logic.read_sizes import (
     ReadWindow,
     ServerReads,
     SpareMemory,
+    buffer_bytes,
 )
 from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.errors import LeaseExpired, NoThread, SourceChanged, SourceFailed, SourceUnreadable
@@ -57,6 +59,9 @@ REOPEN_FLAGS = {
 }
 
 Result = TypeVar("Result")
+IDLE_BUFFERS_MAX_BYTES = 64 << 20  # of each size
+
+_idle: dict[int, deque[memoryview]] = {}  # by size
 
 
 @dataclass(frozen=True, slots=True)
@@ -334,3 +339,32 @@ class _SourceErrors:
 
 
 _SOURCE_ERRORS = _SourceErrors()
+
+
+def take_buffer(size_bytes: int) -> memoryview:
+    """A page-aligned buffer for a piece of this size. Thread-safe.
+
+    It is the one used last, which may be in the CPU's cache. Idle buffers are kept across ranges,
+    because a new buffer costs a page fault for each page.
+    """
+    capacity = buffer_bytes(size_bytes)
+    try:
+        return _idle[capacity].pop()
+    except (KeyError, IndexError):
+        return memoryview(mmap.mmap(-1, capacity, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS))
+
+
+def give_back_buffer(buffer: memoryview, further_requests: int = 0) -> None:
+    """Keep a buffer for a later piece, unless enough are idle.
+
+    The pieces of a bucket end in waves, so each of its ``further_requests`` keeps a buffer too.
+    """
+    capacity = len(buffer)
+    idle = _idle.setdefault(capacity, deque())
+    if len(idle) < IDLE_BUFFERS_MAX_BYTES // capacity + further_requests:
+        idle.append(buffer)
+
+
+def drop_idle_buffers() -> None:
+    """Give back the memory of the buffers that no read is using."""
+    _idle.clear()

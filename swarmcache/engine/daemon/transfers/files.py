@@ -24,14 +24,12 @@ from typing import Any
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import ClientFile
-from swarmcache.engine.daemon.sources.claims import client_has_room
 from swarmcache.engine.daemon.sources.examiner import SourceFile
 from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
-from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO
+from swarmcache.engine.daemon.sources.relayed import client_has_room
+from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO, SpanWriter
 from swarmcache.engine.daemon.transfers.disk_progress import DiskProgress, eviction_progress
-from swarmcache.engine.daemon.transfers.other_names import copy_chunks
-from swarmcache.engine.daemon.transfers.predecessors import Predecessors
-from swarmcache.engine.daemon.transfers.span_writer import SpanWriter
+from swarmcache.engine.daemon.transfers.local_chunks import Predecessors, copy_chunks
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES

@@ -19,17 +19,15 @@ from functools import partial as bind
 from swarmcache.chunks import FileVersion, chunk_digests
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import ClientFile
-from swarmcache.engine.daemon.sources.claims import client_has_room
 from swarmcache.engine.daemon.sources.group_reader import GroupReading, ReadFile, StoreFence
 from swarmcache.engine.daemon.sources.reader import SourceAccess
-from swarmcache.engine.daemon.sources.relayed import source_for
+from swarmcache.engine.daemon.sources.relayed import client_has_room, source_for
 from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO
 from swarmcache.engine.daemon.transfers.disk_progress import eviction_progress
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.layout.manifest_files import SUFFIX
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.group_layout import Fragment, GroupLayout
-from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Fragment, Group, GroupLayout
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.logic.node.fetching import Fetching
 from swarmcache.engine.net.buffer_pool import BufferPool

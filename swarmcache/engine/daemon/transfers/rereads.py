@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 
 from swarmcache.chunks import FileVersion, origin_with_identity
 from swarmcache.disk import Cache
-from swarmcache.engine.daemon.transfers.predecessors import Predecessors
+from swarmcache.engine.daemon.transfers.local_chunks import Predecessors
 from swarmcache.values.ids import Digest
 
 # Rereads are not shared between nodes, so they begin only when this many versions of a file have

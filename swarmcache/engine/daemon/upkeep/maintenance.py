@@ -1,9 +1,10 @@
-"""Background work on the cache's disks: health checks, limits, expiry, scrubbing and repair."""
+"""The daemon's background work: health checks, limits, expiry, scrubbing and repair."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -12,25 +13,28 @@ from contextlib import suppress
 from itertools import islice
 from typing import TypeVar
 
-from swarmcache.disk import together
+from swarmcache.disk import Cache, together
 from swarmcache.engine.daemon.context import Context
+from swarmcache.engine.daemon.sources.reader import drop_idle_buffers
 from swarmcache.engine.daemon.transfers.files import FileTransfers
-from swarmcache.engine.daemon.upkeep.disk_health import DiskWatch
 from swarmcache.engine.daemon.upkeep.replicas_elsewhere import ReplicasElsewhere
 from swarmcache.engine.daemon.upkeep.scrub import Scrubber, Stopped
 from swarmcache.engine.daemon.upkeep.shortages import Shortages
-from swarmcache.engine.daemon.upkeep.spare_resources import release_when_due
 from swarmcache.engine.logic.node.events import (
     DiskMeasured,
     DownloadEvicted,
     ReplicasLost,
     WriteFailed,
 )
+from swarmcache.engine.net.buffer_pool import unmap_free_buffers
+from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.eviction.aliases import remove_dangling_aliases
 from swarmcache.engine.store.eviction.retention import PASS_S
 from swarmcache.errors import LocalError
 from swarmcache.system.clock import now_s
+from swarmcache.system.service.executor import BulkheadPool
+from swarmcache.system.service.heap import trim_heap
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)
@@ -47,6 +51,19 @@ TRASH_POLL_S = 0.5
 # Directories and links that one call of the sweep for aliases handles, and the pause after it.
 SWEEP_STEPS = 256
 SWEEP_PAUSE_S = 0.05
+
+ROUND_S = 1.0  # between two probes of a disk
+# Rounds in which the disk completes no request of any process. Counting rounds instead of seconds
+# makes a pause of this process (SIGSTOP, suspend) count as one.
+SILENT_ROUNDS_MAX = 10
+# A busy disk still completes other requests: with two writers saturating a 4 MB/s disk, a probe
+# took up to 25 s, but some request completed every 0.4 s. Cached pages remain usable meanwhile. The
+# limit equals the time that a download may wait for the disk.
+BUSY_ROUNDS_MAX = 60
+# Mapping all buffers again takes some tens of milliseconds, about 1 % of such a pause.
+RELEASE_IDLE_S = 2.0
+# For a daemon whose transfers never pause, and for work that transfers nothing.
+RELEASE_INTERVAL_MAX_S = 60.0
 
 Result = TypeVar("Result")
 
@@ -301,3 +318,121 @@ class Maintenance:
 def _advance(sweep: Iterator[None]) -> bool:
     """Take up to ``SWEEP_STEPS`` steps. Returns whether there may be more."""
     return len(list(islice(sweep, SWEEP_STEPS))) == SWEEP_STEPS
+
+
+class DiskWatch:
+    """Health checks: probes each disk of one cache once a second to detect hangs.
+
+    A hung disk is taken out of use (``DiskSet.shut_out``), and restored once it responds and all
+    calls on it have returned. Each disk is probed by its own thread, which may hang. A directory
+    that a cleaner has emptied is reopened here.
+
+    ``on_restored`` is called when a disk is in use again.
+    """
+
+    def __init__(self, cache: Cache, on_restored: Callable[[], None]) -> None:
+        self._cache = cache
+        self._on_restored = on_restored
+        self._threads = BulkheadPool("watch", 1, 1)
+
+    def close(self) -> None:
+        """End the probe threads. Does not wait for running probes."""
+        self._threads.close(0.0)
+
+    async def watch_opening(self, path: str) -> None:
+        """Watch a directory that could not be opened at start-up because its disk hung."""
+        opening = asyncio.wrap_future(self._cache.disks.opening[path])
+        await asyncio.gather(opening, return_exceptions=True)
+        directory = self._cache.disks.add(path)
+        if directory is not None:
+            self._on_restored()
+            await self.watch(directory)
+
+    async def watch(self, directory: CacheDir) -> None:
+        """Watch a directory of the cache, and those that replace it, until it is lost."""
+        current: CacheDir | None = directory
+        while current is not None:
+            await self._watch_until_lost(current)
+            current = await self._reopen(current)
+
+    async def _reopen(self, old: CacheDir) -> CacheDir | None:
+        """Create an emptied directory again; None if it is lost for good."""
+        while old in self._cache.disks.emptied:
+            await asyncio.sleep(ROUND_S)  # lets the cleaner finish
+            if directory := await self._call(old, self._cache.disks.reopen, old):
+                self._on_restored()
+                return directory
+        return None
+
+    async def _watch_until_lost(self, directory: CacheDir) -> None:
+        """Probe a disk in rounds: shut it out when it hangs, and take it back when it recovers."""
+        while not self._cache.disks.lost(directory):
+            probe = self._call(directory, directory.root.ask_device)
+            rounds = await _rounds_hung(probe, directory.root.requests_done)
+            if rounds:
+                silent_s = rounds * ROUND_S
+                self._cache.disks.shut_out(
+                    directory, f"its disk has not answered for {silent_s:g} s"
+                )
+                await asyncio.gather(probe, return_exceptions=True)
+            elif directory.gate.shut and directory.gate.empty:
+                await self._call(directory, self._cache.disks.take_back, directory)
+                self._on_restored()
+            await asyncio.sleep(ROUND_S)
+
+    def _call(
+        self, directory: CacheDir, function: Callable[..., Result], *args: object
+    ) -> asyncio.Future[Result]:
+        return asyncio.wrap_future(self._threads.submit(directory, None, function, *args))
+
+
+async def _rounds_hung(probe: asyncio.Future[None], requests_done: Callable[[], int]) -> int:
+    """The number of rounds that a probe has taken, if the disk counts as hung; else 0.
+
+    A probe that fails has completed too. Other code decides whether the disk is lost.
+    """
+    silent_rounds, before = 0, requests_done()
+    for round_number in range(1, BUSY_ROUNDS_MAX + 1):
+        done, _ = await asyncio.wait([probe], timeout=ROUND_S)
+        if done:
+            log.debug("the disk responds: %s", probe.exception())
+            return 0
+        now = requests_done()
+        silent_rounds = silent_rounds + 1 if now == before else 0
+        before = now
+        if silent_rounds == SILENT_ROUNDS_MAX:
+            return round_number
+    return BUSY_ROUNDS_MAX
+
+
+async def release_when_due(context: Context) -> None:
+    """Give back the buffers, heap and open files that are kept for further transfers.
+
+    This happens when transfers pause, and once in every ``RELEASE_INTERVAL_MAX_S``. Each resource
+    has a limit, but would creep towards it for hours and then stay there.
+    """
+    traffic = context.traffic
+    released_at_bytes, collected_s = 0, now_s()
+    while True:
+        former_bytes = traffic.total_bytes
+        await asyncio.sleep(RELEASE_IDLE_S)
+
+        # Nothing was transferred during the sleep, but something was since the last release.
+        has_become_idle = traffic.total_bytes == former_bytes != released_at_bytes
+        interval_has_passed = now_s() - collected_s >= RELEASE_INTERVAL_MAX_S
+        if interval_has_passed:
+            gc.collect()  # by itself it may not run for hours, after ``collect_garbage_rarely``
+            collected_s = now_s()
+        if has_become_idle or interval_has_passed:
+            released_at_bytes = traffic.total_bytes
+            await _release_spare_resources(context)
+
+
+async def _release_spare_resources(context: Context) -> None:
+    unmap_free_buffers()
+    drop_idle_buffers()
+    try:
+        await context.on_all_disks(trim_heap)  # in a thread: it walks all free blocks
+        await context.on_all_disks(context.cache.close_unused_files)
+    except LocalError as error:
+        log.info("cannot release unused memory and files: %s", error)

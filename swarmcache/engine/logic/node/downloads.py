@@ -22,19 +22,16 @@ from swarmcache.chunks import mask_to_bytes
 from swarmcache.engine.logic.groups import BaseGroup, PackGroup, nominal_size_bytes
 from swarmcache.engine.logic.node import events as ev
 from swarmcache.engine.logic.node.events import NodeEffect
-from swarmcache.engine.logic.node.fetching import Fetching
-from swarmcache.engine.logic.node.interest import Interest
+from swarmcache.engine.logic.node.fetching import Fetching, Interest, Progress
 from swarmcache.engine.logic.node.leases import Leases
 from swarmcache.engine.logic.node.pending_io import PendingIO
 from swarmcache.engine.logic.node.phases import Phase, Step
-from swarmcache.engine.logic.node.pipeline_rotation import PipelineRotation
-from swarmcache.engine.logic.node.progress import Progress
+from swarmcache.engine.logic.node.preemption import PipelineRotation, SpanCuts
 from swarmcache.engine.logic.node.session import Session
-from swarmcache.engine.logic.node.span_cuts import SpanCuts
 from swarmcache.engine.logic.node.stalls import why_stalled
 from swarmcache.engine.logic.node.torrenting.download import Download
-from swarmcache.engine.logic.node.torrenting.in_flight import FetchEnded, InFlight, PipelineId
 from swarmcache.engine.logic.node.torrenting.open_members import NODE_MAX_BYTES
+from swarmcache.engine.logic.node.torrenting.pipelines import FetchEnded, InFlight, PipelineId
 from swarmcache.engine.logic.node.torrenting.spans import buffer_max_bytes
 from swarmcache.engine.logic.node.torrents import Torrents
 from swarmcache.engine.logic.timers import Timers
@@ -256,7 +253,7 @@ class Downloads:
         effects.extend(requests)
 
     def cut_late_spans(self, now_s: float, effects: list[NodeEffect]) -> None:
-        """End the long spans that have taken too long; see ``span_cuts.py``."""
+        """End the long spans that have taken too long; see ``preemption.py``."""
         self._cut(self.cuts.take_late(now_s, self._has_hedge), effects)
 
     def _has_hedge(self, pipeline: PipelineId) -> bool:

@@ -24,20 +24,18 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.logic import waits
 from swarmcache.engine.logic.groups import Group
 from swarmcache.engine.logic.node.events import DiskProgressed, SpaceReserved
-from swarmcache.engine.logic.node.interest import Interest
-from swarmcache.engine.logic.node.membership import Membership
 from swarmcache.engine.logic.node.phases import Phase, Step, phase_after
-from swarmcache.engine.logic.node.progress import Progress
-from swarmcache.engine.logic.node.queueing import Queueing
-from swarmcache.engine.logic.node.reports import Reports, unreachable_after_s
 from swarmcache.engine.logic.node.torrenting.download import Download
 from swarmcache.engine.logic.node.torrenting.open_members import OpenMembers
+from swarmcache.engine.logic.node.torrenting.upload_slots import DELAYED_S
 from swarmcache.engine.wire.control import PROGRESS_MAX, SLOW_READ_S
 from swarmcache.values.ids import VersionId
 
@@ -48,6 +46,19 @@ FILE_SERVER_WAIT_S = waits.FILE_SERVER_WAIT_S
 # A download without requests is abandoned after this long without progress. Its chunks stay on disk
 # for the next request.
 ABANDON_S = 60.0
+# Busy peers answer more often than this. After a longer gap the node has had nothing to ask for, as
+# behind a slow file server, and its wait starts again.
+ANSWER_GAP_MAX_S = 2 * DELAYED_S
+# A stalled download reports the chunks that it cannot get to the tracker at this interval.
+REPORT_MISSING_S = 1.0
+# A peer is unreachable once connections or chunk requests have failed for this long, or for this
+# fraction of ``stall_s`` if that is shorter: the rest must suffice to get a lease and read a chunk.
+UNREACHABLE_AFTER_MAX_S = 2.0
+UNREACHABLE_AFTER_FRACTION = 0.4
+# For this multiple of that time after a chunk, a download expects the peers that it has not tried
+# to work. So the peer that replaces a failed one has time to reply.
+UNTRIED_FACTOR = 1.5
+REACHABILITY_INTERVAL_S = 0.5
 
 
 class Fetching:
@@ -289,3 +300,257 @@ def progress_of(downloads: Mapping[VersionId, Fetching]) -> dict[VersionId, int]
         for download in heapq.nlargest(PROGRESS_MAX, started, key=lambda it: it.layout.size_bytes)
         if download.chunk_count
     }
+
+
+@dataclass(slots=True)
+class Interest:
+    """Who wants a download: its users, their waiting requests, and their references.
+
+    ``cancellations.py`` explains references, and decides when a download is cancelled.
+
+    Invariant: the requests are in order of arrival, and a cancelled download has none.
+    """
+
+    users: dict[str, None]  # in order of arrival
+    can_read: bool  # a client has passed the source
+    needs_client: bool = False  # only a waiting client can read the source
+    requests: dict[int, float] = field(default_factory=dict)  # when each began to wait
+    references: Counter[str] = field(default_factory=Counter)  # by user
+    ends_at_s: float | None = None  # set while the download is cancelled
+
+    @property
+    def user(self) -> str:
+        """The first user that wanted the file."""
+        return next(iter(self.users))
+
+    @property
+    def is_cancelled(self) -> bool:
+        """No request wants it. It stays open until ``ends_at_s``, but gets no further chunks."""
+        return self.ends_at_s is not None
+
+    def add_user(self, user: str, can_read: bool) -> None:
+        """Note a further user, whose client may have passed the source."""
+        self.users[user] = None
+        self.can_read = self.can_read or can_read
+
+    def add_request(self, request: int, now_s: float) -> None:
+        self.requests[request] = now_s
+
+    def end_request(self, request: int) -> None:
+        del self.requests[request]
+
+    def take_requests(self) -> list[int]:
+        """Remove and return all waiting requests."""
+        requests, self.requests = self.requests, {}
+        return list(requests)
+
+    def add_reference(self, user: str) -> None:
+        self.references[user] += 1
+
+    def drop_reference(self, user: str) -> None:
+        """Take back one reference of this user, if there is any."""
+        self.references -= Counter([user])
+
+    def drop_all_references(self, user: str | None) -> None:
+        """Take back all references of this user, or with None those of all users."""
+        if user is None:
+            self.references.clear()
+        else:
+            del self.references[user]
+
+    def cancel(self, ends_at_s: float) -> None:
+        """Cancel the download. It no longer reads the source."""
+        self.can_read = False
+        self.ends_at_s = ends_at_s
+
+    def revive(self) -> None:
+        """End the cancellation."""
+        self.ends_at_s = None
+
+    def hand_over(self) -> Interest:
+        """A copy for the next attempt, which takes the waiting requests with it."""
+        successor = replace(self)
+        self.requests = {}
+        return successor
+
+    def check(self) -> None:
+        """Assert the invariant."""
+        since_s = list(self.requests.values())
+        assert since_s == sorted(since_s), "requests are out of order"
+        assert not (self.is_cancelled and self.requests), "a cancelled download has a request"
+
+
+@dataclass(slots=True)
+class Membership:
+    """A download's standing with the tracker. It changes independently of the download's phase.
+
+    Invariant: only a download that has joined waits for a slot.
+    """
+
+    joined: bool = False  # ``Join`` was sent on the current tracker connection
+    waiting_for_slot: bool = False  # by the tracker's last reply to a heartbeat
+    paused: bool = False  # the tracker was told to grant this download no lease
+
+    def join(self) -> None:
+        """``Join`` is sent, which also ends a pause."""
+        self.joined = True
+        self.paused = False
+
+    def tracker_lost(self) -> None:
+        self.joined = False
+        self.waiting_for_slot = False
+
+    def set_waiting_for_slot(self, waiting: bool) -> None:
+        """Record whether the download is queued for a slot. Ignored unless it has joined."""
+        self.waiting_for_slot = waiting and self.joined
+
+    def set_paused(self, paused: bool) -> None:
+        self.paused = paused
+
+
+@dataclass(slots=True)
+class Progress:
+    """The facts from which the timeouts of one download are counted."""
+
+    at_s: float  # the time of the last progress
+    reading: bool = False  # this node has a reader of the file version, hung or not
+    slow_at_s: float = -math.inf  # when it was last known to wait for a slow file server
+    read_error: str = ""  # why this node's last read failed
+    disk_work: DiskProgressed | None = None  # the last report of the disk work that it waits for
+
+    def made(self, now_s: float) -> None:
+        """The download has come further, or its timeouts start again for another reason."""
+        self.at_s = now_s
+
+    def disk_work_advanced(self, report: DiskProgressed, now_s: float) -> None:
+        self.at_s = now_s
+        self.disk_work = report
+
+    def disk_work_ended(self, now_s: float) -> None:
+        self.at_s = now_s
+        self.disk_work = None
+
+    def read_began(self) -> None:
+        self.reading = True
+
+    def read_ended(self, *, has_other_reader: bool) -> None:
+        self.reading = has_other_reader
+
+    def read_failed(self, reason: str) -> None:
+        self.read_error = reason
+
+    def read_was_slow(self, now_s: float) -> None:
+        """A read of this file version is slow, on this node or on another."""
+        self.slow_at_s = now_s
+
+
+@dataclass(slots=True)
+class Queueing:
+    """A download's waits for its turn: at busy peers, and for one of the node's pipelines.
+
+    Such a download is *queued*, which is no stall. ``BusyPeers`` decides when it stops waiting
+    for busy peers, and ``preemption.py`` when it hands a pipeline over to another download.
+    """
+
+    queued_at_s: float = -math.inf  # when it was last known to be queued
+    busy_since_s: float = math.inf  # since when it has had busy answers without a gap
+    waits_for_pipeline: bool = False  # other downloads have all pipelines
+    slice_began_s: float = -math.inf  # the start of its latest time slice
+
+    def queued_until_s(self, stall_s: float) -> float:
+        """Until when the download counts as queued, unless an event comes first."""
+        return math.inf if self.waits_for_pipeline else self.queued_at_s + stall_s
+
+    def peer_was_busy(self, now_s: float) -> None:
+        """A peer has refused a request, or reported a delay."""
+        if now_s > self.queued_at_s + ANSWER_GAP_MAX_S:
+            self.busy_since_s = now_s
+        self.busy_since_s = min(self.busy_since_s, now_s)  # after a wait for a pipeline
+        self.queued_at_s = now_s
+
+    def set_waiting_for_pipeline(self, waiting: bool, now_s: float) -> None:
+        """Record whether it waits for a pipeline. The stall timeout starts after that wait."""
+        if self.waits_for_pipeline:
+            self.queued_at_s = now_s
+        self.waits_for_pipeline = waiting
+
+    def begin_slice(self, now_s: float) -> None:
+        self.slice_began_s = now_s
+
+
+def unreachable_after_s(stall_s: float) -> float:
+    """How long a peer must have been failing to count as unreachable."""
+    most_s = UNREACHABLE_AFTER_MAX_S * waits.patience(stall_s)
+    return min(most_s, UNREACHABLE_AFTER_FRACTION * stall_s)
+
+
+@dataclass(slots=True)
+class Reports:
+    """When a download tells the tracker of chunks that it cannot get, and what it last said.
+
+    The tracker then leases those chunks to this node, although a peer has them. ``torrents.py``
+    finds the unreachable and busy peers, and sends the reports that name them.
+    """
+
+    unreachable_after_s: float  # how long a peer must fail to count as unreachable
+    named: Sequence[str] = ()  # the peers that were last named as unreachable or busy
+    bypasses: bool = False  # all ``named`` peers are merely busy
+    _missing_sent_at_s: float = 0.0  # when a report of missing chunks was last due
+    _reachability_due_s: float = 0.0  # when to look for unreachable peers
+    _reachability_checked: bool = False  # the download has looked for them at least once
+    _delivered_at_s: float = -math.inf  # when the last chunk came from a peer
+
+    def due_s(self, progress_at_s: float) -> float:
+        """When the next report or check is due, unless an event comes first."""
+        return min(self._missing_due_s(progress_at_s), self._reachability_due_s)
+
+    # --- chunks that no partner offers ----------------------------------------------------------
+
+    def take_missing_report(self, progress_at_s: float, now_s: float) -> bool:
+        """Whether it is time to report the missing chunks. Schedules the next report."""
+        if now_s < self._missing_due_s(progress_at_s):
+            return False
+        self._missing_sent_at_s = now_s
+        return True
+
+    def _missing_due_s(self, progress_at_s: float) -> float:
+        return max(progress_at_s, self._missing_sent_at_s) + REPORT_MISSING_S
+
+    # --- peers that do not deliver --------------------------------------------------------------
+
+    def postpone_reachability_check(self, now_s: float) -> None:
+        """The download is about to join its torrent, or a peer is delivering."""
+        self._reachability_due_s = now_s + self.unreachable_after_s
+
+    def skip_reachability_timeout(self, now_s: float) -> None:
+        """Earlier downloads have found its partners unreachable or busy: check that now.
+
+        Only once, since the tracker may answer a report with another introduction.
+        """
+        if not self._reachability_checked:
+            self._reachability_due_s = now_s
+
+    def take_reachability_check(self, now_s: float) -> bool:
+        """Whether it is time to look for unreachable peers. Schedules the next check."""
+        if now_s < self._reachability_due_s:
+            return False
+        interval_s = min(REACHABILITY_INTERVAL_S, self.unreachable_after_s / 4)
+        self._reachability_checked = True
+        self._reachability_due_s = now_s + interval_s
+        return True
+
+    def chunk_delivered(self, now_s: float) -> None:
+        self._delivered_at_s = now_s
+
+    def trusts_untried_peers(self, now_s: float) -> bool:
+        """Whether to expect that untried peers work: a recent chunk rules out a local firewall."""
+        return now_s < self._delivered_at_s + UNTRIED_FACTOR * self.unreachable_after_s
+
+    def sent(self, named: Sequence[str], *, bypasses: bool) -> None:
+        """A report has named these peers. It replaces the last one."""
+        self.named = named
+        self.bypasses = bypasses
+
+    def withdrawn(self) -> None:
+        """The tracker has been told that no chunk is stranded."""
+        self.sent((), bypasses=False)

@@ -32,7 +32,7 @@ from swarmcache.engine.logic.node.session import (
     Session,
 )
 from swarmcache.engine.logic.node.torrenting.download import Download
-from swarmcache.engine.logic.node.torrenting.in_flight import (
+from swarmcache.engine.logic.node.torrenting.pipelines import (
     BUFFERS_MAX_BYTES,
     PIPELINES_MAX,
     FetchEnded,

@@ -81,7 +81,7 @@ class JournalPresent(Struct):
 
 
 class JournalNode(Struct):
-    """Journal that a node enters or leaves the roster; see ``roster.py``."""
+    """Journal that a node enters or leaves the roster; see ``nodes.py``."""
 
     node: str
     listed: bool

@@ -26,8 +26,7 @@ from swarmcache.engine.logic.tracker.events import TrackerEffect
 from swarmcache.engine.logic.tracker.file_servers import FileServer, FileServers
 from swarmcache.engine.logic.tracker.handover import LEASE_S, Handover
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
-from swarmcache.engine.logic.tracker.ranges import choose_range
-from swarmcache.engine.logic.tracker.reader_choice import least_busy
+from swarmcache.engine.logic.tracker.ranges import choose_range, least_busy
 from swarmcache.engine.logic.tracker.scans import TrackerScans
 from swarmcache.engine.logic.tracker.torrents import (
     STRANDED_REPORT_MAX_S,

@@ -15,12 +15,17 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from msgspec import Struct, field
 
-from swarmcache.engine.logic.tracker.events import CloseSession, SendMessage, TrackerEffect
+from swarmcache.engine.logic.tracker.events import (
+    CloseSession,
+    JournalNode,
+    SendMessage,
+    TrackerEffect,
+)
 from swarmcache.engine.wire.control import (
     PROGRESS_MAX,
     REJECTED_MAX,
@@ -43,6 +48,9 @@ INCARNATIONS_MAX = 1 << 14
 # Lost nodes are listed until the next morning at least, and even if a large cluster loses them all.
 LOST_S = 24 * 3600.0
 LOST_MAX = 1 << 14
+# A lost node may be suspended or restarting, and take part in a failover soon. If it is dead
+# instead, a tracker that restarts within this time waits for the whole grace period.
+LOST_KEPT_S = 60.0
 
 
 class Node(Struct):
@@ -56,7 +64,7 @@ class Node(Struct):
     disk: DiskStatus
     leases: set[int] = field(default_factory=set)  # the ids of its read leases
     read_bytes_per_s: float = 0.0  # the rate of a recent read of a range; 0 if unknown
-    has_kept_up: bool = False  # in its last download beside others; see ``reader_choice.py``
+    has_kept_up: bool = False  # in its last download beside others; see ``ranges.py``
     silent: bool = False  # it missed a query's deadline, and has sent nothing since
     timed_out: bool = False  # it was lost because pings got no answer
     seeds_at_s: float = -math.inf  # when it was last sent gossip seeds
@@ -271,3 +279,35 @@ class TrackerNodes:
         assert len(registered) == len(self._nodes), "sessions and nodes disagree"
         assert set(self._rotation) == set(self._nodes), "the seed rotation and the nodes disagree"
         assert self._lost.keys().isdisjoint(self._nodes), "a connected node is listed as lost"
+
+
+class Roster:
+    """Keeps the journal's list of recent nodes, which the tracker's successor waits for.
+
+    Invariant: the journal has every connected node, and every node lost within ``LOST_KEPT_S``.
+
+    ``journalled``: the roster of the previous tracker, whose nodes count as just lost.
+    """
+
+    def __init__(self, journalled: Iterable[str], now_s: float) -> None:
+        self._lost_s = OrderedDict.fromkeys(sorted(journalled), now_s)  # oldest first
+        self._nodes = set(self._lost_s)
+
+    def registered(self, node: str, effects: list[TrackerEffect]) -> None:
+        self._lost_s.pop(node, None)
+        if node not in self._nodes:
+            self._nodes.add(node)
+            effects.append(JournalNode(node, listed=True))
+
+    def lost(self, node: str, now_s: float) -> None:
+        self._lost_s.setdefault(node, now_s)
+
+    def tick(self, now_s: float, effects: list[TrackerEffect]) -> None:
+        """Drop the nodes that have been lost for ``LOST_KEPT_S``."""
+        while self._lost_s and now_s > next(iter(self._lost_s.values())) + LOST_KEPT_S:
+            node, _ = self._lost_s.popitem(last=False)
+            self._nodes.remove(node)
+            effects.append(JournalNode(node, listed=False))
+
+    def check(self) -> None:
+        assert self._lost_s.keys() <= self._nodes, "a lost node is not on the roster"

@@ -25,12 +25,10 @@ from swarmcache.engine.logic.tracker.file_servers import (
     with_file_servers,
 )
 from swarmcache.engine.logic.tracker.grants import CHUNK_COUNT_MAX, Grants, holder_deadline_s
-from swarmcache.engine.logic.tracker.groups import TrackerGroups
+from swarmcache.engine.logic.tracker.groups import TrackerGroups, TrackerPackGroups
 from swarmcache.engine.logic.tracker.handover import LEASE_S, Handover
-from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
-from swarmcache.engine.logic.tracker.pack_groups import TrackerPackGroups
+from swarmcache.engine.logic.tracker.nodes import Node, Roster, TrackerNodes
 from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
-from swarmcache.engine.logic.tracker.roster import Roster
 from swarmcache.engine.logic.tracker.scans import TrackerScans
 from swarmcache.engine.logic.tracker.statistics import TrackerStatistics
 from swarmcache.engine.logic.tracker.torrents import TrackerTorrents

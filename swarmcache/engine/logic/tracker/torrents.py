@@ -34,7 +34,7 @@ from swarmcache.engine.logic.timers import Timers
 from swarmcache.engine.logic.tracker.events import TrackerEffect
 from swarmcache.engine.logic.tracker.nodes import TrackerNodes
 from swarmcache.engine.logic.tracker.partner_graph import PartnerGraph
-from swarmcache.engine.logic.tracker.reader_choice import has_kept_up
+from swarmcache.engine.logic.tracker.ranges import has_kept_up
 from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
 from swarmcache.engine.logic.waits import patience
 from swarmcache.engine.wire.control import (

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import heapq
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from swarmcache.engine.logic.tracker.file_servers import FileServer
 from swarmcache.engine.logic.tracker.grants import Grants
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
-from swarmcache.engine.logic.tracker.site_coverage import coverage
 from swarmcache.engine.logic.tracker.torrents import Torrent, TrackerTorrents
 from swarmcache.engine.logic.tracker.writes import TrackerWrites
 from swarmcache.engine.wire import status as doc
+from swarmcache.engine.wire.control import NodeAddress, SiteCopy
+from swarmcache.engine.wire.status import DOWN, FETCHING, UNLISTED, SiteNode, SitePath
+
+# The nodes that are named for all paths together, so that the status stays a small message.
+NAMED_MAX = 512
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,3 +128,120 @@ class TrackerView:
             "leased_chunks": self.grants.leased_chunks(torrent.version_id).bit_count(),
             "waiting": self.grants.waits(torrent.version_id),
         }
+
+
+class Reporter(Protocol):
+    """A node whose clock showed ``clock_s`` at ``clock_at_s``.
+
+    ``site``: its last report, by path; None if its daemon is too old to keep a list.
+    """
+
+    address: NodeAddress
+    clock_s: float
+    clock_at_s: float
+    site: dict[bytes, SiteCopy] | None
+
+
+def coverage(
+    connected: Iterable[Reporter], down: Iterable[Reporter], now_s: float
+) -> list[SitePath]:
+    """One entry for each path that a connected node lists, sorted by path.
+
+    A path that one node lists is expected on all. A node has a *gap* if it does not list the path,
+    or if its last check has failed or has left the copy incomplete. A fetch is no gap, and neither
+    is a node that is down, since it runs no jobs.
+    """
+    nodes = list(connected)
+    paths = sorted(set[bytes]().union(*(node.site for node in nodes if node.site)))
+    if not paths:
+        return []
+
+    absent = [_described(node, DOWN, "it is not connected to the tracker") for node in down]
+    named_max = max(1, NAMED_MAX // len(paths))
+    return [_of_path(path, nodes, absent, named_max, now_s) for path in paths]
+
+
+def has_gap(node: Reporter, path_count: int) -> bool:
+    """Whether a connected node has a gap. ``path_count``: how many paths all nodes list."""
+    copies = (node.site or {}).values()
+    return len(copies) < path_count or any(copy.failing_s is not None for copy in copies)
+
+
+def public_names(paths: Sequence[SitePath], *, show_paths: bool) -> list[str]:
+    """What the dashboard and the metrics call the paths: by default, only their numbers."""
+    if show_paths:
+        return [each["path"] for each in paths]
+    return [f"path {number}" for number in range(1, len(paths) + 1)]
+
+
+def _of_path(
+    path: bytes, nodes: Sequence[Reporter], absent: list[SiteNode], named_max: int, now_s: float
+) -> SitePath:
+    others = list(absent)
+    ages_s: list[float] = []
+    originals = 0
+    newest, newest_age_s = SiteCopy(path), float("inf")
+    for node in nodes:
+        copy = node.site.get(path) if node.site else None
+        if copy is None:
+            others.append(_unlisted(node))
+            continue
+
+        originals = max(originals, copy.originals)
+        node_now_s = node.clock_s + now_s - node.clock_at_s
+        if copy.checked_s is None or copy.failing_s is not None:
+            others.append(_behind(node, copy, node_now_s))
+        if copy.checked_s is not None:
+            age_s = max(0.0, node_now_s - copy.checked_s)
+            ages_s.append(age_s)
+            if age_s < newest_age_s:
+                newest, newest_age_s = copy, age_s
+
+    return {
+        "path": path.decode(errors="backslashreplace"),
+        "size_bytes": newest.size_bytes if ages_s else None,
+        "files": newest.files if ages_s else None,
+        "originals": originals,
+        "nodes": len(nodes) + len(absent),
+        "holders": len(ages_s),
+        "failing_holders": sum(other["holds"] for other in others),
+        "oldest_check_s": round(max(ages_s), 3) if ages_s else None,
+        "gaps": sum(other["gap"] for other in others),
+        "states": dict(Counter(other["state"] for other in others)),
+        "others": heapq.nsmallest(named_max, others, key=_gaps_first),
+    }
+
+
+def _gaps_first(node: SiteNode) -> tuple[bool, str, str]:
+    return not node["gap"], node["name"], node["node"]
+
+
+def _unlisted(node: Reporter) -> SiteNode:
+    if node.site is None:
+        described = _described(node, UNLISTED, "its daemon is too old for site.paths")
+    else:
+        described = _described(node, UNLISTED, "its site.paths does not have this path")
+    described["gap"] = True
+    return described
+
+
+def _behind(node: Reporter, copy: SiteCopy, node_now_s: float) -> SiteNode:
+    """A node that lists the path, but lacks the copy or cannot check it."""
+    described = _described(node, copy.problem or FETCHING, copy.reason or "it is being fetched")
+    described["holds"] = copy.checked_s is not None
+    if copy.failing_s is not None:
+        described["gap"] = True
+        described["failing_s"] = round(max(0.0, node_now_s - copy.failing_s), 3)
+    return described
+
+
+def _described(node: Reporter, state: str, reason: str) -> SiteNode:
+    return {
+        "node": node.address.node,
+        "name": node.address.name,
+        "state": state,
+        "reason": reason,
+        "holds": False,
+        "gap": False,
+        "failing_s": None,
+    }

@@ -19,8 +19,7 @@ from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, spl
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
 from swarmcache.engine.layout.object_files import ObjectFiles, object_name
 from swarmcache.engine.layout.user_tree import User, UserTree
-from swarmcache.engine.store.downloads.commit import commit
-from swarmcache.engine.store.downloads.partial_files import PartialFiles
+from swarmcache.engine.store.downloads.partial_files import PartialFiles, commit
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.space import Earmark, Reservation

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ from swarmcache.engine.layout.manifest_files import (
     is_packed,
     manifest_size_bytes,
 )
-from swarmcache.engine.layout.object_files import VERSION_ID_NAME
+from swarmcache.engine.layout.object_files import VERSION_ID_NAME, ObjectFiles
 from swarmcache.engine.layout.user_tree import User, UserTree
 from swarmcache.engine.store.downloads.partial import (
     JOURNAL_MAGIC,
@@ -29,6 +29,7 @@ from swarmcache.engine.store.downloads.partial import (
     encode_record,
     journal_size_bytes,
 )
+from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica
 from swarmcache.engine.store.space import Earmark, Reservation, SpaceAccount, allocated_bytes
 from swarmcache.errors import DiskFailed, LocalError
@@ -340,3 +341,49 @@ def _sizes_bytes(version: FileVersion, layout: ChunkLayout, *, packed: bool) -> 
 def _in_blocks(block: int, *sizes: int) -> int:
     """The sum of the sizes in bytes, each rounded up to whole blocks."""
     return sum(-(-size // block) * block for size in sizes)
+
+
+@contextmanager
+def commit(
+    replicas: Sequence[Replica],
+    staged: PartialFiles,
+    index: CacheIndex,
+    objects: ObjectFiles,
+    drop: Callable[[Replica], None],
+    *,
+    reservation: Reservation | None = None,
+    users: Sequence[User] = (),
+    packed: Sequence[VersionId] = (),
+    requester: str = "",
+) -> Iterator[None]:
+    """Turn files staged in ``partial/`` into replicas, safely against a crash.
+
+    1. Insert the rows as DOUBTFUL, and move the space from reserved to stored.
+    2. Move the manifests into ``objects/``.
+    3. Move the data into ``objects/``.
+    4. The block makes the users' links and marks the rows WRITTEN.
+
+    After a crash at any step a row is DOUBTFUL, so its file is hashed again before it is served.
+
+    The caller holds ``ReplicaStore.lock``. For a batch, ``reservation`` is its space, the links of
+    ``users`` are recorded with the rows, and the version ids in ``packed`` share the manifest file
+    of the first of them. ``requester``: see ``CacheIndex.insert``. Raises OSError, LocalError.
+    """
+    ids = [replica.version_id for replica in replicas]
+    with staged.hand_over(replicas, reservation):
+        index.insert(replicas, users, requester)
+    try:
+        for version_id in packed[1:]:
+            objects.enter(os.link, packed[0].hex() + SUFFIX, staged.fd, version_id, SUFFIX)
+        linked = set(packed[1:])
+        for version_id in ids:
+            if version_id not in linked:
+                objects.enter(os.rename, version_id.hex() + SUFFIX, staged.fd, version_id, SUFFIX)
+        for version_id in ids:
+            objects.enter(os.rename, version_id.hex(), staged.fd, version_id)
+        yield
+    except BaseException:
+        for replica in replicas:
+            with suppress(LocalError):  # ``ReplicaStore.retry_drops`` finishes it
+                drop(replica)
+        raise

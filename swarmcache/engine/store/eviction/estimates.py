@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.directories.records.record import copies_for
 from swarmcache.directories.store.registry import Registry
-from swarmcache.engine.store.eviction.idle_partials import IdlePartials
 from swarmcache.engine.store.eviction.remover import Remover
-from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.eviction.victims import IdlePartials, Search
 from swarmcache.engine.store.pinned_room import listed_bytes
 from swarmcache.engine.store.space import Demand, Measure
 from swarmcache.values.ids import VersionId

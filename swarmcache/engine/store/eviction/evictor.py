@@ -1,6 +1,6 @@
 """Eviction in one cache directory: decides what goes, and in which order, to make room.
 
-Outdated copies go first (``outdated.py``). All other victims are chosen and checked for use
+Outdated copies go first (``victims.py``). All other victims are chosen and checked for use
 (``victims.py``) before one is removed (``remover.py``), and none is unless they free enough.
 
 The small files of a directory go to the trash. What is there counts as freed when victims are
@@ -27,10 +27,8 @@ from swarmcache.directories.store.additions import Additions
 from swarmcache.directories.store.eviction import Guard
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.logic.eviction import Candidate
-from swarmcache.engine.store.eviction.idle_partials import IdlePartials
-from swarmcache.engine.store.eviction.outdated import OutdatedCopies
 from swarmcache.engine.store.eviction.remover import Goal, Remover
-from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.eviction.victims import IdlePartials, OutdatedCopies, Search
 from swarmcache.engine.store.space import Demand, Measure
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.in_use import FILES_MAX

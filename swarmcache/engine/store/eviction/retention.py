@@ -15,9 +15,8 @@ import threading
 from itertools import islice
 
 from swarmcache.directories.store.registry import Registry
-from swarmcache.engine.store.eviction.idle_partials import IdlePartials
 from swarmcache.engine.store.eviction.remover import Remover
-from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.eviction.victims import IdlePartials, Search
 from swarmcache.engine.store.index.steady_clock import ClockReading, read_clock, unused_since_s
 from swarmcache.errors import NoSpace
 from swarmcache.system.files import in_use

@@ -1,6 +1,6 @@
 """Finds what may be evicted from one cache directory, and has ``logic`` choose among that.
 
-The candidates are replicas, cached directories and idle partial files (``idle_partials.py``).
+The candidates are replicas, cached directories and idle partial files.
 They are read lazily in the order of their last use: from all copies, and from those of each
 user who is above the share. Only a few more are read than are needed, and only the chosen ones are
 checked for use.
@@ -20,15 +20,19 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import chain
 
+from swarmcache.directories.records.record import Record
 from swarmcache.directories.store.eviction import DirectoryEviction, Guard
+from swarmcache.directories.store.extraction import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
-from swarmcache.engine.logic.eviction import Candidate, choose_victims
-from swarmcache.engine.logic.shares import Shares, choose_fairly
-from swarmcache.engine.store.eviction.idle_partials import IdlePartials
+from swarmcache.directories.views.view import tops_of_views
+from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
 from swarmcache.errors import NoSpace
+from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.system.files.in_use import FILES_MAX
+from swarmcache.system.files.process_scan import scan_mounts
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
 from swarmcache.values.units import rounded_size
@@ -40,6 +44,7 @@ CHOICE_MIN = 256
 CHOICE_PER_USER_MIN = 32
 
 Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes on the disk
+_UNLINKED_ROOT = b"//deleted"  # ends the root of a mount whose file has lost that name
 
 
 class _Reason(IntEnum):
@@ -375,3 +380,136 @@ class Search:
 
 def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
     return iter(heapq.merge(*sources, key=lambda candidate: candidate.last_used_s))
+
+
+@dataclass(frozen=True, slots=True)
+class IdlePartial:
+    """An idle partial file. ``users``: the user who is charged for it, if any."""
+
+    version_id: VersionId
+    reserved_bytes: int
+    last_used_s: float
+    users: tuple[str, ...]
+
+
+class IdlePartials:
+    """Finds and removes the idle partial files of one cache directory. Methods raise LocalError.
+
+    A partial file is *idle* unless it is held or pinned, or is an open file that has all its
+    chunks. Such a file is a copy that is being checked or published. ``min_age`` protects no
+    partial file, because no job has been given its path.
+    """
+
+    def __init__(self, store: ReplicaStore) -> None:
+        self._store = store
+        self._files = store.partials
+        self._account = store.partials.account
+
+    def oldest_first(self) -> list[IdlePartial]:
+        """All idle partial files, by their last use."""
+        found = filter(None, map(self.find, list(self._account.partials)))
+        return sorted(found, key=lambda idle: idle.last_used_s)
+
+    def find(self, version_id: VersionId) -> IdlePartial | None:
+        """The partial file of a version, if it has one and that is idle."""
+        reserved_bytes = self._account.partials.get(version_id)
+        if reserved_bytes is None or self._is_protected(version_id):
+            return None
+
+        with disk_errors("stat a partial file"):
+            written_s = self._files.written_s(version_id)
+        last_used_s = min(written_s, time.time())  # a former copy has the mtime of its source
+        requester = self._account.requesters.get(version_id)
+        users = (requester,) if requester else ()
+        return IdlePartial(version_id, reserved_bytes, last_used_s, users)
+
+    def evict(self, version_id: VersionId) -> int | None:
+        """Remove a partial file and end its download. Returns the bytes freed; None if it stays."""
+        reserved_bytes = self._account.partials.get(version_id)
+        if reserved_bytes is None or self._is_protected(version_id):
+            return None
+
+        if (partial := self._files.open.get(version_id)) is not None:
+            # First, or the daemon would take the failure of the next write for a disk error.
+            self._store.hooks.on_download_evicted(partial)
+            if partial.discard_unless_busy():
+                return reserved_bytes
+        return reserved_bytes if self._files.remove_if_closed(version_id) else None
+
+    def _is_protected(self, version_id: VersionId) -> bool:
+        if self._store.uses.held(version_id):
+            return True
+
+        partial = self._files.open.get(version_id)
+        if partial is not None and partial.is_whole:
+            return True
+        return bool(self._store.index.pinned_by(version_id))
+
+
+class OutdatedCopies:
+    """The outdated replicas and extractions of one disk that nothing uses.
+
+    An outdated copy goes before any other when room is needed. A superseded replica and an outdated
+    extraction go even without that need. Only a later state of a source supersedes an earlier one
+    (``FileVersion.succeeds``), so a node that sees an old state never removes the new one.
+
+    Invariant: nothing is offered that a user's link, a job's claim, a view or a mount has. The
+    ``Remover`` checks pins, holds and open files, as for any victim.
+
+    Thread-safe. Methods are slow and raise LocalError.
+    """
+
+    def __init__(self, disk: Registry) -> None:
+        self._disk = disk
+        self._store = disk.replicas
+
+    def unreachable_replicas(self, version_ids: Sequence[VersionId]) -> list[VersionId]:
+        """Those of a few replicas that have no name in a user's directory, a view or a mount."""
+        with disk_errors("find out which outdated copies jobs have"):
+            statuses = {key: self._store.objects.status(key) for key in version_ids}
+            nameless = [key for key, status in statuses.items() if status and status.st_nlink == 1]
+            mounts = scan_mounts({self._store.use_check.file_system}) if nameless else ()
+
+        roots = [mount.root for mount in mounts if mount.root.endswith(_UNLINKED_ROOT)]
+        return [
+            version_id
+            for version_id, replica in self._store.index.find_all(nameless).items()
+            if not any(root.endswith(replica.path + _UNLINKED_ROOT) for root in roots)
+        ]
+
+    def mark_unpacked(self, version_ids: Sequence[VersionId]) -> None:
+        """Mark the extractions that the last users of these outdated replicas made from them."""
+        users = self._store.index.charged(version_ids)
+        states = {
+            (user, version.path, version.changed_ns)
+            for version, _ in filter(None, map(self._store.objects.manifest, version_ids))
+            for user in users.get(version.version_id, ())
+        }
+        outdate_extractions(
+            self._disk.holds.disks if states else (),
+            lambda record: (record.user.name, record.source, record.source_changed_ns) in states,
+        )
+
+    def unreachable_extractions(self) -> list[DirectoryId]:
+        """The outdated extractions that no job has claimed or has in its view.
+
+        The claim of a job counts even while that has no process, as between two steps.
+        """
+        records = [cached.record for cached in self._disk.all() if cached.record.outdated]
+        newest_s = self._store.newest_evictable_s()
+        return [
+            record.directory_id
+            for record in records
+            if record.used_s <= newest_s and not record.pinned_by
+            if not self._disk.claims.keepers_of(record.user, record.root)
+            if not self._is_in_view(record)
+        ]
+
+    def without_additions(self, directory_ids: Sequence[DirectoryId]) -> list[DirectoryId]:
+        """Those extractions into which no job has written a file."""
+        copies = filter(None, map(self._disk.get, directory_ids))
+        return [c.record.directory_id for c in copies if not has_additions(self._disk, c.record)]
+
+    def _is_in_view(self, record: Record) -> bool:
+        with self._disk.visiting(record.user, "examine the views of jobs") as files:
+            return any(files.status(top + record.root) for top in tops_of_views(files))

@@ -10,7 +10,7 @@ from typing import get_args
 
 import pytest
 
-from swarmcache.engine.logic.node.torrenting.in_flight import FetchEnded
+from swarmcache.engine.logic.node.torrenting.pipelines import FetchEnded
 from testbed.box import wait_until
 from tests.support.fast_hardware import DISK, UPLOADS, FastHardware
 from tests.support.local_daemons import COMMAND, LocalDaemons

@@ -15,8 +15,8 @@ import pytest
 
 from swarmcache.engine.client.answers import Answer, Progress
 from swarmcache.engine.client.daemon_client import Client
-from swarmcache.engine.daemon.local import socket_activation as module
-from swarmcache.engine.daemon.local.socket_activation import check_passed, passed_socket
+from swarmcache.engine.daemon.local import listener as module
+from swarmcache.engine.daemon.local.listener import check_passed, passed_socket
 from swarmcache.errors import LocalError
 from swarmcache.writeback.copy import copy_files
 from tests.support.disk_helpers import as_stranger, needs_root

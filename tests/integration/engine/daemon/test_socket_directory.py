@@ -10,7 +10,7 @@ import pytest
 
 from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.engine.daemon.local.ipc import LocalServer
-from swarmcache.engine.daemon.local.socket_directory import check_socket_directory
+from swarmcache.engine.daemon.local.listener import check_socket_directory
 from swarmcache.errors import DaemonUnavailable, DirectoryUnusable
 from tests.support.disk_helpers import needs_root
 from tests.support.local_daemons import EndedEarly, LocalDaemons

@@ -12,7 +12,7 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.engine.client.connection.cache_client import ask
-from swarmcache.engine.client.files import link_names, namesakes, siblings
+from swarmcache.engine.client.files import link_names, siblings
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
@@ -449,7 +449,7 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
     client, tmp_path, monkeypatch, way
 ):
     if way != "listed":
-        monkeypatch.setattr(namesakes, "BYTES_PER_QUESTION", 0)
+        monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
     others = [write(tmp_path / f"s{number}.bai", "old") for number in range(2, 4 * SAMPLE_MAX)]
     indexes = [write(tmp_path / name, "old") for name in ("s1.bai", "s1.bam.bai")]
     if way.endswith("copy"):

@@ -10,8 +10,7 @@ from blake3 import blake3
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.directories.daemon.packs import FragmentsRead, PackTransfers, Received
 from swarmcache.directories.store.packs import Pack
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import PackGroup
+from swarmcache.engine.logic.groups import GroupLayout, PackGroup
 from swarmcache.engine.logic.node import events
 from tests.support.disk_helpers import ME
 from tests.support.driver_bench import DEADLINE_S

@@ -8,10 +8,9 @@ from hypothesis import strategies as st
 
 from swarmcache.chunks import ChunkLayout, chunks_in, full_mask
 from swarmcache.directories.logic.pack_groups import pack_group, reads_of, segment_of_read
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import READ_MAX_BYTES, nominal_size_bytes
+from swarmcache.engine.logic.groups import READ_MAX_BYTES, GroupLayout, nominal_size_bytes
 from swarmcache.engine.logic.node.torrenting.open_members import OpenMembers
-from swarmcache.engine.store.downloads.member_buffers import MemberBuffers
+from swarmcache.engine.store.downloads.group_files import MemberBuffers
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Segment
 
 KIB = 1 << 10

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 
 from swarmcache.chunks import ChunkLayout, chunk_digests
-from swarmcache.engine.daemon.transfers.span_writer import SpanWriter
+from swarmcache.engine.daemon.transfers.chunk_io import SpanWriter
 from swarmcache.engine.logic.node.events import FetchChunk
 from swarmcache.engine.logic.node.torrenting import upload_slots
 from swarmcache.engine.logic.node.torrenting.spans import LONG_SPAN_PLANNED_S

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.store import migrations
 from swarmcache.engine.store.form_marks import FORM
 from swarmcache.engine.store.index.schema import SCHEMA_VERSION
-from swarmcache.engine.store.migrations import sequence
 from swarmcache.errors import CacheDirUnusable
 from tests.support.directories.cached_trees import ME, reopening
 
@@ -113,8 +113,8 @@ def test_a_migration_that_is_cut_short_ends_at_the_next_start(own, monkeypatch, 
 
 def test_each_migration_runs_once(own, monkeypatch):
     ran = []
-    for number in sequence.MIGRATIONS:
-        monkeypatch.setitem(sequence.MIGRATIONS, number, lambda _, n=number: ran.append(n))
+    for number in migrations.MIGRATIONS:
+        monkeypatch.setitem(migrations.MIGRATIONS, number, lambda _, n=number: ran.append(n))
 
     with reopening(own.parent) as reopen:
         reopen()

@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.disk import Cache
-from swarmcache.engine.client.connection import reply_stream
+from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.engine.store.space import UserLimits
@@ -73,7 +73,7 @@ def test_each_file_of_a_batch_is_checked(clients, tmp_path, fault, position):
             fds.append(stack.enter_context(file.open(mode)).fileno())
             fds.append(stack.enter_context(source.open("rb")).fileno())
         request = encode_request(OfferReplicas(claims))
-        (kept,) = reply_stream.ask(
+        (kept,) = cache_client.ask_stream(
             clients[0].connections, request, decode_offer_answer, LINE_MAX_BYTES, fds
         )
 
@@ -105,14 +105,14 @@ def test_the_results_of_one_cp_share_requests_and_serve_a_peer(clients, tmp_path
     writer, peer = clients
     sources = make_files(tmp_path / "local", 60)
     results = [tmp_path / "server" / source.name for source in sources]
-    requests, ask = [], reply_stream.ask
+    requests, ask = [], cache_client.ask_stream
 
     def ask_slowly(connections, request, *args, **options):
         requests.append(type(decode_request(request)))
         Overlap().round_trip()
         return ask(connections, request, *args, **options)
 
-    monkeypatch.setattr(reply_stream, "ask", ask_slowly)
+    monkeypatch.setattr(cache_client, "ask_stream", ask_slowly)
     outcomes = copy_files(
         writer, [bytes(tmp_path / "local")], bytes(tmp_path / "server"), recursive=True
     )
@@ -137,13 +137,13 @@ def test_no_more_than_a_batchs_bytes_are_read():
 @pytest.fixture
 def requests(monkeypatch):
     """The types of the requests that are sent."""
-    types, ask = [], reply_stream.ask
+    types, ask = [], cache_client.ask_stream
 
     def record(connections, request, *args, **options):
         types.append(type(decode_request(request)))
         return ask(connections, request, *args, **options)
 
-    monkeypatch.setattr(reply_stream, "ask", record)
+    monkeypatch.setattr(cache_client, "ask_stream", record)
     return types
 
 
@@ -213,7 +213,7 @@ def test_a_replica_of_the_same_version_with_other_content_is_not_kept(clients, t
     with file.open("r+b") as opened, source.open("rb") as local:
         request = OfferReplicas([(blake3(b"result 1").digest(), file.stat().st_mtime_ns)])
         fds = [opened.fileno(), local.fileno()]
-        (kept,) = reply_stream.ask(
+        (kept,) = cache_client.ask_stream(
             clients[0].connections,
             encode_request(request),
             decode_offer_answer,

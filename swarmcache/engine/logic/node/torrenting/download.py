@@ -32,17 +32,17 @@ from swarmcache.chunks import ChunkLayout, FileVersion, mask_of, range_mask
 from swarmcache.engine.logic.groups import BaseGroup
 from swarmcache.engine.logic.node.events import FetchChunk, SendToPeer
 from swarmcache.engine.logic.node.torrenting.announcements import Announcements
-from swarmcache.engine.logic.node.torrenting.availability import Availability
-from swarmcache.engine.logic.node.torrenting.backoffs import Backoffs
-from swarmcache.engine.logic.node.torrenting.chunk_states import ChunkStates
-from swarmcache.engine.logic.node.torrenting.endgame import Endgame
+from swarmcache.engine.logic.node.torrenting.availability import Availability, ChunkStates
 from swarmcache.engine.logic.node.torrenting.open_members import open_members_of
 from swarmcache.engine.logic.node.torrenting.pace import Pace
-from swarmcache.engine.logic.node.torrenting.peer_picker import PeerPicker
-from swarmcache.engine.logic.node.torrenting.peer_view import PeerView
+from swarmcache.engine.logic.node.torrenting.peer_view import Backoffs, PeerView
+from swarmcache.engine.logic.node.torrenting.pickers import (
+    Endgame,
+    PeerPicker,
+    RackView,
+    SpanPicker,
+)
 from swarmcache.engine.logic.node.torrenting.pipelines import Pipeline
-from swarmcache.engine.logic.node.torrenting.rack_view import RackView
-from swarmcache.engine.logic.node.torrenting.span_picker import SpanPicker
 from swarmcache.engine.logic.node.torrenting.spans import PeerRates
 from swarmcache.engine.logic.node.torrenting.window import Span, Window
 from swarmcache.engine.wire.control import NodeAddress

@@ -10,8 +10,7 @@ A download may always open one member, so it never waits for another, whose file
 from __future__ import annotations
 
 from swarmcache.chunks import FileVersion, range_mask
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import Group, PackGroup
+from swarmcache.engine.logic.groups import Group, GroupLayout, PackGroup
 
 NODE_MAX_BYTES = 128 << 20  # shared equally by the downloads of a node
 # Of complete packs: enough to keep the disk busy, and each of the node's file workers.

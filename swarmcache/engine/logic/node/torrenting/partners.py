@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
-from swarmcache.engine.logic.node.events import DialPeer, HangUp, NodeEffect
+from swarmcache.engine.logic.node.events import DialPeer, HangUp, NodeEffect, WarnUnreachable
 from swarmcache.engine.logic.timers import Timers, backoff_s
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.values.ids import VersionId
@@ -25,6 +25,7 @@ AWAITED_S = 2 * REDIAL_MAX_S  # longer than the other side's longest backoff
 LINGER_S = 30.0
 # More than a node usually downloads concurrently. A forgotten entry costs about a second.
 IGNORED_MAX = 256
+UNREACHABLE_S = 60.0
 
 
 @dataclass(slots=True)
@@ -219,3 +220,43 @@ class Partners:
         del self._partners[partner.address.node]
         if partner.up:
             effects.append(HangUp(partner.address.node))
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """Why a peer is unreachable."""
+
+    reason: str
+    data_port: bool  # chunk requests fail; otherwise the control connection does
+    lost: bool = False  # that connection worked before
+
+
+class UnreachablePeers:
+    """The peers that this node has failed to reach within ``UNREACHABLE_S``.
+
+    The tracker may reach a node that its peers cannot (a firewall, a wrong advertised address). The
+    first download from such a peer needs a timeout to find that out. The result is cached here, so
+    that the following downloads ask for a lease immediately and the log has one warning per peer
+    and minute. Connections and chunk requests are still attempted, and the first success removes
+    the entry.
+    """
+
+    def __init__(self) -> None:
+        self._entries: dict[str, tuple[float, Outage]] = {}  # expiry time and outage, by node
+
+    def current(self, now_s: float) -> dict[str, Outage]:
+        """The entries that have not expired, by node."""
+        self._entries = {node: entry for node, entry in self._entries.items() if entry[0] > now_s}
+        return {node: outage for node, (_, outage) in self._entries.items()}
+
+    def add(self, node: str, outage: Outage, now_s: float, effects: list[NodeEffect]) -> None:
+        """Record and log an outage. An existing entry is not extended."""
+        if node not in self._entries:
+            self._entries[node] = (now_s + UNREACHABLE_S, outage)
+            effects.append(WarnUnreachable(node, outage.reason, outage.lost))
+
+    def reached(self, node: str, *, data_port: bool) -> None:
+        """One of the peer's two ports has responded."""
+        entry = self._entries.get(node)
+        if entry is not None and entry[1].data_port == data_port:
+            del self._entries[node]

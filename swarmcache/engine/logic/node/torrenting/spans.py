@@ -7,7 +7,7 @@ the more the larger it is. On a slow link a span is one chunk.
 
 A span of one file may be longer than a receive buffer, since it is verified and written in
 *sections*. Only a peer that is known to be fast is asked for such a *long* span, and
-``span_cuts.py`` ends one that takes too long.
+``preemption.py`` ends one that takes too long.
 """
 
 from __future__ import annotations

@@ -22,9 +22,7 @@ from swarmcache.engine.daemon.handlers.get import Holds
 from swarmcache.engine.daemon.local.dispatch import Dispatcher
 from swarmcache.engine.daemon.local.ipc import LocalConnection, LocalServer
 from swarmcache.engine.logic.node.events import AnswerStatus, NodeEvent, StatusWanted
-from swarmcache.engine.logic.node.fetching import Fetching
-from swarmcache.engine.logic.node.interest import Interest
-from swarmcache.engine.logic.node.progress import Progress
+from swarmcache.engine.logic.node.fetching import Fetching, Interest, Progress
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.wire.local import AnyRequest, Cached, StatusOf
 from swarmcache.tools.status import handler as status

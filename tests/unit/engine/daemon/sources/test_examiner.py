@@ -13,13 +13,14 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
 import pytest
 
 from swarmcache.engine.client.calls.names import _unescaped
 from swarmcache.engine.config import load
-from swarmcache.engine.daemon.sources import path_check, volumes
+from swarmcache.engine.daemon.sources import examiner as examiner_module
 from swarmcache.engine.daemon.sources.examiner import SourceExaminer, SourceFile
 from swarmcache.engine.daemon.sources.reader import Source
 from swarmcache.errors import SourceChanged, SourceFailed, SourceUnreadable
@@ -260,7 +261,11 @@ def test_an_export_has_a_volume_once_it_is_known_not_to_be_btrfs(
 ):
     mounted(examiner, fs_type, monkeypatch)
     root = Mock(return_value=Mock(st_nlink=links))
-    monkeypatch.setattr(volumes, "os", Mock(stat=root))
+
+    def stat(path, *, follow_symlinks=True):  # only the call for the mount point follows links
+        return root(path) if follow_symlinks else os.lstat(path)
+
+    monkeypatch.setattr(examiner_module, "os", SimpleNamespace(**vars(os) | {"stat": stat}))
     assert bool(examiner.volume_of(bytes(file))) == (fs_type == "lustre")
 
     examine(examiner, file)
@@ -549,20 +554,22 @@ def test_a_name_that_the_user_cannot_look_up_needs_the_daemons_mount_or_lookup(
     file, monkeypatch, is_own_mount, suffix, daemon_finds, is_accepted
 ):
     found = {"denial": None, "another": file.parent.stat(), "the file": file.stat()}
-    monkeypatch.setattr(path_check, "_look_up", Mock(side_effect=[None, found[daemon_finds]]))
+    monkeypatch.setattr(examiner_module, "_look_up", Mock(side_effect=[None, found[daemon_finds]]))
     if not is_own_mount:
-        monkeypatch.setattr(path_check, "_mount_id", lambda _: -1)
+        monkeypatch.setattr(examiner_module, "_mount_id", lambda _: -1)
     outcome = nullcontext() if is_accepted else pytest.raises(SourceUnreadable)
 
     with file.open() as opened, closing(MountTable()) as table, outcome:
-        path_check.check_name(opened.fileno(), bytes(file) + suffix, file.stat(), table.current())
+        examiner_module.check_name(
+            opened.fileno(), bytes(file) + suffix, file.stat(), table.current()
+        )
 
 
 def test_a_name_is_not_looked_up_in_the_daemons_working_directory(file, monkeypatch):
     monkeypatch.chdir(file.parent)
 
     with file.open() as opened, pytest.raises(SourceUnreadable):
-        path_check.check_name(opened.fileno(), os.fsencode(file.name), file.stat(), {})
+        examiner_module.check_name(opened.fileno(), os.fsencode(file.name), file.stat(), {})
 
 
 def test_a_file_that_cannot_be_looked_up_must_keep_its_name(examiner, file):

@@ -19,6 +19,12 @@ from blake3 import blake3
 from swarmcache.chunks import ChunkLayout, FileVersion, origin_with_identity
 from swarmcache.engine.daemon.sources import range_reader, reader
 from swarmcache.engine.daemon.sources.range_reader import RangeSink, read_range
+from swarmcache.engine.daemon.sources.reader import (
+    IDLE_BUFFERS_MAX_BYTES,
+    drop_idle_buffers,
+    give_back_buffer,
+    take_buffer,
+)
 from swarmcache.engine.logic import read_sizes
 from swarmcache.engine.logic.read_sizes import (
     PIECE_MIN_BYTES,
@@ -451,3 +457,22 @@ def test_a_reply_after_the_lease_was_returned_is_discarded(reading: Reading) -> 
         access.require_unchanged(source)
     with pytest.raises(LeaseExpired):
         access.read(source, 0, 1, memoryview(bytearray(mmap.PAGESIZE)))
+
+
+# The memory that idle buffers keep is bounded.
+
+
+PIECE_BYTES = 1 << 20
+
+
+@pytest.mark.parametrize("further_requests", [0, 3])
+def test_idle_buffers_are_kept_only_up_to_the_limit(further_requests):
+    first = [take_buffer(PIECE_BYTES) for _ in range(2 * IDLE_BUFFERS_MAX_BYTES // PIECE_BYTES)]
+    for buffer in first:
+        give_back_buffer(buffer, further_requests)
+
+    second = [take_buffer(PIECE_BYTES) for _ in first]
+    drop_idle_buffers()
+
+    reused = set(map(id, first)) & set(map(id, second))
+    assert len(reused) == IDLE_BUFFERS_MAX_BYTES // len(first[0]) + further_requests

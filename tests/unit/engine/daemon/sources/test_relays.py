@@ -12,10 +12,9 @@ import pytest
 from swarmcache.engine.config import load
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.engine.daemon.sources import relayed
-from swarmcache.engine.daemon.sources.claims import claimed_object, claimed_prefix
 from swarmcache.engine.daemon.sources.examiner import SourceExaminer
 from swarmcache.engine.daemon.sources.reader import SourceAccess
-from swarmcache.engine.daemon.sources.relayed import source_for
+from swarmcache.engine.daemon.sources.relayed import claimed_object, claimed_prefix, source_for
 from swarmcache.engine.wire.relay import (
     QUESTION,
     REASON_MAX_BYTES,

@@ -7,11 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.chunks import FileVersion
-from swarmcache.engine.logic.node.fetching import ABANDON_S, DISK_TIMEOUT_FACTOR, Fetching
-from swarmcache.engine.logic.node.interest import Interest
+from swarmcache.engine.logic.node.fetching import (
+    ABANDON_S,
+    DISK_TIMEOUT_FACTOR,
+    REPORT_MISSING_S,
+    Fetching,
+    Interest,
+    Progress,
+)
 from swarmcache.engine.logic.node.phases import TRANSITIONS, Phase, Step
-from swarmcache.engine.logic.node.progress import Progress
-from swarmcache.engine.logic.node.reports import REPORT_MISSING_S
 
 STALL_S = 5.0
 ACTIONS = ("want", "gone", "progress", "next phase", "restart", "join", "wait")

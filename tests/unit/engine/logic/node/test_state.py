@@ -59,8 +59,8 @@ from swarmcache.engine.logic.node.events import (
     WriteFailed,
 )
 from swarmcache.engine.logic.node.fetching import ABANDON_S
-from swarmcache.engine.logic.node.torrenting.in_flight import PIPELINES_MAX
 from swarmcache.engine.logic.node.torrenting.partners import LINGER_S
+from swarmcache.engine.logic.node.torrenting.pipelines import PIPELINES_MAX
 from swarmcache.engine.logic.node.torrenting.seeding import CHECK_AGAIN_S
 from swarmcache.engine.logic.node.torrents import DISTRUST_S
 from swarmcache.engine.wire.control import (

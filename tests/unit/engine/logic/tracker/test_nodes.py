@@ -7,8 +7,20 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.engine.logic.tracker.events import CloseSession, SendMessage, TrackerEffect
-from swarmcache.engine.logic.tracker.nodes import NODE_SILENT_S, SEEDS_EVERY_S, Node, TrackerNodes
+from swarmcache.engine.logic.tracker.events import (
+    CloseSession,
+    JournalNode,
+    SendMessage,
+    TrackerEffect,
+)
+from swarmcache.engine.logic.tracker.nodes import (
+    LOST_KEPT_S,
+    NODE_SILENT_S,
+    SEEDS_EVERY_S,
+    Node,
+    Roster,
+    TrackerNodes,
+)
 from swarmcache.engine.wire.control import DiskStatus, NodeAddress, Revoked
 
 
@@ -86,3 +98,22 @@ def test_invariants_hold_under_churn(steps: list[tuple[str, int]]) -> None:
             assert (lost.address.node if lost else None) == there.pop(session)
         nodes.check()
         assert sorted(filter(None, there.values())) == [it.address.node for it in nodes.sorted()]
+
+
+# The nodes that a restarted tracker waits for.
+
+
+def test_a_node_stays_listed_until_it_has_been_lost_for_a_while():
+    roster, effects = Roster(["absent", "back"], 0.0), []
+    for node in ("back", "new", "new"):
+        roster.registered(node, effects)
+    roster.lost("new", 10.0)
+    roster.tick(LOST_KEPT_S, effects)
+    assert effects == [JournalNode("new", listed=True)]
+
+    roster.tick(LOST_KEPT_S + 10.0, effects)
+    assert effects[1:] == [JournalNode("absent", listed=False)]
+
+    roster.tick(10 * LOST_KEPT_S, effects)
+    assert effects[2:] == [JournalNode("new", listed=False)]
+    roster.check()

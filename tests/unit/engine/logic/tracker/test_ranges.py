@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache.chunks import ChunkLayout, full_mask
-from swarmcache.engine.logic.tracker.ranges import choose_range
+from swarmcache.engine.logic.tracker.ranges import choose_range, least_busy
 
 MIB = 1 << 20
 
@@ -53,3 +53,25 @@ def test_a_lone_reader_of_a_bucket_leaves_no_short_rest(file_server, members, ex
     chosen = choose_range(torrent, None, full_mask(24), 100 * MIB, slots=8, downloads=14)
 
     assert chosen == (0, expected_mib)
+
+
+# Who may pass the first node in a torrent's line of readers.
+
+
+def node(leases, *, has_kept_up=True, rate=100.0):
+    return SimpleNamespace(leases=range(leases), has_kept_up=has_kept_up, read_bytes_per_s=rate)
+
+
+@pytest.mark.parametrize(
+    ("line", "position"),
+    [
+        pytest.param([node(7, has_kept_up=False)], 0, id="a lone node"),
+        pytest.param([node(1), node(1)], 0, id="equally busy"),
+        pytest.param([node(3), node(1), node(0), node(0)], 2, id="the first with the fewest"),
+        pytest.param([node(3), node(0, rate=0)], 1, id="one that has not read yet"),
+        pytest.param([node(3), node(0, has_kept_up=False), node(2)], 2, id="a slow link"),
+        pytest.param([node(3), node(0, rate=49), node(2, rate=50)], 2, id="a slow mount"),
+    ],
+)
+def test_the_least_busy_node_that_is_not_slow_reads(line, position):
+    assert least_busy(iter(line)) is line[position]

@@ -6,8 +6,7 @@ from random import Random
 from types import SimpleNamespace
 
 from swarmcache.chunks import SmallFile, chunk_digests
-from swarmcache.engine.logic.group_layout import GroupLayout
-from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES
+from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, GroupLayout
 from swarmcache.engine.store.downloads.group_files import GroupFiles, GroupWriter, HashedFragment
 from tests.support.disk_helpers import ME
 

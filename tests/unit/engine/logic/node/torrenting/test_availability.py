@@ -4,8 +4,7 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.logic.node.torrenting.availability import Availability
-from swarmcache.engine.logic.node.torrenting.chunk_states import ChunkStates
+from swarmcache.engine.logic.node.torrenting.availability import Availability, ChunkStates
 from swarmcache.engine.logic.node.torrenting.peer_view import PeerView
 from swarmcache.engine.wire.control import NodeAddress
 

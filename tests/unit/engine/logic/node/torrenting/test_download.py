@@ -13,10 +13,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from swarmcache.chunks import chunks_in, full_mask
 from swarmcache.engine.logic.node.events import FetchChunk, SendToPeer
-from swarmcache.engine.logic.node.torrenting.announcer import ANNOUNCE_INTERVAL_S, STAGGER_S
-from swarmcache.engine.logic.node.torrenting.backoffs import FAILURE_BACKOFF_MAX_S
+from swarmcache.engine.logic.node.torrenting.announcements import ANNOUNCE_INTERVAL_S, STAGGER_S
 from swarmcache.engine.logic.node.torrenting.download import Download
-from swarmcache.engine.logic.node.torrenting.rack_view import COMING_S
+from swarmcache.engine.logic.node.torrenting.peer_view import FAILURE_BACKOFF_MAX_S
+from swarmcache.engine.logic.node.torrenting.pickers import COMING_S
 from swarmcache.engine.wire.control import HAVE_CHUNKS_MAX, Have
 from tests.support.engine.daemon.downloads import (
     CHUNK_BYTES,

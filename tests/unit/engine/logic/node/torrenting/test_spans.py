@@ -15,7 +15,7 @@ from swarmcache.engine.logic.node.events import (
     SpanProgressed,
     UploadDelayed,
 )
-from swarmcache.engine.logic.node.torrenting.endgame import HEDGE_MIN_S
+from swarmcache.engine.logic.node.torrenting.pickers import HEDGE_MIN_S
 from swarmcache.engine.logic.node.torrenting.spans import (
     SPAN_MAX_BYTES,
     RateMeter,
