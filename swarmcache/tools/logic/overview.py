@@ -9,7 +9,7 @@ from itertools import count
 
 from swarmcache.engine.logic.node.session import HEARTBEAT_IDLE_S
 from swarmcache.engine.logic.tracker.nodes import Node
-from swarmcache.engine.logic.tracker.torrents import Torrent
+from swarmcache.engine.logic.tracker.torrent_record import Torrent
 from swarmcache.engine.logic.tracker.view import TrackerView, has_gap, public_names
 from swarmcache.engine.wire.status import SitePath
 from swarmcache.tools.logic.document import (

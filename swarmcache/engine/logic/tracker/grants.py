@@ -28,12 +28,8 @@ from swarmcache.engine.logic.tracker.handover import LEASE_S, Handover
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.ranges import choose_range, least_busy
 from swarmcache.engine.logic.tracker.scans import TrackerScans
-from swarmcache.engine.logic.tracker.torrents import (
-    STRANDED_REPORT_MAX_S,
-    Member,
-    Torrent,
-    TrackerTorrents,
-)
+from swarmcache.engine.logic.tracker.torrent_record import Member, Torrent
+from swarmcache.engine.logic.tracker.torrents import STRANDED_REPORT_MAX_S, TrackerTorrents
 from swarmcache.engine.logic.tracker.writes import TrackerWrites, Write
 from swarmcache.engine.wire import control
 from swarmcache.values.ids import VersionId

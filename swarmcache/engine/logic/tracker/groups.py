@@ -16,7 +16,8 @@ from swarmcache.engine.logic.groups import CLAIM_WAIT_S, MEMBERS_MIN, group_id
 from swarmcache.engine.logic.tracker.events import TrackerEffect
 from swarmcache.engine.logic.tracker.nodes import TrackerNodes
 from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
-from swarmcache.engine.logic.tracker.torrents import Torrent, TrackerTorrents
+from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrents import TrackerTorrents
 from swarmcache.engine.wire.control import (
     BATCH_HOLDERS_MAX,
     PACK_GROUPS_MAX,

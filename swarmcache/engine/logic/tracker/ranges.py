@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from swarmcache.chunks import full_mask
 from swarmcache.engine.logic.groups import READ_MAX_BYTES
 from swarmcache.engine.logic.tracker.nodes import Node
-from swarmcache.engine.logic.tracker.torrents import Member, Torrent
+from swarmcache.engine.logic.tracker.torrent_record import Member, Torrent
 from swarmcache.engine.wire.snapshot import PACK_MAX_BYTES
 from swarmcache.values.file_servers import BUCKET_SERVER_PREFIX
 

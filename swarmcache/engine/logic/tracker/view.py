@@ -12,7 +12,8 @@ from swarmcache.engine.logic.tracker.file_servers import FileServer
 from swarmcache.engine.logic.tracker.grants import Grants
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.replicas import TrackerReplicas
-from swarmcache.engine.logic.tracker.torrents import Torrent, TrackerTorrents
+from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrents import TrackerTorrents
 from swarmcache.engine.logic.tracker.writes import TrackerWrites
 from swarmcache.engine.wire import status as doc
 from swarmcache.engine.wire.control import NodeAddress, SiteCopy

@@ -8,7 +8,8 @@ from swarmcache.chunks import ChunkLayout, mask_to_bytes
 from swarmcache.engine.logic.tracker.events import SendMessage, TrackerEffect
 from swarmcache.engine.logic.tracker.nodes import Node, TrackerNodes
 from swarmcache.engine.logic.tracker.slot_ledger import SlotLedger
-from swarmcache.engine.logic.tracker.torrents import QUERY_S, Torrent, TrackerTorrents
+from swarmcache.engine.logic.tracker.torrent_record import Torrent
+from swarmcache.engine.logic.tracker.torrents import QUERY_S, TrackerTorrents
 from swarmcache.engine.wire.control import DiskStatus, Holding, Join, NodeAddress, Query
 
 FILE = b"f" * 32
