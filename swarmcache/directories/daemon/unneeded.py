@@ -10,17 +10,24 @@ Invariant: a request excludes no entry that another request has cached.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import os
+import stat
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 
+from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.revision import Ration
+from swarmcache.directories.store.user_files import UserFiles
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.local.source_waits import late
 from swarmcache.engine.daemon.sources.examiner import SourceDirectory
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.directories import Open
+from swarmcache.engine.wire.snapshot import is_safe_name
+from swarmcache.errors import DiskFailed
 from swarmcache.system.clock import now_s
+from swarmcache.values.globs import Globs, has_wildcard
 from swarmcache.values.paths import is_within
 
 
@@ -74,10 +81,8 @@ class Unneeded:
 
             globs = sorted({*opened.unneeded, *opened.excluded})
             if globs:
-                uncached = self._context.cache.trees.globs_without_copy
-                arguments = (request.root, globs, user)
                 globs = await self._context.on_directory(
-                    user.uid, request.root, uncached, *arguments
+                    user.uid, request.root, self._globs_without_copy, request.root, globs, user
                 )
             yield replace(directory, source=replace(directory.source, unneeded=tuple(globs)))
         finally:
@@ -96,9 +101,28 @@ class Unneeded:
         if not _may_be_portion(opened):
             return Ration(opened.quota, root, block_bytes)
 
-        cached_names = self._context.cache.trees.cached_names
-        cached = await self._context.on_directory(user.uid, root, cached_names, root, user)
+        cached = await self._context.on_directory(user.uid, root, self._cached_names, root, user)
         return Ration(opened.quota, root, block_bytes, cached)
+
+    def _globs_without_copy(self, root: bytes, globs: list[bytes], user: User) -> list[bytes]:
+        """The globs that match none of the user's copies below a source directory. Blocks."""
+        cached: set[bytes] = set()
+        for disk in self._context.cache.trees.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                cached |= _globs_with_copy(files, root, globs)
+        return [glob for glob in globs if glob not in cached]
+
+    def _cached_names(self, root: bytes, user: User) -> set[bytes]:
+        """The names below a source directory of which the user has copies. Blocks."""
+        names: set[bytes] = set()
+        for disk in self._context.cache.trees.disks():
+            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
+                names.update(
+                    path.removeprefix(root + b"/")
+                    for path, is_directory in files.walk(root, descend=lambda _: True)
+                    if is_directory or _is_cached(files, path)
+                )
+        return names
 
 
 def _may_be_portion(opened: Open) -> bool:
@@ -120,3 +144,33 @@ async def _wait_for(earlier: list[_Request], opened: Open) -> None:
     opened.elapsed_s += waited_s
     if opened.wait_s is not None:
         opened.wait_s = max(0.0, opened.wait_s - waited_s)
+
+
+def _globs_with_copy(files: UserFiles, root: bytes, globs: Collection[bytes]) -> set[bytes]:
+    """The globs that match a cached entry below a source directory. Raises OSError."""
+    # A glob that is a literal path takes one lookup. The others need a walk of the copy.
+    paths = {glob for glob in globs if b"/" in glob and not has_wildcard(glob)}
+    found = set()
+    for path in paths:
+        name = path.removeprefix(root + b"/")
+        if is_safe_name(name) and _is_cached(files, os.path.join(root, name)):
+            found.add(path)
+
+    remaining = Globs(set(globs) - paths)
+    if not remaining.globs:
+        return found
+
+    for path, _ in files.walk(root, descend=lambda _: True):
+        name = path.removeprefix(root + b"/")
+        if is_unneeded(remaining, root, name) and _is_cached(files, path):
+            found |= {glob for glob in remaining.globs if Globs([glob]).match(root, name)}
+            remaining = Globs(set(remaining.globs) - found)
+    return found
+
+
+def _is_cached(files: UserFiles, path: bytes) -> bool:
+    """Whether there is anything at a path but a link to the original."""
+    status = files.status(path)
+    if status is None:
+        return False
+    return not stat.S_ISLNK(status.st_mode) or files.link_text(path) != path

@@ -25,7 +25,7 @@ from blake3 import blake3
 from msgspec import Struct
 
 from swarmcache.directories.logic.overlaps import NOTHING, Size
-from swarmcache.directories.logic.reuse import is_same_file
+from swarmcache.directories.logic.plan import is_same_file
 from swarmcache.engine.wire.snapshot import Entry
 from swarmcache.values.ids import DirectoryId, VersionId
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Collection, Sequence
 
 from swarmcache.chunks import FileVersion, origin_with_identity
-from swarmcache.directories.logic.reuse import is_version
+from swarmcache.directories.logic.plan import is_version
 from swarmcache.directories.records.claims import Remains
 from swarmcache.directories.records.owners import outdated
 from swarmcache.directories.records.record import CachedDirectory, Scope

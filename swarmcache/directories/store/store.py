@@ -33,7 +33,6 @@ from swarmcache.directories.store.checks import CopyCheck, missing_large_files
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.registry import LargeFileHolds, Registry
 from swarmcache.directories.store.surplus import Surveyor
-from swarmcache.directories.store.unneeded import globs_with_copy, names_with_copy
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.disk_order import eviction_order
 from swarmcache.engine.store.space import OVERHEAD_BYTES, Earmark
@@ -198,22 +197,6 @@ class DirectoryStore:
         """The globs with which the copy was last built. Does not block."""
         found = self.find(directory_id(user, source.root))
         return [] if found is None else found[1].record.writable
-
-    def globs_without_copy(self, root: bytes, globs: Sequence[bytes], user: User) -> list[bytes]:
-        """The globs that match none of the user's copies below a source directory."""
-        cached: set[bytes] = set()
-        for disk in self.disks():
-            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
-                cached |= globs_with_copy(files, root, globs)
-        return [glob for glob in globs if glob not in cached]
-
-    def cached_names(self, root: bytes, user: User) -> set[bytes]:
-        """The names below a source directory of which the user has copies."""
-        names: set[bytes] = set()
-        for disk in self.disks():
-            with suppress(DiskFailed), disk.visiting(user, "examine a copy") as files:
-                names |= names_with_copy(files, root)
-        return names
 
     def cached_at(self, copy_path: bytes, user: User) -> tuple[Registry, CachedDirectory] | None:
         """The user's cached directory whose copy is at this path. Does not block."""

@@ -23,7 +23,7 @@ from swarmcache.errors import (
     SourceUnreadable,
     SwarmcacheError,
 )
-from swarmcache.inputs.buckets.listing import pages, start_of_keys, version_with_data
+from swarmcache.inputs.buckets.bucket import pages, start_of_keys, version_with_data
 from swarmcache.inputs.buckets.objects import (
     NO_ETAG,
     Listed,

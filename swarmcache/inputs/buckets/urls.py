@@ -108,7 +108,7 @@ class BucketUrl(Relayed):
         """Ask the endpoint for the ``version``, which stays None for a prefix or a selection."""
         bucket = self.bucket  # first, because it explains a missing extra
         with IMPORTING:
-            from swarmcache.inputs.buckets.listing import look_up
+            from swarmcache.inputs.buckets.bucket import look_up
 
         query = split_patterns(self)[1]
         if self.is_literal or not query:
@@ -163,7 +163,7 @@ class BucketUrl(Relayed):
     def _find_literal(self, on_wait: OnWait) -> LiteralUrl | None:
         """The object or prefix whose key has the text of the patterns, if the bucket has one."""
         with IMPORTING:
-            from swarmcache.inputs.buckets.listing import is_denied_or_missing
+            from swarmcache.inputs.buckets.bucket import is_denied_or_missing
 
         if not self._has_key:
             return None

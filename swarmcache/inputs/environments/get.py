@@ -10,23 +10,27 @@ must be cached for it: itself, and those of its base Python.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
+from swarmcache.engine.client.calls.names import absolute
 from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.request import Held, Request
+from swarmcache.engine.client.route import get_shared_answers
 from swarmcache.engine.wire.layers import LAYER_NAME
 from swarmcache.errors import NotCached, ReasonCode
 from swarmcache.inputs.archives.get import get_extracted
-from swarmcache.inputs.environments import packed
+from swarmcache.inputs.environments import packed, prefetched
 from swarmcache.inputs.environments.installed import added_to_copy, remove_added_packages
-from swarmcache.inputs.environments.layer import Layer
-from swarmcache.inputs.environments.parts import get_part, get_side_by_side
+from swarmcache.inputs.environments.layer import Layer, in_libraries
 from swarmcache.inputs.environments.plan import plan_directory
 from swarmcache.inputs.environments.venvs import NO_ENVIRONMENT, Getters, base_parts, is_environment
+from swarmcache.system.files.server_stat import refresh_attributes
 from swarmcache.system.lazy_imports import IMPORTING
 
 
@@ -56,7 +60,7 @@ def get_with_parts(
             parts.append(ready[part])
         else:
             one = held.replace(paths=[part])
-            parts.append(get_part(one, unneeded, max_stale_s, with_snapshot=with_snapshot))
+            parts.append(_get_part(one, unneeded, max_stale_s, with_snapshot=with_snapshot))
         return parts[-1]
 
     with Held(request, expands=True) as held:  # or the base Python could evict the environment
@@ -87,7 +91,7 @@ def get_with_base(request: Request, max_stale_s: float | None) -> Answer:
     """
     (asked,) = request.paths
     wanted = {asked: [], **base_parts(real_path_of(asked))}
-    ready = get_side_by_side(request, wanted, max_stale_s) if len(wanted) > 1 else {}
+    ready = _get_side_by_side(request, wanted, max_stale_s) if len(wanted) > 1 else {}
     return get_with_parts(request, max_stale_s, is_archive=False, ready=ready)
 
 
@@ -162,3 +166,68 @@ def _answer(
     )
     answer.reason = "; ".join(filter(None, [copy.reason, *warnings, undone or ""]))
     return answer
+
+
+def _get_part(
+    request: Request,
+    unneeded: list[bytes],
+    max_stale_s: float | None,
+    *,
+    with_snapshot: bool = False,
+) -> Answer:
+    """Cache the one path of a request, without a second scan of what ``run`` has just prefetched.
+
+    Raises ValueError, TypeError.
+    """
+    (path,) = request.paths
+    given = request.options or DirectoryOptions(max_stale_s)
+
+    def get_within(stale_s: float | None) -> Answer:
+        options = DirectoryOptions(stale_s)
+        options.unneeded, options.with_snapshot = unneeded, with_snapshot
+        options.trusts_site_list = given.trusts_site_list
+        options.earlier_states = given.earlier_states
+        return next(get_shared_answers(request.replace(options=options, at_once=True)))
+
+    if max_stale_s is None and prefetched.VARIABLE in os.environ:
+        source = real_path_of(path)
+        if age_s := prefetched.age_s((absolute(path), source), os.environ, time.time()):
+            copy = get_within(age_s)
+            if not copy.cached or _has_same_packages(os.fsencode(copy), source):
+                return copy
+    return get_within(max_stale_s)
+
+
+def _get_side_by_side(
+    request: Request, parts: Mapping[bytes, list[bytes]], max_stale_s: float | None
+) -> dict[bytes, Answer]:
+    """``_get_part`` for several paths at once, each with its unneeded subdirectories."""
+    with IMPORTING:
+        from swarmcache.engine.client.branches import Branches
+
+    def get_one(branch: Request) -> Iterator[Answer]:
+        yield _get_part(branch, parts[branch.paths[0]], max_stale_s)
+
+    stages = [([index], get_one) for index in range(len(parts))]
+    branches = Branches(request.replace(paths=list(parts)), stages, supervises=False)
+    return dict(zip(parts, branches.run(len(parts)), strict=True))
+
+
+def _has_same_packages(copy: bytes, source: bytes) -> bool:
+    """Whether no package was installed or removed at the source since the copy was scanned.
+
+    The directories of a copy have the mtimes that the scan saw.
+    """
+    # pip, uv and conda change one of these directories whenever they install or remove a package.
+    names = [name for name in (b"bin", b"conda-meta") if os.path.lexists(os.path.join(copy, name))]
+    names += in_libraries(copy, b"*/site-packages")
+
+    for name in names:
+        original = os.path.join(source, name)
+        refresh_attributes(original, -1)
+        try:
+            if os.stat(original).st_mtime_ns != os.stat(os.path.join(copy, name)).st_mtime_ns:
+                return False
+        except OSError:
+            return False
+    return True

@@ -14,7 +14,7 @@ from swarmcache.run.workspace import places
 from swarmcache.run.workspace.directories import cache_bases
 from swarmcache.system.files.mount_table import Mount
 from swarmcache.system.procfs import Process
-from swarmcache.tools.doctor.job_checks import check_job
+from swarmcache.tools.doctor.checks import check_job
 from tests.support.run.slurm import job_on_slurm
 
 

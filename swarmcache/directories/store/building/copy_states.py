@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
-from swarmcache.directories.logic.reuse import is_on_same_file_system, is_same_file
+from swarmcache.directories.logic.plan import is_on_same_file_system, is_same_file
 from swarmcache.directories.records.record import CachedDirectory, Listing, Record, Scope
 from swarmcache.directories.store.checks import CopyCheck, Examined
 from swarmcache.directories.store.file_digests import (

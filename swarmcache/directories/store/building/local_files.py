@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from blake3 import blake3
 
 from swarmcache.chunks import Manifest
-from swarmcache.directories.logic.reuse import is_version, nameless_key
+from swarmcache.directories.logic.plan import is_version, nameless_key
 from swarmcache.directories.store.building.copy_states import (
     CopyState,
     Matches,

@@ -14,10 +14,16 @@ from blake3 import blake3
 from msgspec import structs
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.logic.plan import Clearing, Found, Route, clearing_for, route_of
+from swarmcache.directories.logic.plan import (
+    Clearing,
+    Found,
+    Route,
+    clearing_for,
+    is_version,
+    route_of,
+)
 from swarmcache.directories.logic.provenance import is_stored_time
 from swarmcache.directories.logic.recency import Owner
-from swarmcache.directories.logic.reuse import is_version
 from swarmcache.directories.logic.revision import DATA_PER_DIGEST_BYTE
 from swarmcache.directories.records.charges import entry_bytes
 from swarmcache.directories.records.owners import ScanView, outdated

@@ -96,7 +96,7 @@ def copy_chunks(
     """Copy the chunks that a partial file lacks, and yield each with its digest.
 
     They come from a replica of the same file under another name, as after a rename.
-    ``directories/logic/reuse.py`` says when two names are one file. The requester has opened the
+    ``directories/logic/plan.py`` says when two names are one file. The requester has opened the
     source under the new name, and so may read the bytes. They are copied, so each name has its own
     replica.
 

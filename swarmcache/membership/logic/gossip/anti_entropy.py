@@ -27,12 +27,12 @@ from itertools import filterfalse
 from random import Random
 
 from swarmcache.membership.logic.gossip.events import GossipEffect
-from swarmcache.membership.logic.gossip.introductions import Introduction
 from swarmcache.membership.logic.gossip.members import Members
 from swarmcache.membership.logic.gossip.payloads import (
     MARKS_MAX,
     STATUSES_MAX,
     Digests,
+    Introduction,
     IntroductionsWanted,
     encode_digests,
     encode_introductions,

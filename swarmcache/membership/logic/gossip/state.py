@@ -55,11 +55,11 @@ from swarmcache.membership.logic.gossip.failure_detector import (
     ProbeResult,
     Probes,
 )
-from swarmcache.membership.logic.gossip.introductions import Introduction
 from swarmcache.membership.logic.gossip.members import LocalRecord, Members
 from swarmcache.membership.logic.gossip.payloads import (
     Ack,
     Digests,
+    Introduction,
     Introductions,
     IntroductionsWanted,
     Nack,

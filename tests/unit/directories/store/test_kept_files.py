@@ -8,10 +8,10 @@ import pytest
 from blake3 import blake3
 from msgspec import structs
 
+from swarmcache.directories.daemon.donors import offer
 from swarmcache.directories.logic.subpacks import offered_pack
 from swarmcache.directories.records.record import UNHASHED
 from swarmcache.directories.records.table import DIRECTORY
-from swarmcache.directories.store.donations import offer
 from swarmcache.directories.store.remains import DirectoryRemains
 from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.directories.store.user_files import UserFiles

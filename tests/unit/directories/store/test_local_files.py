@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from swarmcache.chunks import MOUNTED_BY, FileVersion
-from swarmcache.directories.logic.reuse import may_be_other_name
+from swarmcache.directories.logic.plan import may_be_other_name
 from swarmcache.directories.store.building.local_files import LocalFiles
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.relay import bucket_path

@@ -6,8 +6,13 @@ import pytest
 
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets import bucket as bucket_module
-from swarmcache.inputs.buckets import listing
-from swarmcache.inputs.buckets.bucket import bucket_named
+from swarmcache.inputs.buckets.bucket import (
+    bucket_named,
+    look_up,
+    pages,
+    start_of_keys,
+    version_with_data,
+)
 from swarmcache.inputs.buckets.objects import version_from
 from swarmcache.inputs.patterns import parse_patterns
 from tests.support import mock_bucket
@@ -26,44 +31,44 @@ def server(monkeypatch):
         yield server
 
 
-def look_up(key):
-    return listing.look_up(bucket_named("data"), key, ignore)
+def version_of(key):
+    return look_up(bucket_named("data"), key, ignore)
 
 
 def test_a_key_is_an_object_or_else_a_prefix(server):
-    assert look_up("set/b").size_bytes == 1
-    assert look_up("set2").size_bytes == 0
-    assert [look_up(key) for key in ("set", "set/", "")] == [None] * 3
+    assert version_of("set/b").size_bytes == 1
+    assert version_of("set2").size_bytes == 0
+    assert [version_of(key) for key in ("set", "set/", "")] == [None] * 3
     for key in ("se", "set2/", "set/c"):
         with pytest.raises(SourceUnreadable, match="no such object or prefix"):
-            look_up(key)
+            version_of(key)
 
 
 def test_a_refused_head_is_followed_by_a_listing(server):
     server.hook = lambda request: Refuse(403, "Denied") if request.method == "HEAD" else None
 
-    assert look_up("set") is None
+    assert version_of("set") is None
     with pytest.raises(SourceUnreadable, match="answered 403"):
-        look_up("set/b")
+        version_of("set/b")
 
 
 def test_a_listing_has_all_pages_and_the_versions_of_a_head(server):
     server.page_size = 1
 
-    pages = list(listing.pages(bucket_named("data"), "set/", ignore))
+    found = list(pages(bucket_named("data"), "set/", ignore))
 
-    versions = [[version_from(item, "Size") for item in page.items] for page in pages]
-    assert versions == [[look_up("set/a")], [look_up("set/b")]]
-    assert [page.is_last for page in pages] == [False, True]
+    versions = [[version_from(item, "Size") for item in page.items] for page in found]
+    assert versions == [[version_of("set/a")], [version_of("set/b")]]
+    assert [page.is_last for page in found] == [False, True]
 
 
 def test_only_an_empty_object_gives_way_to_a_prefix_of_its_name(server):
     server.put("set", b"")
-    assert look_up("set") is None
+    assert version_of("set") is None
 
     server.put("set", b"data")
     server.requests.clear()
-    assert look_up("set").size_bytes == 4
+    assert version_of("set").size_bytes == 4
     assert len(server.requests) == 1
 
 
@@ -71,7 +76,7 @@ def test_only_an_empty_object_gives_way_to_a_prefix_of_its_name(server):
 def test_an_empty_object_needs_no_listing(server, refusal):
     server.hook = lambda request: refusal if request.method == "LIST" else None
 
-    assert look_up("set2").size_bytes == 0
+    assert version_of("set2").size_bytes == 0
 
 
 def test_an_outage_does_not_show_that_an_object_is_empty(server, monkeypatch):
@@ -79,9 +84,9 @@ def test_an_outage_does_not_show_that_an_object_is_empty(server, monkeypatch):
     server.hook = lambda request: Refuse(503, "SlowDown") if request.key != "set2" else None
 
     with pytest.raises(SourceUnreadable, match="is down"):
-        look_up("set2")
+        version_of("set2")
     with pytest.raises(SourceUnreadable, match="is down"):
-        listing.version_with_data(bucket_named("data"), "set/a", ignore)
+        version_with_data(bucket_named("data"), "set/a", ignore)
 
 
 def test_only_a_marker_or_an_empty_object_may_lack_the_etag_of_its_head(server, monkeypatch):
@@ -91,13 +96,13 @@ def test_only_a_marker_or_an_empty_object_may_lack_the_etag_of_its_head(server, 
     server.put("set", b"")
     server.put("set/a/below", b"x")
 
-    assert look_up("set") is None
-    assert listing.version_with_data(bucket_named("data"), "set2", ignore) is None
+    assert version_of("set") is None
+    assert version_with_data(bucket_named("data"), "set2", ignore) is None
     for key in ("set2", "set/a"):
         with pytest.raises(SourceUnreadable, match="no ETag"):
-            look_up(key)
+            version_of(key)
     with pytest.raises(SourceUnreadable, match="no ETag"):
-        listing.version_with_data(bucket_named("data"), "set/a", ignore)
+        version_with_data(bucket_named("data"), "set/a", ignore)
 
 
 @pytest.mark.parametrize("head", [None, Refuse(403, "Denied")])
@@ -105,7 +110,7 @@ def test_a_missing_key_with_a_star_gets_the_form_of_a_selection(server, head):
     server.hook = lambda request: head if request.method == "HEAD" else None
 
     with pytest.raises(SourceUnreadable, match=r"'s3://\S+\?include=\S+'"):
-        look_up("set/*.tar")
+        version_of("set/*.tar")
 
 
 def scripted(*replies):
@@ -125,20 +130,20 @@ def test_a_listing_that_loops_is_stopped(length):
     ring = [([f"key{number}"], f"token{number}") for number in range(length)]
 
     with pytest.raises(SourceUnreadable, match="repeats a page"):
-        list(listing.pages(scripted(*ring, ring[0]), "", ignore))
+        list(pages(scripted(*ring, ring[0]), "", ignore))
 
 
 def test_a_token_or_an_empty_page_alone_may_repeat():
     bucket = scripted((["a"], "cursor"), (["b"], "cursor"), ([], "1"), ([], "2"), (["c"], None))
 
-    assert len(list(listing.pages(bucket, "", ignore))) == 5
+    assert len(list(pages(bucket, "", ignore))) == 5
 
 
 @pytest.mark.parametrize("keys", [[], ["set/a"]])
 def test_the_keys_below_an_empty_object_may_follow_empty_pages(keys):
     bucket = scripted(([], "1"), ([], "1"), (keys, None))
 
-    assert (listing.look_up(bucket, "set", ignore) is None) == bool(keys)
+    assert (look_up(bucket, "set", ignore) is None) == bool(keys)
 
 
 @pytest.mark.parametrize(
@@ -153,4 +158,4 @@ def test_the_keys_below_an_empty_object_may_follow_empty_pages(keys):
 def test_a_listing_begins_at_the_common_start_of_the_patterns(name, query, start):
     bucket = SimpleNamespace(name=name)
 
-    assert listing.start_of_keys(bucket, "set/", parse_patterns(query)) == start
+    assert start_of_keys(bucket, "set/", parse_patterns(query)) == start

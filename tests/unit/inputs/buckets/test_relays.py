@@ -88,14 +88,14 @@ def test_a_limit_that_no_cgroup_shows_counts_too(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("requests", "hard", "relays", "soft"),
+    ("requests", "hard", "count", "soft"),
     [(48, 4096, 264, 1312), (48, 1024, 192, 1024), (8, 4096, 44, 1024), (0, 4096, 0, 1024)],
 )
-def test_open_objects_fit_the_limit_of_descriptors(monkeypatch, requests, hard, relays, soft):
+def test_open_objects_fit_the_limit_of_descriptors(monkeypatch, requests, hard, count, soft):
     present = {resource.RLIMIT_NOFILE: (1024, hard)}
     monkeypatch.setattr(relays, "affordable_requests", lambda: requests)
     monkeypatch.setattr(resource, "getrlimit", present.get)
     monkeypatch.setattr(resource, "setrlimit", present.__setitem__)
 
-    assert relays.affordable_relays(daemon_requests=48) == relays
+    assert relays.affordable_relays(daemon_requests=48) == count
     assert present == {resource.RLIMIT_NOFILE: (soft, hard)}

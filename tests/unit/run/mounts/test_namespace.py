@@ -8,7 +8,7 @@ import pytest
 
 from swarmcache.run import system_calls
 from swarmcache.run.mounts import namespace
-from swarmcache.tools.doctor.job_checks import check_namespaces
+from swarmcache.tools.doctor.checks import check_namespaces
 
 
 @pytest.fixture

@@ -51,7 +51,6 @@ from swarmcache.engine.wire.local import (
 from swarmcache.system.files.disk_calls import Stamp
 from swarmcache.system.service.driver import Driver
 from swarmcache.tools.cache import handler as cache_requests
-from swarmcache.tools.cache import selection
 from swarmcache.tools.cache.handler import REQUESTS_PER_USER_MAX, CacheHandler
 from swarmcache.values.path_expansion import user_name
 from tests.support.daemon_context import a_context
@@ -252,7 +251,7 @@ async def test_a_listing_ends_on_disconnect(
 async def test_a_version_that_a_directory_has_lost_is_still_its_users_to_list_and_remove(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(selection, "is_admin", lambda _: False)
+    monkeypatch.setattr(cache_requests, "is_admin", lambda _: False)
     user, old = User(os.geteuid(), user_name(os.geteuid())), bytes(3 << 20)
     cache = Cache.open([tmp_path / "c"], min_free=lambda _: 0, max_usage=int, min_age_s=3600)
     Tree("/d", {"large": old}, user=user).get(cache)

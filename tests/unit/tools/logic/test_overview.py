@@ -16,8 +16,14 @@ from swarmcache.engine.wire.control import (
     ReportCorrupt,
 )
 from swarmcache.errors import Incompatible
-from swarmcache.tools.logic.overview import OVERDUE_S, PERCENTS_MAX, TRANSFERS_MAX, Overview
-from swarmcache.tools.logic.warnings import LONG_WAIT_S, LOST_WARNING_S
+from swarmcache.tools.logic.overview import (
+    LONG_WAIT_S,
+    LOST_WARNING_S,
+    OVERDUE_S,
+    PERCENTS_MAX,
+    TRANSFERS_MAX,
+    Overview,
+)
 from swarmcache.values.file_servers import user_mount_name
 from tests.support.engine.daemon.tracker_bench import FILE, MIB, OTHER, SERVER, WALL_OFFSET_S, Bench
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from simulations.gossip.cluster import some_status
 from swarmcache.engine.wire.control import NodeAddress
 from swarmcache.errors import BadMessage
-from swarmcache.membership.logic.gossip.introductions import (
+from swarmcache.membership.logic.gossip.payloads import (
     INFLATED_MAX_BYTES,
     ROW_BYTES,
     Introduction,
