@@ -1,13 +1,8 @@
 """Handles ``prefetch``: puts replicas on nodes before a client there asks for them.
 
-The client's file descriptors prove access, and this node reads through them if no node has the
-file yet. ``logic/placement.py`` chooses the target nodes, each of which gets one RPC.
-
-A target has no proof of access. It therefore fetches from peers only and links the replica for no
-user; a later ``get`` supplies the proof and is a hit. It evicts as for any other file. If the
-caller disconnects, the download continues as long as it makes progress.
-
-A node that has a small file in one of the user's directories needs no replica of it.
+The client's file descriptors prove access, and this node reads through them if no node has the file
+yet. ``logic/placement.py`` chooses the target nodes, each of which gets one RPC. ``target.py`` has
+their side.
 """
 
 from __future__ import annotations
@@ -19,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from swarmcache.chunks import FileVersion, choose_chunk_size
+from swarmcache.chunks import choose_chunk_size
 from swarmcache.directories.daemon.driver import Directories
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import ClientFile
@@ -28,34 +23,25 @@ from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.daemon.sources.examiner import SourceFile
 from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.node.events import AnswerOriginal
-from swarmcache.engine.net.rpc import Channel
 from swarmcache.engine.wire.control import (
     LOCATED_NODES_MAX,
-    PLACED_AT_ONCE_MAX,
-    Message,
     NotPlaced,
     PlacedTree,
     PlaceReplica,
     Placing,
     ReplicaPlaced,
     decode_from_placed,
-    decode_to_placed,
 )
 from swarmcache.engine.wire.local import NodeSilent, Notice, Placed, PrefetchTo, Transferred
-from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
 from swarmcache.errors import (
     BadMessage,
     LocalError,
-    NoSpace,
-    NotCached,
-    SourceChanged,
     SwarmcacheError,
 )
 from swarmcache.system.clock import now_s
 from swarmcache.tools.logic.members import known_nodes
 from swarmcache.tools.logic.placement import KnownNode, Placement, nodes_of_status, rank
-from swarmcache.tools.prefetch.directories import DirectoryPlacer
+from swarmcache.tools.prefetch.target import DirectoryPlacer, Target, is_small
 from swarmcache.tools.status.handler import done_bytes
 from swarmcache.values.ids import VersionId
 
@@ -67,7 +53,6 @@ EXAMINED_AT_ONCE_MAX = 4  # per request, because ``get`` needs the same threads
 # A target reports its progress every second.
 SILENCE_MAX_S = 30.0
 PROGRESS_S = 0.5
-TARGET_PROGRESS_S = 1.0
 # By this time after its start, a node has long learnt of all others by gossip.
 SETTLED_S = 60.0
 
@@ -96,16 +81,14 @@ class WantedFile:
 
 
 class PrefetchHandler:
-    """Handles the local request and serves the ``prefetch`` RPC."""
+    """Handles the local request. Its ``Target`` serves those of other nodes."""
 
     def __init__(
         self, context: Context, transfers: FileTransfers, directories: Directories
     ) -> None:
-        self._placer = DirectoryPlacer(directories)
         self._context = context
-        self._cache = context.cache
-        self._transfers = transfers
-        context.rpc.serve("prefetch", decode_to_placed, self._serve)
+        self._placer = DirectoryPlacer(directories)
+        self._target = Target(context, transfers, self._placer)
 
     async def handle(
         self, connection: LocalConnection, request: PrefetchTo, fds: list[int]
@@ -116,7 +99,7 @@ class PrefetchHandler:
             wanted = await examine(connection, files)
             cancel_on_disconnect(connection)
             if wanted:
-                await Prefetch(self._context, self, connection, request, wanted).run()
+                await Prefetch(self._context, self._target, connection, request, wanted).run()
         finally:
             for file in files:
                 file.release()
@@ -186,120 +169,6 @@ class PrefetchHandler:
             )
         return wanted
 
-    async def obtain(
-        self,
-        source: SourceFile,
-        user_name: str,
-        chunk_size_bytes: int,
-        reader: tuple[User, ClientFile] | None = None,
-    ) -> bool:
-        """Get a replica onto this node; True if it was already here. Raises LocalError."""
-        context, version_id = self._context, source.version.version_id
-        if await context.on_disk(self._renew_adopted, source.version):
-            return True
-        retry = True
-        while retry:
-            was_fetching = context.state.fetching(version_id) is not None
-            if await context.on_disk(self._cache.renew, version_id):
-                return True
-            # A download that ended during the lookup would never notify this request.
-            retry = was_fetching and context.state.fetching(version_id) is None
-        self._cache.disks.hold(version_id)
-        try:
-            reply = await context.pending.ask(
-                lambda number: self._transfers.want(
-                    number, source, user_name, chunk_size_bytes, reader
-                )
-            )
-        finally:
-            self._cache.disks.release(version_id)
-        if isinstance(reply, AnswerOriginal):
-            raise NotCached(reply.reason)
-        return False
-
-    async def is_in_directory(self, version: FileVersion, user_name: str) -> bool:
-        """Whether a cached directory of the user has a file; counts as a use. Raises LocalError."""
-        renew = self._cache.trees.renew_file
-        return _is_small(version) and await self._context.on_disk(renew, version, user_name)
-
-    def _renew_adopted(self, version: FileVersion) -> bool:
-        """Renew a copy of the first release, if it is valid without a check of the source."""
-        old_id = version.without_identity.version_id
-        found = self._cache.adoption(old_id)
-        if found is None:
-            return False
-        valid = version.untouched if found[1] is None else found[1] == version.version_id
-        return valid and self._cache.renew(old_id)
-
-    # --- as a target ----------------------------------------------------------------------------
-
-    async def _serve(self, channel: Channel[PlaceReplica]) -> None:
-        """Accept another node's requests to fetch files, each in a task of its own."""
-        tasks: set[asyncio.Task[None]] = set()
-        try:
-            while True:
-                wanted = await channel.receive()
-                if len(tasks) >= PLACED_AT_ONCE_MAX:
-                    raise BadMessage("too many files at once")
-                task = self._context.spawn(self._place(channel, wanted))
-                tasks.add(task)
-                task.add_done_callback(tasks.discard)
-        finally:
-            for task in tasks:
-                task.cancel()
-
-    async def _place(self, channel: Channel[PlaceReplica], wanted: PlaceReplica) -> None:
-        """Get one file or directory for the calling node, and always send it the result."""
-        self._context.note_prefetch(wanted.path if wanted.tree is None else wanted.tree.root)
-
-        version = FileVersion(
-            wanted.path,
-            wanted.size_bytes,
-            wanted.mtime_ns,
-            wanted.origin,
-            executable=wanted.executable,
-            data_bytes=wanted.data_bytes,
-        )
-        version_id = version.version_id
-        answer: Message = NotPlaced(version_id, "the daemon is being stopped")
-        try:
-            hit = wanted.tree is None and await self.is_in_directory(version, wanted.user)
-            hit = hit or await self._fetch(channel, wanted, version)
-            answer = ReplicaPlaced(version_id, hit)
-        except LocalError as error:
-            answer = NotPlaced(version_id, str(error)[:1024], isinstance(error, NoSpace))
-            if isinstance(error, SourceChanged):
-                answer.outdated = True
-        except Exception as error:
-            answer = NotPlaced(version_id, f"internal error: {error}"[:1024])
-            raise
-        finally:
-            channel.send(answer)
-
-    async def _fetch(
-        self, channel: Channel[PlaceReplica], wanted: PlaceReplica, version: FileVersion
-    ) -> bool:
-        """Fetch a file or directory from peers, and report the progress to the caller.
-
-        Returns whether it was here already. Raises LocalError.
-        """
-        progress = self._context.spawn(self._send_progress(channel, version.version_id))
-        try:
-            if wanted.tree is not None:
-                return await self._placer.place(version, wanted.tree, wanted.file_server)
-            source = SourceFile(version, wanted.file_server)
-            was_here = await self.obtain(source, wanted.user, wanted.chunk_size_bytes)
-            await self._context.on_disk(self._cache.trees.hold_prefetched, version)
-            return was_here
-        finally:
-            progress.cancel()
-
-    async def _send_progress(self, channel: Channel[PlaceReplica], version_id: VersionId) -> None:
-        while True:
-            fetched_bytes = done_bytes(self._context.state.fetching(version_id))
-            channel.send(Placing(version_id, self._placer.done_bytes(version_id) or fetched_bytes))
-            await asyncio.sleep(TARGET_PROGRESS_S)
-
 
 class Prefetch:
     """One request, from choosing the nodes until all of them have replied."""
@@ -307,13 +176,13 @@ class Prefetch:
     def __init__(
         self,
         context: Context,
-        handler: PrefetchHandler,
+        here: Target,
         connection: LocalConnection,
         request: PrefetchTo,
         files: Sequence[WantedFile],
     ) -> None:
         self._context = context
-        self._handler = handler
+        self._here = here
         self._connection = connection
         self._request = request
         self._files = {file.source.version.version_id: file for file in files}
@@ -397,7 +266,7 @@ class Prefetch:
             try:
                 if await context.on_disk(context.cache.renew, version_id):
                     nodes[version_id].add(self._own)
-                elif await self._handler.is_in_directory(version, user.name):
+                elif await self._here.is_in_directory(version, user.name):
                     nodes[version_id].add(self._own)
                     if pack_id := await context.on_disk(context.cache.trees.pack_of, version, user):
                         packs[version_id] = pack_id
@@ -456,7 +325,7 @@ class Prefetch:
     async def _prefetch_here(self, file: WantedFile) -> bool:
         version, user = file.source.version, self._connection.user
         try:
-            hit = file.tree is not None or await self._handler.is_in_directory(version, user.name)
+            hit = file.tree is not None or await self._here.is_in_directory(version, user.name)
             hit = hit or await self._obtain(file)
         except LocalError as error:
             self._report(file, self._own, reason=str(error))
@@ -471,11 +340,11 @@ class Prefetch:
         """
         user = self._connection.user
         reader: tuple[User, ClientFile] = (user, file.file)
-        return await self._handler.obtain(file.source, user.name, file.chunk_size_bytes, reader)
+        return await self._here.obtain(file.source, user.name, file.chunk_size_bytes, reader)
 
     async def _read_for_others(self, file: WantedFile) -> None:
         """Seed the torrent: no other node holds the file or has a descriptor to read it."""
-        if _is_small(file.source.version):
+        if is_small(file.source.version):
             await file.fetched.wait()  # every target may have it in a cached directory
         try:
             await self._obtain(file)
@@ -543,10 +412,6 @@ class Prefetch:
             sum_bytes = sum(file.done_bytes.total() for file in self._files.values())
             self._connection.send(Transferred(min(sum_bytes, total_bytes), total_bytes))
             await asyncio.sleep(PROGRESS_S)
-
-
-def _is_small(version: FileVersion) -> bool:
-    return version.size_bytes <= PACKED_FILE_MAX_BYTES
 
 
 def _needs_single_files(answer: NotPlaced) -> bool:
