@@ -71,6 +71,7 @@ from swarmcache.locating.logic.holder_survey import (
 )
 from swarmcache.system.service.background import Spawn
 from swarmcache.system.service.driver import Driver
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 from swarmcache.values.path_expansion import user_name
 
@@ -279,10 +280,9 @@ class LocateHandler:
         nodes_max = LOCATED_NODES_MAX
         if limit is not None:
             nodes_max = min(limit + SPARE_HOLDERS, LOCATED_NODES_MAX)
-        per_query = LOCATED_NODES_MAX // nodes_max
-        groups = [version_ids[at : at + per_query] for at in range(0, len(version_ids), per_query)]
+        groups = batches(version_ids, LOCATED_NODES_MAX // nodes_max)
         answers = await asyncio.gather(
-            *(self._context.pending.holders(list(group), nodes_max) for group in groups)
+            *(self._context.pending.holders(group, nodes_max) for group in groups)
         )
         found: list[Holders] = []
         for holders, reason in answers:

@@ -22,7 +22,6 @@ from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.node.events import SiteReported
 from swarmcache.engine.logic.pin_owners import owner_of
-from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.pinned_room import room_on
 from swarmcache.engine.wire.control import SiteCopy
 from swarmcache.engine.wire.status import INCOMPLETE, RunningSettings
@@ -52,7 +51,7 @@ class SiteList:
     def __init__(self, context: Context, running: RunningSettings | None) -> None:
         self._context = context
         self._running = running
-        self._pins = SitePins(self._usable_disks)
+        self._pins = SitePins(lambda: context.cache.disks.in_use)
         self._keeper = SiteKeeper()
         context.site_confirmation = self._confirmation
         context.note_prefetch = self._note_prefetch
@@ -142,11 +141,6 @@ class SiteList:
                 self._log_changes(effect.copies)
 
     # --- the disks --------------------------------------------------------------------------------
-
-    def _usable_disks(self) -> list[CacheDir]:
-        cache = self._context.cache
-        usable = cache.trees.disks()
-        return [disk for disk in cache.disks.all if disk.registry in usable]
 
     async def _start(self, process: _GetProcess, path: bytes) -> None:
         """Start a ``Get``, and tell it where the pinned copy came from."""

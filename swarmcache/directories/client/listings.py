@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 from swarmcache.engine.client.calls.names import nfs_options
 from swarmcache.system.files.server_stat import cached_stat
+from swarmcache.values.batches import batches
 
 # The two listings cost two more calls, so this many entries are as cheap to refresh one by one.
 FEW_ENTRIES = 2
@@ -160,8 +161,8 @@ class Listings:
 
 
 def _unproven(names: list[bytes]) -> Iterator[list[Listed]]:
-    for start in range(0, len(names), _UNPROVEN_BATCH):
-        yield list(map(Listed, names[start : start + _UNPROVEN_BATCH]))
+    for batch in batches(names, _UNPROVEN_BATCH):
+        yield list(map(Listed, batch))
 
 
 def _drop_pages(fd: int) -> None:

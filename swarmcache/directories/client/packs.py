@@ -28,6 +28,7 @@ from swarmcache.engine.wire.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed
 from swarmcache.system.files.server_stat import matches, refresh_attributes
 from swarmcache.system.service.buffers import copy, private_buffer
+from swarmcache.values.batches import batches
 
 CHECKS_PER_TASK = 8
 # A check by listing costs about four calls, and one more per 200 entries of the directory.
@@ -79,8 +80,8 @@ def read_pack(
     _wait_until_settled(list(pack.unread.values()))
     group = TaskGroup(workers)
     offsets = list(pack.unread)
-    for start in range(0, len(offsets), per_task):
-        group.submit(_read_files, root, pack, offsets[start : start + per_task], gate, step)
+    for batch in batches(offsets, per_task):
+        group.submit(_read_files, root, pack, batch, gate, step)
     group.wait()
 
     if pack.unchecked:
@@ -153,8 +154,8 @@ def _check_unchecked(
     group.wait()
 
     paths = list(pack.unchecked)
-    for start in range(0, len(paths), CHECKS_PER_TASK):
-        group.submit(_check_each, root, pack, paths[start : start + CHECKS_PER_TASK], advance)
+    for batch in batches(paths, CHECKS_PER_TASK):
+        group.submit(_check_each, root, pack, batch, advance)
     group.wait()
 
 

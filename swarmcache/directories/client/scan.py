@@ -43,6 +43,7 @@ from swarmcache.errors import SourceChanged
 from swarmcache.system.files.attributes import rights_of
 from swarmcache.system.files.server_stat import refresh_attributes
 from swarmcache.system.files.stale_names import StaleNames
+from swarmcache.values.batches import batches
 from swarmcache.values.globs import Globs
 from swarmcache.values.paths import is_within
 
@@ -151,8 +152,8 @@ class _Scanner:
         """Record the named files that can be packed, and their parent directories."""
         self._gate()
         self._names.enter(self._root.path)
-        for start in range(0, len(names), NAMES_PER_TASK):
-            self._group.submit(self._select, names[start : start + NAMES_PER_TASK])
+        for batch in batches(names, NAMES_PER_TASK):
+            self._group.submit(self._select, batch)
         self._group.wait()
         parents = {b""}
         for file in self.records.names():
@@ -174,8 +175,8 @@ class _Scanner:
                 if found != marks:
                     replaced.append(found[0] not in (0, marks[0]))
 
-        for start in range(0, len(self._directories), NAMES_PER_TASK):
-            self._group.submit(check, self._directories[start : start + NAMES_PER_TASK])
+        for batch in batches(self._directories, NAMES_PER_TASK):
+            self._group.submit(check, batch)
         self._group.wait()
         return bool(replaced), any(replaced)
 

@@ -33,8 +33,8 @@ from swarmcache.directories.logic.request import DirectoryRequest, Goal, Phase
 from swarmcache.directories.logic.revision import Revised
 from swarmcache.directories.logic.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
 from swarmcache.directories.logic.subpacks import donor_key
+from swarmcache.directories.store.building.build import Build, FinishedCopy
 from swarmcache.directories.store.building.local_files import LocalFiles
-from swarmcache.directories.store.store import Build, FinishedCopy
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.credentials import Credentials
 from swarmcache.engine.daemon.local.call_holds import CallHold

@@ -268,8 +268,8 @@ class _DirectoryGet:
         request: Open,
         connection: LocalConnection,
         directory: SourceDirectory,
-        ration: Ration | None = None,
-        call: CallHold | None = None,
+        ration: Ration | None,
+        call: CallHold | None,
     ) -> None:
         self._context = shared.context
         self._channel = channel

@@ -44,6 +44,7 @@ from swarmcache.errors import SourceFailed, SwarmcacheError
 from swarmcache.system.clock import now_s
 from swarmcache.system.files.server_stat import matches
 from swarmcache.system.linux import O_PATH
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import Digest
 
 log = logging.getLogger(__name__)
@@ -166,8 +167,8 @@ class AccessCheck:
 
     async def readable(self, segments: Mapping[int, Segment]) -> set[int]:
         """The indexes of the segments whose files the user may read. Raises SwarmcacheError."""
-        batches = _batches_of(segments)
-        workers = [asyncio.create_task(self._work(batches)) for _ in range(THREADS_PER_PLACE)]
+        unchecked = _batches_of(segments)
+        workers = [asyncio.create_task(self._work(unchecked)) for _ in range(THREADS_PER_PLACE)]
         try:
             await asyncio.gather(*workers)
         finally:
@@ -175,10 +176,10 @@ class AccessCheck:
                 worker.cancel()
         return segments.keys() - self._refused
 
-    async def _work(self, batches: Iterator[Batch]) -> None:
+    async def _work(self, unchecked: Iterator[Batch]) -> None:
         """Check batches from an iterator that all workers share, skipping refused segments."""
         threads = self._context.threads.examine
-        for index, files in batches:
+        for index, files in unchecked:
             while files and index not in self._refused:
                 await self._slot.wait()
                 if not await threads.run(self._client.uid, self._mount, self._check, files):
@@ -213,9 +214,8 @@ class AccessCheck:
 
 def _batches_of(segments: Mapping[int, Segment]) -> Iterator[Batch]:
     for index, segment in segments.items():
-        files = list(filter(is_shareable, segment.entries()))
-        for start in range(0, len(files), FILES_PER_CALL):
-            yield index, deque(files[start : start + FILES_PER_CALL])
+        for files in batches(filter(is_shareable, segment.entries()), FILES_PER_CALL):
+            yield index, deque(files)
 
 
 def _status_after_open(path: bytes) -> os.stat_result | None:

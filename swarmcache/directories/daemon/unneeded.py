@@ -28,7 +28,7 @@ from swarmcache.engine.wire.snapshot import is_safe_name
 from swarmcache.errors import DiskFailed
 from swarmcache.system.clock import now_s
 from swarmcache.values.globs import Globs, has_wildcard
-from swarmcache.values.paths import is_within
+from swarmcache.values.paths import overlap
 
 
 @dataclass(eq=False)
@@ -46,7 +46,7 @@ class _Request:
         if self.uid != other.uid:
             return False
 
-        is_nested = is_within(self.root, other.root) or is_within(other.root, self.root)
+        is_nested = overlap(self.root, other.root)
         if self.may_be_portion or other.may_be_portion:
             return is_nested
         if self.root == other.root:

@@ -19,7 +19,7 @@ from enum import Enum
 
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.values.ids import NO_DIGEST, Digest, DirectoryId
-from swarmcache.values.paths import is_within, with_ancestors
+from swarmcache.values.paths import is_within, overlap, with_ancestors
 
 # Beyond this many marks the oldest is merged into one for all paths, which only costs rescans.
 MARKS_MAX = 16384
@@ -162,7 +162,7 @@ class Recency:
             for other_key, other in self.sightings.items()
             if other_key != key
             and other.ended_s > sighting.began_s
-            and (is_within(other.root, sighting.root) or is_within(sighting.root, other.root))
+            and overlap(other.root, sighting.root)
         ]
 
 

@@ -20,8 +20,9 @@ from swarmcache.directories.logic.overlaps import NOTHING, Overlaps, Size
 from swarmcache.directories.logic.site import Ledger
 from swarmcache.directories.records.record import Listing, Record, Scope
 from swarmcache.engine.wire.snapshot import Entry, Kind
+from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import DirectoryId
-from swarmcache.values.paths import is_within
+from swarmcache.values.paths import overlap
 
 INLINE_LINK_MAX_BYTES = 59  # ext4 stores a longer link text in a block
 
@@ -30,7 +31,7 @@ def entry_bytes(entry: Entry, record: Record, block_bytes: int, *, replica: bool
     """What a record counts for an entry. ``replica``: the entry is stored as one."""
     if entry.kind is Kind.FILE:
         own = not replica or record.is_writable(entry.name)
-        return -(-entry.size_bytes // block_bytes) * block_bytes if own else 0
+        return in_blocks(entry.size_bytes, block_bytes) if own else 0
     has_block = entry.kind is Kind.DIRECTORY or len(entry.target) > INLINE_LINK_MAX_BYTES
     return block_bytes if has_block else 0
 
@@ -283,7 +284,7 @@ class Charges:
             for key, other in self._sharers.copy().items()
             if key != sharer.directory_id
             and other.record.user == user
-            and (is_within(other.record.root, root) or is_within(root, other.record.root))
+            and overlap(other.record.root, root)
         ]
 
 

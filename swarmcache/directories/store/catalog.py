@@ -28,7 +28,7 @@ from swarmcache.errors import DiskFailed
 from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId
-from swarmcache.values.paths import is_within
+from swarmcache.values.paths import is_within, overlap
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ class Selected:
     def pages(self, earlier: Sequence[Selected] = ()) -> Iterator[SmallFiles]:
         """The small files that are written, except those that an ``earlier`` selection has."""
         record, listing = self.record, self.cached.listing
-        others = [other for other in earlier if other._overlaps(self)]
+        others = [other for other in earlier if overlap(other.copy_path, self.copy_path)]
         if record.scope is Scope.EXTRACTION:
             yield SmallFiles(0, VersionId(record.directory_id), [(record.root, record.size_bytes)])
         for index in listing.indexes_below(self.part):
@@ -147,10 +147,6 @@ class Selected:
     def _has(self, path: bytes) -> bool:
         entry = self.cached.entry_at(path)
         return entry is not None and self._is_small(entry)
-
-    def _overlaps(self, other: Selected) -> bool:
-        ours, theirs = self.copy_path, other.copy_path
-        return is_within(ours, theirs) or is_within(theirs, ours)
 
     def unpinned_bytes(self) -> int:
         """The size of the whole copy and of those that it links to, unless they are pinned."""

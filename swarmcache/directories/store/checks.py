@@ -27,6 +27,7 @@ from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import write_all
 from swarmcache.system.logic.copy_modes import NO_ID, UNKNOWN, Attributes
+from swarmcache.values.batches import batches
 from swarmcache.values.paths import is_within, parent_of
 
 # The coarsest timestamp resolution of a cache disk. Two changes within it may leave equal times.
@@ -319,8 +320,7 @@ def missing_large_files(
     for disk in disks:
         replicas = disk.replicas
         on_disk = [large for large in large_files if is_within(large.copy, replicas.root.path)]
-        for start in range(0, len(on_disk), QUERIED_MAX):
-            batch = on_disk[start : start + QUERIED_MAX]
+        for batch in batches(on_disk, QUERIED_MAX):
             with disk.gate.visit():
                 ready = replicas.index.find_ready([large.version_id for large in batch], user)
                 missing -= {

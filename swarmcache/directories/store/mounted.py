@@ -16,7 +16,7 @@ from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import is_directory
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.system.files.process_scan import mounts_of, scan_mounts
-from swarmcache.values.paths import is_below, is_within, with_ancestors
+from swarmcache.values.paths import is_below, is_within, overlap, with_ancestors
 from swarmcache.values.views import behind_view
 
 
@@ -46,7 +46,7 @@ class CacheMounts:
     def hide_source(self, copy: bytes, source: bytes) -> bool:
         """Whether a link from a path of a copy to its source would lead back into the copy."""
         return any(
-            _overlap(copy, mounted) and _overlap(source, point)
+            overlap(copy, mounted) and overlap(source, point)
             for mounted, points in self._points_of_directories.items()
             for point in points
         )
@@ -85,7 +85,3 @@ class CacheMounts:
 def mounted_copies(disks: Sequence[Registry]) -> list[MountedCopy]:
     """``CacheMounts.copies`` for all disks."""
     return [MountedCopy(disk, cached) for disk in disks for cached in CacheMounts(disk).copies()]
-
-
-def _overlap(first: bytes, second: bytes) -> bool:
-    return is_within(first, second) or is_within(second, first)

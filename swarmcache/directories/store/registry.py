@@ -48,7 +48,7 @@ from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
 from swarmcache.values.ids import DirectoryId, VersionId
-from swarmcache.values.paths import is_within, with_ancestors
+from swarmcache.values.paths import overlap, with_ancestors
 
 # A time of last use is written to the disk when it differs by this much.
 USE_SAVED_S = 60.0
@@ -190,7 +190,7 @@ class Registry:
             for other in self.all()
             if other is not cached
             and other.record.user == user
-            and (is_within(other.record.root, root) or is_within(root, other.record.root))
+            and overlap(other.record.root, root)
         ]
 
     def copy_path(self, record: Record) -> bytes:

@@ -28,7 +28,7 @@ from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import CacheDirUnusable, NoSpace
 from swarmcache.system.files.disk_calls import Stamp, disk_errors
 from swarmcache.values.locations import LINK_MTIME_NS, OWN_DIRECTORY, VIEW_PREFIX
-from swarmcache.values.paths import is_within, parent_of, with_ancestors
+from swarmcache.values.paths import is_within, overlap, parent_of, with_ancestors
 
 log = logging.getLogger(__name__)
 
@@ -215,7 +215,7 @@ def remove_unclaimed(disk: Registry) -> None:
 def _is_built_over(record: Record, remains: Remains) -> bool:
     if record.user != remains.user or record.scope is not Scope.DIRECTORY:
         return False
-    return is_within(record.root, remains.path) or is_within(remains.path, record.root)
+    return overlap(record.root, remains.path)
 
 
 def _remove_unclaimed(disk: Registry, remains: Remains) -> None:

@@ -283,7 +283,7 @@ def make_parents(disk: Registry, files: UserFiles, user: User, path: bytes) -> N
     A link to the original stays while its copy is in use: a job reads the files beside the path
     through it, and they cannot be listed. Raises CacheDirUnusable then.
     """
-    for parent in with_ancestors(path.rpartition(b"/")[0]):
+    for parent in with_ancestors(parent_of(path)):
         status = files.status(parent)
         if status is None:
             continue

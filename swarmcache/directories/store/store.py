@@ -44,8 +44,6 @@ from swarmcache.values.paths import is_below, with_ancestors
 from swarmcache.values.units import rounded_size
 from swarmcache.values.views import behind_view
 
-__all__ = ["Build", "DirectoryStore", "FinishedCopy"]
-
 
 class DirectoryStore:
     """Looks up cached directories, and starts their builds.

@@ -38,6 +38,7 @@ from swarmcache.directories.views.relinking import (
 from swarmcache.directories.views.view import View
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.disk_calls import counts_links_as_inodes
+from swarmcache.values.batches import batches
 from swarmcache.values.globs import Globs
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.values.paths import is_below, parent_of, with_ancestors
@@ -248,10 +249,10 @@ class Filler:
 
         with relinking_extraction(cached, self._shared) as unpacked:
             rest = []
-            for start in range(0, len(unpacked), _BATCH_ENTRIES):
+            for batch in batches(unpacked, _BATCH_ENTRIES):
                 self._on_progress()
                 files = []
-                for path, status in unpacked[start : start + _BATCH_ENTRIES]:
+                for path, status in batch:
                     if is_directory(status):
                         self._merge.add_directory(path, status)
                     else:

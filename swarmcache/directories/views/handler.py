@@ -75,11 +75,8 @@ def change_view(
 
 def _views_with(cache: Cache, user: User, view: bytes, paths: list[bytes]) -> Views:
     """The views of the disk that has this one. Raises unless it is the user's and has all paths."""
-    usable = cache.trees.disks()
     by_user_directory = {
-        directory.store.tree.directory(user): directory.views
-        for directory in cache.disks.all
-        if directory.registry in usable
+        directory.store.tree.directory(user): directory.views for directory in cache.disks.in_use
     }
 
     views = by_user_directory.get(os.path.dirname(view))

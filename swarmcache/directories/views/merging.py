@@ -33,6 +33,7 @@ from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import clone, write_all
 from swarmcache.system.logic.copy_modes import Account, Attributes, Rights, source_mode
+from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import VersionId
 from swarmcache.values.locations import ASIDE_PREFIX, LINK_MTIME_NS
 from swarmcache.values.paths import is_below, parent_of, with_ancestors
@@ -365,8 +366,7 @@ class EntryMaker:
         reader = Account(self._view.user.uid)
         attributes = self._files.modes.of_writable_file(rights, is_executable, reader)
         entry = Entry(b"", Kind.FILE, mtime_ns=status.st_mtime_ns)
-        block_bytes = self._disk.charges.block_bytes
-        size = Size(-(-status.st_size // block_bytes) * block_bytes, 1)
+        size = Size(in_blocks(status.st_size, self._disk.charges.block_bytes), 1)
 
         with self._opened(source) as source_fd, self.room(size) as allowance:
 

@@ -26,6 +26,7 @@ from swarmcache.inputs.archives.zip_reader import LOCAL_MAGIC, Index, ZipReader,
 from swarmcache.system.files.attributes import own_account
 from swarmcache.system.logic.copy_modes import UNKNOWN, CopyModes, Rights, source_mode
 from swarmcache.values.blocks import USUAL_BLOCK_BYTES
+from swarmcache.values.paths import parent_of
 
 PATH_MAX_BYTES = 4095  # as in Linux
 KNOWN_DIRECTORIES_MAX = 2048  # each saves a call of lstat
@@ -117,7 +118,7 @@ class Unpacker:
         elif not name or (member.name.endswith(b"/") and kind is Kind.FILE):
             raise _both_kinds(member.name)
         else:
-            self._make_directories(name.rpartition(b"/")[0])
+            self._make_directories(parent_of(name))
             self.files += 1
             if kind is Kind.FILE:
                 self._write(name, member)
@@ -172,7 +173,7 @@ class Unpacker:
         unknown, made = [], False
         while name not in self._directories:
             unknown.append(name)
-            name = name.rpartition(b"/")[0]
+            name = parent_of(name)
         for directory in reversed(unknown):
             if made or not (mode := self._mode(directory)):
                 self._count()
@@ -202,7 +203,7 @@ class Unpacker:
 
     def _link(self, name: bytes, first: bytes) -> None:
         """Make ``name`` a hard link to the earlier member ``first``."""
-        self._make_directories(first.rpartition(b"/")[0])  # checks the parents
+        self._make_directories(parent_of(first))  # checks the parents
         if not (mode := self._mode(first)) or stat.S_ISDIR(mode):
             problem = f"its hard link {shown(name)} leads to no earlier file: {shown(first)}"
             raise ArchiveRefused(problem)

@@ -24,6 +24,7 @@ from swarmcache.engine.wire.relay import ObjectVersion
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.failures import RequestFailed
 from swarmcache.inputs.buckets.urls import BucketUrl, LiteralUrl
+from swarmcache.values.batches import batches
 
 _SECOND_NS = 10**9  # the endpoint tells when an object has changed only in whole seconds
 _OUTAGE_MAX_S = 5.0  # the caller's own object is there already
@@ -66,8 +67,7 @@ class ObjectSiblings(Siblings):
         siblings = self._oldest_first(names)
         has_renewed = False
 
-        for start in range(0, len(siblings), SAMPLE_MAX):
-            batch = siblings[start : start + SAMPLE_MAX]
+        for batch in batches(siblings, SAMPLE_MAX):
             outdated = list(filter(None, side_by_side(self._if_outdated, batch)))
             has_renewed |= self._fetch_again(outdated)
             if self._has_given_up:

@@ -98,16 +98,15 @@ class AdminHandler:
     async def _own_pages(self, query: Query) -> AsyncIterator[Page]:
         """List or remove this node's matching replicas, a page at a time. Raises LocalError."""
         cache, matches = self._context.cache, PathMatcher(query.paths).matches
+        pages: Iterator[Page]
         if isinstance(query, ForgetReplicas):
             force = query.force is True
             unfinished = UnfinishedFiles(self._context, self._transfers, even_pinned=force)
             yield await unfinished.forget(matches, query.unused_s)
+            pages = cache.forget(matches, query.unused_s, force=force)
+        else:
+            pages = cache.survey(matches)
 
-        pages: Iterator[Page] = (
-            cache.forget(matches, query.unused_s, force=query.force is True)
-            if isinstance(query, ForgetReplicas)
-            else cache.survey(matches)
-        )
         while (page := await self._context.on_disk(next, pages, None)) is not None:
             yield page
         if isinstance(query, ForgetReplicas):

@@ -42,7 +42,8 @@ from swarmcache.engine.wire.local import (
 )
 from swarmcache.errors import DaemonUnavailable
 from swarmcache.system.console import report
-from swarmcache.values.paths import is_within
+from swarmcache.values.batches import batches
+from swarmcache.values.paths import overlap
 from swarmcache.values.quantities import parse_duration
 from swarmcache.values.units import rounded_size
 
@@ -194,9 +195,8 @@ class Nodes(ExitStatus):
 
         Raises DaemonUnavailable, DaemonRefused, BadMessage.
         """
-        asked = list(self.names) if nodes is None else list(nodes)
-        for start in range(0, len(asked), NODES_MAX):
-            request.nodes = asked[start : start + NODES_MAX]
+        for asked in batches(self.names if nodes is None else nodes, NODES_MAX):
+            request.nodes = asked
             answers: Iterator[NodeReply] = cache_client.ask_stream(
                 client.connections, encode_request(request), decode_node_answer, REPLY_MAX_BYTES
             )
@@ -336,7 +336,7 @@ def _listed_among(paths: Sequence[bytes], status: dict[str, Any]) -> Iterator[st
     text = _permanent_settings(status).get("site.paths", "[]")
     for listed in tomllib.loads(f"paths = {text}")["paths"]:
         real = _resolved(os.fsencode(listed))
-        if any(is_within(real, path) or is_within(path, real) for path in paths or [b"/"]):
+        if any(overlap(real, path) for path in paths or [b"/"]):
             yield listed
 
 

@@ -42,6 +42,7 @@ from swarmcache.tools.cache.stored import (
     Verifier,
 )
 from swarmcache.tools.cache.unfinished import UnfinishedFiles
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.paths import is_within
 from swarmcache.values.units import rounded_size
@@ -122,8 +123,7 @@ class CacheHandler:
         paths = request.paths or [b"/"]
         needs_access = isinstance(request, Pin) and user.uid != 0
 
-        for start in range(0, len(paths), OPENS_MAX):
-            batch = paths[start : start + OPENS_MAX]
+        for batch in batches(paths, OPENS_MAX):
             if needs_access and len(batch) > 1:
                 await access.check_ahead(await self._first_sources(request, user, batch))
 
@@ -351,9 +351,7 @@ class Selection:
 
     def _select(self) -> None:
         """Find the cached directories that the path selects, and their large files."""
-        usable = self._cache.trees.disks()
-        disks = [disk for disk in self._cache.disks.all if disk.registry in usable]
-        found = select(disks, self._path, self._visible_to)
+        found = select(self._cache.disks.in_use, self._path, self._visible_to)
         self._selected = [selected for selected in found if self._covers(selected.path)]
 
         if isinstance(self._request, Ls | Rm):

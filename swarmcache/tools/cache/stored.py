@@ -25,6 +25,7 @@ from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.engine.store.eviction.postponed import postpone_removal
 from swarmcache.engine.store.index.rows import USERS_MAX, Entry
 from swarmcache.engine.wire.local import CachedFile, Outcome
+from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
@@ -342,9 +343,8 @@ class StoredDirectory:
             if file.version_id not in self.answered
         }
         self.answered.update(large)
-        outcomes = list(large.values())
-        for start in range(0, len(outcomes), _PAGE_MAX):
-            yield outcomes[start : start + _PAGE_MAX]
+        for outcomes in batches(large.values(), _PAGE_MAX):
+            yield outcomes
 
     async def _small_files(self) -> AsyncIterator[SmallFiles]:
         pages = self.selected.pages(self.earlier)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 from swarmcache.chunks import FileVersion
@@ -44,10 +44,7 @@ class UnfinishedFiles:
         self._transfers = transfers
         self._even_pinned = even_pinned
         self._listed: list[ListedPartial] | None = None
-
-        usable = context.cache.trees.disks()
-        disks = [disk for disk in context.cache.disks.all if disk.registry in usable]
-        self._catalog = _PartialCatalog(disks)
+        self._disks = context.cache.disks.in_use
 
     async def listed_at(self, path: bytes, user: str | None) -> list[ListedPartial]:
         """The partial files at or below a path, sorted by path."""
@@ -80,7 +77,8 @@ class UnfinishedFiles:
         """``remove`` for an admin. Files in a matching directory are counted with that one."""
         files = await self.remove(matches, None, unused_s)
 
-        roots = await self._context.on_disk(self._catalog.incomplete_directories)
+        copies = await self._context.on_disk(select, self._disks, b"/", None)
+        roots = [copy.record.root for copy in copies if not copy.record.complete]
         for root in filter(matches, roots):
             files = [file for file in files if not is_within(file.path, root)]
         return Forgotten(len(files), sum(file.size_bytes for file in files), [])
@@ -118,7 +116,8 @@ class UnfinishedFiles:
 
     async def _partials_of(self, user: str | None, matches: Matches) -> list[ListedPartial]:
         if self._listed is None:
-            self._listed = await self._context.on_disk(self._catalog.listed)
+            by_disk = await self._on_each_disk(lambda disk: disk.partials.listed())
+            self._listed = [partial for partials in by_disk for partial in partials]
         own = [each for each in self._listed if user in (None, each.requester)]
         return [each for each in own if self._files_of(each.version, matches)]
 
@@ -162,40 +161,20 @@ class UnfinishedFiles:
         is_wanted = self._state.fetching(version_id) is not None
         if is_wanted or await self._is_kept_by_pin(version_id):
             return False
-        return await self._context.on_disk(self._catalog.remove, version_id)
+        return any(await self._on_each_disk(lambda it: it.partials.remove_if_closed(version_id)))
 
     async def _is_kept_by_pin(self, version_id: VersionId) -> bool:
+        """Whether a pin keeps a file, as one may keep a corrupt copy during its repair."""
         if self._even_pinned:
             return False
-        return await self._context.on_disk(self._catalog.is_pinned, version_id)
+        return any(await self._on_each_disk(lambda disk: disk.index.pinned_by(version_id)))
 
+    async def _on_each_disk(self, call: Callable[[CacheDir], Result]) -> list[Result]:
+        def visit_all() -> list[Result]:
+            results = []
+            for disk in self._disks:
+                with disk.gate.visit():
+                    results.append(call(disk))
+            return results
 
-class _PartialCatalog:
-    """The partial files on these disks. Methods block, and raise LocalError."""
-
-    def __init__(self, disks: Sequence[CacheDir]) -> None:
-        self._disks = disks
-
-    def listed(self) -> list[ListedPartial]:
-        by_disk = self._on_each(lambda disk: disk.partials.listed())
-        return [partial for partials in by_disk for partial in partials]
-
-    def incomplete_directories(self) -> list[bytes]:
-        """The sources of the directories whose copies are not complete."""
-        records = [copy.record for copy in select(self._disks, b"/", None)]
-        return [record.root for record in records if not record.complete]
-
-    def is_pinned(self, version_id: VersionId) -> bool:
-        """Whether a file has a pin, as a corrupt copy may have during its repair."""
-        return any(self._on_each(lambda disk: disk.index.pinned_by(version_id)))
-
-    def remove(self, version_id: VersionId) -> bool:
-        """Remove a partial file unless a download has it open; True if it did."""
-        return any(self._on_each(lambda disk: disk.partials.remove_if_closed(version_id)))
-
-    def _on_each(self, call: Callable[[CacheDir], Result]) -> list[Result]:
-        results = []
-        for disk in self._disks:
-            with disk.gate.visit():
-                results.append(call(disk))
-        return results
+        return await self._context.on_disk(visit_all)

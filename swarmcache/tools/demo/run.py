@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -366,7 +366,7 @@ class _Display:
         self._size_bytes = size_bytes
         self._sources = [(0, 0)] * node_count  # bytes from the file server, from other nodes
         self._next_line_s = 0.0
-        self.print_line = _print_nothing
+        self.print_line: Callable[[str], None] = lambda _: None  # a terminal shows the table
 
     def update(self, statuses: list[dict[str, Any]]) -> None:
         for number, status in enumerate(statuses):
@@ -393,10 +393,6 @@ class _Display:
                 f"{rounded_size(from_file_server)} from the file server",
             )
         return table
-
-
-def _print_nothing(line: str) -> None:
-    """Print nothing: a terminal shows the table instead."""
 
 
 def _byte_sources(status: Mapping[str, Any]) -> tuple[int, dict[str, int]]:

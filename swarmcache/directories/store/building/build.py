@@ -63,6 +63,7 @@ from swarmcache.values.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, 
 
 # The earlier snapshots that an unfinished copy remembers: one for each attempt of a request.
 SUPERSEDED_MAX = 5
+_REMOVED = "a part of the copy was removed while it was written"
 
 
 @dataclass(frozen=True)
@@ -175,10 +176,14 @@ class Build:
         disk, record = self._disk, self._record
         replaced: list[bytes] = []
         try:
-            with disk.visiting(record.user, self._doing) as files, _RetryIfRemoved():
-                writer = Writer(disk, record, self._listing, self._view, files)
-                replaced = writer.replaced
-                yield files, writer
+            with disk.visiting(record.user, self._doing) as files:
+                try:
+                    writer = Writer(disk, record, self._listing, self._view, files)
+                    replaced = writer.replaced
+                    yield files, writer
+                except FileNotFoundError as error:
+                    # A cleaner, or the eviction of a neighbour, may remove an empty directory.
+                    raise SourceChanged(_REMOVED) from error
         finally:
             for other in disk.overlapping(self._cached):
                 other.overwritten_ns = time.time_ns()
@@ -505,7 +510,7 @@ class Build:
             guests = [guest for guest in set(record.guests) if self._is_in_place(files, guest)]
 
         if not whole:
-            raise SourceChanged("a part of the copy was removed while it was written")
+            raise SourceChanged(_REMOVED)
         if missing_large_files(self._disks(), record.user, list(record.large_files.values())):
             raise SourceChanged("the copy of a large file was removed or replaced")
 
@@ -662,17 +667,3 @@ def _copy(fd: int, source_fd: int) -> None:
     if not clone(fd, source_fd):
         while os.sendfile(fd, source_fd, None, 1 << 30):
             pass
-
-
-class _RetryIfRemoved:
-    """Turns FileNotFoundError into SourceChanged, after which the request is retried.
-
-    A cleaner, or the eviction of a neighbour, may remove a directory while it is empty.
-    """
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        if isinstance(error, FileNotFoundError):
-            raise SourceChanged("a part of the copy was removed while it was written") from error

@@ -62,7 +62,9 @@ from swarmcache.engine.wire.snapshot import (
 )
 from swarmcache.errors import CacheDirUnusable, LocalError
 from swarmcache.system.logic.copy_modes import NO_ID
+from swarmcache.values.blocks import in_blocks
 from swarmcache.values.ids import NO_DIGEST, Digest, VersionId
+from swarmcache.values.paths import parent_of
 
 
 class Plan:
@@ -480,8 +482,7 @@ class Plan:
             self.missing_bytes[index] += size_bytes
 
     def _blocks(self, size_bytes: int) -> int:
-        """Round a size up to whole blocks; the result is in bytes."""
-        return -(-size_bytes // self._block_bytes) * self._block_bytes
+        return in_blocks(size_bytes, self._block_bytes)
 
     def _leftovers(self, snapshot: Snapshot) -> list[bytes]:
         """The names that the copy has had and the new snapshot lacks.
@@ -498,7 +499,7 @@ class Plan:
                 names += listing.absent_among(list(old.segment(index)))
         gone = set(listing.absent_among(sorted(names)))
         whole = self._record.scope is Scope.DIRECTORY
-        return sorted(name for name in gone if not (whole and name.rpartition(b"/")[0] in gone))
+        return sorted(name for name in gone if not (whole and parent_of(name) in gone))
 
 
 def _is_plain(status: os.stat_result) -> bool:
