@@ -14,7 +14,7 @@ BUGS = [
         "outdated",
     ),
     (
-        "engine.logic.node.scans:Scans.on_answer",
+        "engine.logic.node.tracker_queries:Scans.on_answer",
         "sent_s - message.age_s",
         "now_s",
         "newer than it is",

@@ -47,8 +47,7 @@ from swarmcache.engine.store.cache_listing import CacheListing
 from swarmcache.engine.store.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.downloads.partial_files import PartialFiles
-from swarmcache.engine.store.eviction.estimates import Estimates
-from swarmcache.engine.store.eviction.evictor import Evictor
+from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
 from swarmcache.engine.store.eviction.postponed import finish_removals
 from swarmcache.engine.store.eviction.remover import Remover
 from swarmcache.engine.store.eviction.retention import Retention

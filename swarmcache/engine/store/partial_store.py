@@ -26,8 +26,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.file_batch import FileBatch
 from swarmcache.engine.store.downloads.partial import JOURNAL_MAGIC, Partial, journal_size_bytes
 from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
-from swarmcache.engine.store.eviction.estimates import Estimates
-from swarmcache.engine.store.eviction.evictor import Evictor
+from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
 from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.space import (

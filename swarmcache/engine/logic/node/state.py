@@ -24,7 +24,6 @@ from swarmcache.engine.logic.node.events import NodeEffect
 from swarmcache.engine.logic.node.fetching import Fetching, progress_of
 from swarmcache.engine.logic.node.leases import Leases
 from swarmcache.engine.logic.node.reads import LeasedReads
-from swarmcache.engine.logic.node.scans import Scans
 from swarmcache.engine.logic.node.session import (
     HEARTBEAT_BUSY_S,
     HEARTBEAT_IDLE_S,
@@ -40,7 +39,7 @@ from swarmcache.engine.logic.node.torrenting.pipelines import (
 )
 from swarmcache.engine.logic.node.torrenting.spans import PeerRates
 from swarmcache.engine.logic.node.torrents import Torrents
-from swarmcache.engine.logic.node.tracker_queries import TrackerQueries
+from swarmcache.engine.logic.node.tracker_queries import Scans, TrackerQueries
 from swarmcache.engine.logic.node.writes import WRITE_OVERRUN_S, Writes
 from swarmcache.engine.logic.waits import patience
 from swarmcache.engine.wire import control

@@ -1,7 +1,7 @@
 """Coalescing of directory scans: the tracker's part and the node's."""
 
 from swarmcache.engine.logic.node.events import AnswerScan, ScanWanted, SendToTracker
-from swarmcache.engine.logic.node.scans import Scans
+from swarmcache.engine.logic.node.tracker_queries import Scans
 from swarmcache.engine.logic.tracker.handover import LEASE_S
 from swarmcache.engine.logic.tracker.scans import TrackerScans
 from swarmcache.engine.wire.control import EndScan, ScanResult, ScanTurn, SnapshotId, WantScan
