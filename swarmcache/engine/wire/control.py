@@ -18,6 +18,7 @@ or packs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -935,18 +936,35 @@ FromAdmin = SurveyReplicas | ForgetReplicas | GoOn
 ToAdmin = ReplicasSurveyed | ReplicasForgotten | SurveyFailed
 FromPlaced = Placing | ReplicaPlaced | NotPlaced
 
+Decoded = TypeVar("Decoded")
+Decode = Callable[[bytes], Decoded]
+
+
+def _decoder(types: object) -> Decode[Any]:
+    """The function that decodes a message of one of these types. It raises BadMessage."""
+    decoder = msgspec.msgpack.Decoder(types)
+
+    def decode(data: bytes) -> Any:
+        try:
+            return decoder.decode(data)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise BadMessage(f"not a message: {error}") from error
+
+    return decode
+
+
+decode_to_tracker: Decode[ToTracker] = _decoder(ToTracker)
+decode_from_tracker: Decode[FromTracker] = _decoder(FromTracker)
+decode_stands_in: Decode[StandsIn] = _decoder(StandsIn)
+decode_about_replicas: Decode[AboutReplicas] = _decoder(AboutReplicas)
+decode_to_donor: Decode[WantFiles] = _decoder(WantFiles)
+decode_from_donor: Decode[FilesOffered] = _decoder(FilesOffered)
+decode_from_admin: Decode[FromAdmin] = _decoder(FromAdmin)
+decode_to_admin: Decode[ToAdmin] = _decoder(ToAdmin)
+decode_from_placed: Decode[FromPlaced] = _decoder(FromPlaced)
+_decode_between_nodes: Decode[BetweenNodes] = _decoder(BetweenNodes)
+_decode_to_placed: Decode[PlaceReplica] = _decoder(PlaceReplica)
 _encoder = msgspec.msgpack.Encoder()
-_to_tracker: msgspec.msgpack.Decoder[ToTracker] = msgspec.msgpack.Decoder(ToTracker)
-_from_tracker: msgspec.msgpack.Decoder[FromTracker] = msgspec.msgpack.Decoder(FromTracker)
-_stands_in: msgspec.msgpack.Decoder[StandsIn] = msgspec.msgpack.Decoder(StandsIn)
-_between_nodes: msgspec.msgpack.Decoder[BetweenNodes] = msgspec.msgpack.Decoder(BetweenNodes)
-_about_replicas: msgspec.msgpack.Decoder[AboutReplicas] = msgspec.msgpack.Decoder(AboutReplicas)
-_to_donor: msgspec.msgpack.Decoder[WantFiles] = msgspec.msgpack.Decoder(WantFiles)
-_from_donor: msgspec.msgpack.Decoder[FilesOffered] = msgspec.msgpack.Decoder(FilesOffered)
-_from_admin: msgspec.msgpack.Decoder[FromAdmin] = msgspec.msgpack.Decoder(FromAdmin)
-_to_placed: msgspec.msgpack.Decoder[PlaceReplica] = msgspec.msgpack.Decoder(PlaceReplica)
-_from_placed: msgspec.msgpack.Decoder[FromPlaced] = msgspec.msgpack.Decoder(FromPlaced)
-_to_admin: msgspec.msgpack.Decoder[ToAdmin] = msgspec.msgpack.Decoder(ToAdmin)
 
 
 def encode(message: Message) -> bytes:
@@ -954,73 +972,18 @@ def encode(message: Message) -> bytes:
     return _encoder.encode(message)
 
 
-def decode_to_tracker(data: bytes) -> ToTracker:
-    """Decode what a node sent to the tracker. Raises BadMessage."""
-    return _decode(_to_tracker, data)
-
-
-def decode_from_tracker(data: bytes) -> FromTracker:
-    """Decode what the tracker sent to a node. Raises BadMessage."""
-    return _decode(_from_tracker, data)
-
-
-def decode_stands_in(data: bytes) -> StandsIn:
-    """Decode the first message of a node dialled as acting tracker. Raises BadMessage."""
-    return _decode(_stands_in, data)
-
-
 def decode_between_nodes(data: bytes) -> BetweenNodes:
     """Decode what another node sent. Raises BadMessage."""
-    message = _decode(_between_nodes, data)
+    message = _decode_between_nodes(data)
     if isinstance(message, Have) and len(message.digests) != 32 * len(message.chunks):
         raise BadMessage("a Have must carry one 32-byte digest per chunk")
     return message
 
 
-def decode_about_replicas(data: bytes) -> AboutReplicas:
-    """Decode ``FindReplicas`` or its reply. Raises BadMessage."""
-    return _decode(_about_replicas, data)
-
-
-def decode_to_donor(data: bytes) -> WantFiles:
-    """Decode a question to a donor. Raises BadMessage."""
-    return _decode(_to_donor, data)
-
-
-def decode_from_donor(data: bytes) -> FilesOffered:
-    """Decode a donor's reply. Raises BadMessage."""
-    return _decode(_from_donor, data)
-
-
-def decode_from_admin(data: bytes) -> FromAdmin:
-    """Decode an admin request from another node. Raises BadMessage."""
-    return _decode(_from_admin, data)
-
-
-def decode_to_admin(data: bytes) -> ToAdmin:
-    """Decode the reply to an admin request. Raises BadMessage."""
-    return _decode(_to_admin, data)
-
-
 def decode_to_placed(data: bytes) -> PlaceReplica:
     """Decode a prefetch request. Raises BadMessage."""
-    message = _decode(_to_placed, data)
+    message = _decode_to_placed(data)
     names = message.path.split(b"/")
     if names[0] or b"\0" in message.path or {b"", b".", b".."} & set(names[1:]):
         raise BadMessage("the path to prefetch is not absolute and normalised")
     return message
-
-
-def decode_from_placed(data: bytes) -> FromPlaced:
-    """Decode the reply to a prefetch request. Raises BadMessage."""
-    return _decode(_from_placed, data)
-
-
-Decoded = TypeVar("Decoded")
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[Decoded], data: bytes) -> Decoded:
-    try:
-        return decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadMessage(f"not a message: {error}") from error

@@ -17,6 +17,7 @@ code validates messages with the types here.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -834,75 +835,45 @@ Answer = _OfStored | OfNodes | OfPrefetch | OfFiles | OfPlaces | OfWriting
 
 AboutFile = CachedFile | Outcome
 OfCache = AboutFile | Working | End | Failed
-Decoded = TypeVar("Decoded")
 
-_hellos = msgspec.json.Decoder(Hello)
-_requests: msgspec.json.Decoder[AnyRequest] = msgspec.json.Decoder(AnyRequest)
-_answers: msgspec.json.Decoder[OfCache] = msgspec.json.Decoder(OfCache)
-_place_answers: msgspec.json.Decoder[OfPlaces] = msgspec.json.Decoder(OfPlaces)
-_node_answers: msgspec.json.Decoder[OfNodes] = msgspec.json.Decoder(OfNodes)
-_prefetch_answers: msgspec.json.Decoder[OfPrefetch] = msgspec.json.Decoder(OfPrefetch)
-_extraction_answers: msgspec.json.Decoder[OfExtraction] = msgspec.json.Decoder(OfExtraction)
-_offer_answers: msgspec.json.Decoder[OfOffers] = msgspec.json.Decoder(OfOffers)
-_view_answers: msgspec.json.Decoder[OfViews] = msgspec.json.Decoder(OfViews)
+Decoded = TypeVar("Decoded")
+Decode = Callable[[bytes], Decoded]
+
+
+def _decoder(types: object, what: str = "an answer") -> Decode[Any]:
+    """The function that decodes a line with one of these types. It raises BadMessage."""
+    decoder = msgspec.json.Decoder(types)
+
+    def decode(line: bytes) -> Any:
+        try:
+            return decoder.decode(line)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise BadMessage(f"not {what}: {error}") from error
+        except RecursionError as error:
+            problem = f"it is nested more than {NESTING_MAX} levels deep"
+            raise BadMessage(f"not {what}: {problem}") from error
+
+    return decode
+
+
+decode_request: Decode[AnyRequest] = _decoder(AnyRequest, "a request")
+decode_view_answer: Decode[OfViews] = _decoder(OfViews)
+decode_cache_answer: Decode[OfCache] = _decoder(OfCache)
+decode_place_answer: Decode[OfPlaces] = _decoder(OfPlaces)
+decode_node_answer: Decode[OfNodes] = _decoder(OfNodes)
+decode_prefetch_answer: Decode[OfPrefetch] = _decoder(OfPrefetch)
+decode_extraction_answer: Decode[OfExtraction] = _decoder(OfExtraction)
+decode_offer_answer: Decode[OfOffers] = _decoder(OfOffers)
+_decode_hello: Decode[Hello] = _decoder(Hello, "a hello")
 _encoder = msgspec.json.Encoder()
 
 
 def decode_hello(first_line: bytes) -> Hello:
     """The ``Hello`` of a client that begins with this line, whatever its release."""
     try:
-        return _decode(_hellos, first_line, "a hello")
+        return _decode_hello(first_line)
     except BadMessage:
         return Hello(UNNUMBERED)
-
-
-def decode_request(line: bytes) -> AnyRequest:
-    """Decode a request. Raises BadMessage."""
-    return _decode(_requests, line, "a request")
-
-
-def decode_view_answer(line: bytes) -> OfViews:
-    """Decode a reply to a request about a view. Raises BadMessage."""
-    return _decode(_view_answers, line, "an answer")
-
-
-def decode_cache_answer(line: bytes) -> OfCache:
-    """Decode a reply to a request about this node's cache. Raises BadMessage."""
-    return _decode(_answers, line, "an answer")
-
-
-def decode_place_answer(line: bytes) -> OfPlaces:
-    """Decode a reply to a request about locations or space. Raises BadMessage."""
-    return _decode(_place_answers, line, "an answer")
-
-
-def decode_node_answer(line: bytes) -> OfNodes:
-    """Decode a reply to a request about other nodes. Raises BadMessage."""
-    return _decode(_node_answers, line, "an answer")
-
-
-def decode_prefetch_answer(line: bytes) -> OfPrefetch:
-    """Decode a reply to ``PrefetchTo``. Raises BadMessage."""
-    return _decode(_prefetch_answers, line, "an answer")
-
-
-def decode_extraction_answer(line: bytes) -> OfExtraction:
-    """Decode a reply about an extraction. Raises BadMessage."""
-    return _decode(_extraction_answers, line, "an answer")
-
-
-def decode_offer_answer(line: bytes) -> OfOffers:
-    """Decode a reply to ``OfferReplicas``. Raises BadMessage."""
-    return _decode(_offer_answers, line, "an answer")
-
-
-def _decode(decoder: msgspec.json.Decoder[Decoded], line: bytes, what: str) -> Decoded:
-    try:
-        return decoder.decode(line)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadMessage(f"not {what}: {error}") from error
-    except RecursionError as error:
-        raise BadMessage(f"not {what}: it is nested more than {NESTING_MAX} levels deep") from error
 
 
 def encode_request(
