@@ -109,7 +109,7 @@ class NodeState:
             ),
         )
         self._queries = TrackerQueries(self.session)
-        self._scans = Scans(stall_s)
+        self._scans = Scans(self.session, stall_s)
 
     # --- state machine interface ------------------------------------------------------------------
 

@@ -130,12 +130,12 @@ class Scans:
     Invariant: a request is answered exactly once, unless it is withdrawn first.
     """
 
-    def __init__(self, stall_s: float) -> None:
+    def __init__(self, session: Session, stall_s: float) -> None:
+        self._session = session
         self._stall_s = stall_s
         self._waiting: dict[int, tuple[ScanWanted, float]] = {}  # with the time of the event
         self._sent_s: dict[int, float] = {}  # when each request went to the current tracker
         self._scan_rights: set[int] = set()  # the requests that the tracker lets scan
-        self._has_tracker = False
         self._lost_s: float | None = None  # since when there has been no tracker
 
     def __bool__(self) -> bool:
@@ -144,7 +144,7 @@ class Scans:
 
     def want(self, event: ScanWanted, now_s: float, effects: list[NodeEffect]) -> None:
         self._waiting[event.request] = (event, now_s)
-        if self._has_tracker:
+        if self._session.is_registered:
             self._ask(event.request, now_s, effects)
             return
         if self._lost_s is None:
@@ -160,14 +160,13 @@ class Scans:
 
     def registered(self, now_s: float, effects: list[NodeEffect]) -> None:
         """A tracker has accepted this node. It knows none of its requests."""
-        self._has_tracker, self._lost_s = True, None
+        self._lost_s = None
         self._scan_rights.clear()
         self._sent_s.clear()
         for request in list(self._waiting):
             self._ask(request, now_s, effects)
 
     def tracker_lost(self, now_s: float) -> None:
-        self._has_tracker = False
         self._scan_rights.clear()
         self._sent_s.clear()
         if self._lost_s is None:
@@ -200,7 +199,7 @@ class Scans:
 
     def check(self) -> None:
         """Assert the invariant."""
-        if not self._has_tracker:
+        if not self._session.is_registered:
             assert not self._waiting or self._lost_s is not None, "a scan request has no timeout"
         else:
             assert self._sent_s.keys() == self._waiting.keys(), "a scan request was not sent"

@@ -1,5 +1,7 @@
 """Coalescing of directory scans: the tracker's part and the node's."""
 
+from types import SimpleNamespace
+
 from swarmcache.engine.logic.node.events import AnswerScan, ScanWanted, SendToTracker
 from swarmcache.engine.logic.node.tracker_queries import Scans
 from swarmcache.engine.logic.tracker.handover import LEASE_S
@@ -53,9 +55,12 @@ def test_the_turn_of_a_lost_or_silent_node_passes_on():
 
 
 def test_a_node_waits_for_the_next_tracker_and_then_scans_alone():
-    scans = Scans(stall_s=5.0)
+    session = SimpleNamespace(is_registered=False)
+    scans = Scans(session, stall_s=5.0)
     scans.tracker_lost(0.0)
     assert call(scans, "want", ScanWanted(1, KEY, 7), 1.0) == []
+    session.is_registered = True
     assert call(scans, "registered", 1.0) == [SendToTracker(WantScan(1, KEY, 7))]
+    session.is_registered = False
     scans.tracker_lost(2.0)
     assert call(scans, "tick", scans.wake_at_s()) == [AnswerScan(1, None, 7.0, tracker=False)]
