@@ -49,7 +49,7 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
             root = Root(top)
             session = Session(request.connections, root, names, request.hold)
             done, data = session.run(opening, progress)
-            if not isinstance(done, Done) or not root.is_at(top) or not _is_usable(done):
+            if not (isinstance(done, Done) and root.is_at(top) and os.access(done.path, os.X_OK)):
                 continue
             options.note_answer(done)
             snapshot = Snapshot(data)
@@ -66,10 +66,6 @@ def get_selections(request: Request, files_min: int) -> dict[int, Answer]:
         except (SourceUnreadable, DaemonUnavailable, BadMessage):
             continue  # the requests for single files report the cause
     return answers
-
-
-def _is_usable(done: Done) -> bool:
-    return os.access(done.path, os.X_OK)
 
 
 def _changed_directories(snapshot: Snapshot, copy: bytes, since_ns: int) -> dict[bytes, int]:

@@ -207,9 +207,7 @@ class ExtractionBuild:
                 record.marks, record.complete, record.used_s = marks, True, time.time()
             # The time of use tells a restarted daemon that a job may have the path.
             disk.save(self._cached)
-        self._directory.registry.replicas.hooks.evictions.fetching(
-            [(extraction_key(record), size_bytes)]
-        )
+        disk.replicas.hooks.evictions.fetching([(extraction_key(record), size_bytes)])
         self._end()
         return self.path
 

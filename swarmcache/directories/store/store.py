@@ -27,7 +27,8 @@ from swarmcache.directories.records.record import (
 )
 from swarmcache.directories.store import single_files
 from swarmcache.directories.store.building.admission import NoRoom
-from swarmcache.directories.store.building.build import Build, FinishedCopy, RoomSource
+from swarmcache.directories.store.building.build import Build, FinishedCopy
+from swarmcache.directories.store.building.room import RoomSource
 from swarmcache.directories.store.building.site_files import SiteFiles, is_site_copy
 from swarmcache.directories.store.checks import CopyCheck, missing_large_files
 from swarmcache.directories.store.disk import Disk
@@ -391,36 +392,36 @@ class DirectoryStore:
     def _admit(self, builds: list[Build], user: User) -> Build:
         """Choose a disk: first one with free room, then the one with the oldest victims."""
         refusal: NoSpace | None = None
-        for room in RoomSource:
-            if room is RoomSource.EVICTED:
+        for way in RoomSource:
+            if way is RoomSource.EVICTED:
                 by_disk = {build.directory: build for build in builds}
-                demands = {directory: build.demand for directory, build in by_disk.items()}
+                demands = {directory: build.room.demand for directory, build in by_disk.items()}
                 builds = [by_disk[directory] for directory in eviction_order(demands)]
-            if room is RoomSource.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
+            if way is RoomSource.ON_ALL_DISKS and not self._fits_on_all_disks(builds[0], user):
                 break
             for build in builds:
                 try:
                     with build.directory.gate.visit():
-                        if build.admit(room):
+                        if build.room.admit(way):
                             return build
                 except NoSpace as error:
                     refusal = error
 
         assert refusal is not None, "no disk was tried"
         if len(self._directories()) > 1:
-            small = rounded_size(builds[0].own_bytes)
+            small = rounded_size(builds[0].room.own_bytes)
             refusal = NoSpace(
                 f"{refusal.problem}; a directory's small files, here {small}, must fit on one disk",
                 remedy=refusal.remedy,
                 reason_code=refusal.reason_code,
             )
-        raise builds[0].refused(refusal)
+        raise builds[0].room.refused(refusal)
 
     def _fits_on_all_disks(self, build: Build, user: User) -> bool:
         """Whether there are several disks, and together they could make room for the copy."""
         if len(self._directories()) < 2:
             return False
-        return build.own_bytes + build.download_bytes <= self._attainable_bytes(user)
+        return build.room.own_bytes + build.room.download_bytes <= self._attainable_bytes(user)
 
     def _attainable_bytes(self, user: User) -> int:
         room_bytes = 0

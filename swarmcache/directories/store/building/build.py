@@ -4,7 +4,7 @@ The copy is updated in place, because jobs may be using it: unchanged files keep
 a changed file is replaced atomically. The steps are
 
 1. plan: compare the snapshot with the disk, changing nothing (``planning.py``);
-2. admit: reserve the room, or raise NoSpace;
+2. admit: reserve the room, or raise NoSpace (``room.py``);
 3. start: record the sighting (``records/owners.py``), and mark the copy incomplete;
 4. unpack the files that cannot be kept, while the client gets the large files as replicas
    (``writer.py``). A file that a site copy has becomes a link to that (``site_files.py``);
@@ -22,24 +22,22 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from enum import Enum
 from itertools import chain
 
 from blake3 import blake3
 
 from swarmcache.chunks import FileVersion
-from swarmcache.directories.logic.overlaps import NOTHING, Size
+from swarmcache.directories.logic.overlaps import NOTHING
 from swarmcache.directories.logic.site import SITE_UID, total_of
 from swarmcache.directories.records.charges import Sharer
 from swarmcache.directories.records.record import CachedDirectory, LargeFile, Listing, Record, Scope
 from swarmcache.directories.store.building.admission import (
     Allowance,
-    NoRoom,
-    demand_for,
     mark_ungiven,
     release_after_abort,
 )
 from swarmcache.directories.store.building.planning import Plan, is_replica_of, new_record
+from swarmcache.directories.store.building.room import Room
 from swarmcache.directories.store.building.site_files import SiteFiles
 from swarmcache.directories.store.building.writer import Writer
 from swarmcache.directories.store.building.written_files import PackAt, WrittenFiles
@@ -52,12 +50,10 @@ from swarmcache.directories.store.registry import Registry, held_replicas
 from swarmcache.directories.store.single_files import is_in_use, sees
 from swarmcache.directories.store.surplus import Surveyor
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.engine.layout.object_files import INODES_PER_COPY
 from swarmcache.engine.store.index.rows import Replica
-from swarmcache.engine.store.space import Demand, Earmark
-from swarmcache.engine.wire.directories import Need
+from swarmcache.engine.store.space import Earmark
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, PackedFile, Segment, Snapshot
-from swarmcache.errors import LocalError, NoSpace, SourceChanged
+from swarmcache.errors import LocalError, SourceChanged
 from swarmcache.system.files.disk_calls import clone
 from swarmcache.values.ids import NO_DIGEST, NO_DIRECTORY, Digest, DirectoryId, VersionId
 
@@ -85,17 +81,6 @@ class FinishedCopy:
         path = disk.copy_path(record)
         figures = (record.files, record.size_bytes)
         return cls(path, *figures, record.originals, record.directory_id, record.scanned_s)
-
-
-class RoomSource(Enum):
-    """The ways in which a build can get its disk space, in order of preference."""
-
-    FREE = "without eviction"
-    EVICTED = "by evicting copies that it shares no file with"
-    UNSHARED = "by evicting any other copies, so it needs room for the shared files too"
-    REUSED = "also from the former versions of its large files, unless the copy is in use"
-    RECLAIMED = "also by evicting other users' copies that have links to its former small files"
-    ON_ALL_DISKS = "the large files find their own, on several disks"
 
 
 class Build:
@@ -133,7 +118,6 @@ class Build:
         segments = snapshot.segments
         self._listing = Listing(record.firsts, lambda index: segments[index].data)
         self._view = disk.owners.view(record, self._listing, scanned_s, source.root_entry)
-        self._allowance: Allowance | None = None
         self._lock = threading.Lock()
         self.ended = False
         self._doing = f"copy {os.fsdecode(source.root)!r}"
@@ -161,14 +145,12 @@ class Build:
             # The entries that overlapping copies have too, which are on the disk only once.
             self._common = disk.charges.compare(self._sharer)
 
-        self._others_held = ExitStack()  # the copies whose files the admission counts on
-        self._own = NOTHING  # the reserved room, without that of the large files
-        self._earmarks: dict[bytes, Earmark] = {}  # the room of each download, by real path
-        self._reuses_room = False
+        self.room = Room(directory, disks, cached, record, self._plan, self._common)
         self._unlinked: set[bytes] = set()  # the files that were to be borrowed, but are written
         self.segments = [i for i in range(len(segments)) if i not in record.checksums]
-        self._total = (record.stored_bytes, record.inodes)
-        self.written = WrittenFiles(disk, cached, record, source, snapshot, self._plan, self._spend)
+        self.written = WrittenFiles(
+            disk, cached, record, source, snapshot, self._plan, self.room.spend
+        )
 
     @contextmanager
     def _writing(self) -> Iterator[tuple[UserFiles, Writer]]:
@@ -194,144 +176,15 @@ class Build:
         """Whether the copy gets links to files of a site copy."""
         return bool(self._record.loans)
 
-    # --- admit and start ----------------------------------------------------------------------
-
-    @property
-    def download_bytes(self) -> int:
-        """The room that the large files need, beyond that of their former versions."""
-        return sum(size_bytes - former for size_bytes, former in self._plan.downloads.values())
-
-    @property
-    def own_bytes(self) -> int:
-        """The room for all but the large files, if the copies that share files with it stay."""
-        return self._needed(self._common.total).size_bytes
-
-    @property
-    def demand(self) -> Demand:
-        """The room for the whole copy, if the copies that share files with it stay."""
-        own = self._needed(self._common.total)
-        inodes = own.inodes + INODES_PER_COPY * len(self._plan.downloads)
-        return demand_for(self._record, own.size_bytes + self.download_bytes, inodes)
-
-    def refused(self, refusal: NoSpace) -> NoRoom:
-        """Turn a ``NoSpace`` into a ``NoRoom``, which says how much space this copy needs."""
-        record = self._record
-        pinned = self._disk.protection.pins().keys() - {record.directory_id}
-        whole = Size(*self._total) - self._common.with_any(pinned)
-        whole -= self._disk.charges.on_loan(record)
-        for size_bytes, _ in self._plan.downloads.values():
-            whole += Size(size_bytes, INODES_PER_COPY)
-        whole += Size(sum(self._plan.resumed.values()), 0)
-
-        replicas = {*held_replicas(record), *self._plan.present}
-        pinned_copies = (disk.get(key) for disk in self._disks() for key in pinned)
-        unpinned = replicas.difference(*(other.kept for other in pinned_copies if other))
-        for disk in self._disks():
-            with disk.gate.visit():
-                for replica in filter(None, map(disk.replicas.index.find, unpinned)):
-                    whole += Size(replica.stored_bytes, INODES_PER_COPY)
-
-        total = demand_for(record, whole.size_bytes, whole.inodes)
-        growth = (self.demand.size_bytes, self.demand.inodes) if self._old.pinned_by else None
-        return NoRoom(refusal, Need((total.size_bytes, total.inodes), growth), replicas)
-
-    def _needed(self, shared: Size) -> Size:
-        """The room to reserve, given the part that is ``shared`` with copies that stay.
-
-        This is what is missing on the disk or what the charges grow by, whichever is more.
-        """
-        plan, record = self._plan, self._record
-        whole = Size(*self._total) + Size(record.added_bytes, record.added_inodes)
-        charges = self._disk.charges
-        growth = whole - shared - charges.on_loan(record) - charges.exclusive(self._old)
-        if record.scope is Scope.DIRECTORY:
-            growth -= self._disk.claims.size_of_remains(record.user, record.root)
-        missing = Size(plan.missing_bytes.total(), plan.missing_inodes.total())
-        return missing + (growth - missing)  # the maximum: subtracting sizes stops at zero
-
-    def _hold_others(self) -> Size:
-        """Protect the copies that share entries with this one from eviction, until ``start``.
-
-        Returns the size of the entries that those copies provide.
-        """
-        disk, held = self._disk, set()
-        for key in {sharer.directory_id for sharers in self._common.sizes for sharer in sharers}:
-            disk.replicas.uses.hold(key)
-            self._others_held.callback(disk.replicas.uses.release, key)
-            with disk.lock:
-                if (other := disk.get(key)) is not None and not other.busy:
-                    held.add(key)
-        return self._common.with_any(held)
-
-    def admit(self, room: RoomSource) -> bool:
-        """Reserve the room in the way that ``room`` names. Raises NoSpace.
-
-        Returns False if this way offers no more than the preceding one.
-        """
-        plan = self._plan
-        self._others_held.close()
-        if room is RoomSource.UNSHARED and not self._common.sizes:
-            return False
-        if room is RoomSource.REUSED:
-            has_former = any(former for _, former in plan.downloads.values())
-            self._reuses_room = has_former and not is_in_use(self._disk, self._cached)
-            if not self._reuses_room:
-                return False
-        self._disk.holds.add(self._cached, [*plan.present, *plan.resumed])
-        if room is RoomSource.RECLAIMED and not self._reclaim():
-            return False
-
-        downloads = {
-            path: 0 if room is RoomSource.ON_ALL_DISKS else size_bytes - former * self._reuses_room
-            for path, (size_bytes, former) in plan.downloads.items()
-        }
-        if room is RoomSource.UNSHARED:  # what it has already stays if the others go
-            shared = self._common.total.at_most(self._disk.charges.shared(self._old))
-        else:
-            shared = self._hold_others()
-        self._own = self._needed(shared)
-        self._allowance = Allowance(
-            self.directory,
-            self._record,
-            self._own.size_bytes + sum(downloads.values()),
-            self._own.inodes + INODES_PER_COPY * len(plan.downloads),
-            may_evict=room is not RoomSource.FREE,
-        )
-        self._earmarks = {path: self._allowance.earmark(size) for path, size in downloads.items()}
-        return True
-
-    def _reclaim(self) -> bool:
-        """Evict the other users' copies that keep the files which this build replaces.
-
-        The evictor would not choose them: they free nothing while this copy has those files too.
-        Returns False if one has to stay, or if the room would still not suffice.
-        """
-        charges = self._disk.charges
-        freed = charges.on_loan(self._old) - charges.on_loan(self._record)
-        if freed == NOTHING:
-            return False
-        attainable_bytes = self.directory.estimates.attainable_bytes(self._record.user.name)
-        if self.own_bytes + self.download_bytes > attainable_bytes + freed.size_bytes:
-            return False
-
-        own_id = self._old.directory_id
-        site_copies = charges.lenders_of(own_id) or {own_id}
-        sharers = {*site_copies, *charges.borrowers_of(site_copies)} - {own_id}
-        existing = [key for key in sorted(sharers) if self._disk.get(key) is not None]
-        return self.directory.remover.take_all_or_none(existing, self._record.user.name)
+    # --- start --------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Give the copy its new record and snapshot, and clear what is in the entries' way.
 
         Until the commit the copy keeps its former replicas, unless the build reuses their room.
         """
-        disk, cached, record, old, plan = (
-            self._disk,
-            self._cached,
-            self._record,
-            self._old,
-            self._plan,
-        )
+        disk, cached, plan = self._disk, self._cached, self._plan
+        record, old = self._record, self._old
         disk.records.save_snapshot(record, self._snapshot.data + self._unchanged_digests())
         self._sharer.listing = disk.records.listing(record)
         with disk.charges.joining(self._sharer, self._common) as join, disk.lock:
@@ -339,7 +192,7 @@ class Build:
             record.stored_bytes -= plan.missing_bytes.total()
             record.inodes -= plan.missing_inodes.total()
             record.pinned_by, record.used_s = old.pinned_by, old.used_s
-            if not self._reuses_room:
+            if not self.room.is_reused:
                 record.guests = self._former_replicas()
             if old.digest not in (NO_DIGEST, record.digest) and self._old_listing is not None:
                 former = (old, self._old_listing)
@@ -350,16 +203,11 @@ class Build:
         if record.scope is Scope.DIRECTORY:
             disk.claims.end_charge(record.user, record.root)
 
-        assert self._allowance is not None, "started before it was admitted"
-        self._allowance.spend(
-            self._own.size_bytes - plan.missing_bytes.total(),
-            self._own.inodes - plan.missing_inodes.total(),
-        )
-        self._others_held.close()
+        self.room.start()
 
         fetched = [index for index in self.segments if index not in record.loans]
         packs = [(record.packs[index], record.pack_sizes.get(index, 0)) for index in fetched]
-        self.directory.registry.replicas.hooks.evictions.fetching(packs)
+        disk.replicas.hooks.evictions.fetching(packs)
         record.large_bytes = self._large_bytes()  # eviction goes by it after a crash
         disk.invalidate(cached)
         if old.snapshot_name != record.snapshot_name:
@@ -405,14 +253,14 @@ class Build:
         room of its own.
         """
         with self._lock:
-            if self.ended or version.path not in self._earmarks:
+            if self.ended or version.path not in self.room.earmarks:
                 return None
 
             self._disk.holds.add(self._cached, [version.version_id])
             if version.path in self._plan.ungiven:
                 self._plan.ungiven.remove(version.path)  # by its next download, a job may have it
                 self._disk.holds.ungiven.add(version.version_id)
-            return self._earmarks[version.path]
+            return self.room.earmarks[version.path]
 
     def unpack(
         self, index: int, data: bytes | memoryview, files: Segment | None = None
@@ -449,11 +297,6 @@ class Build:
                 for pack, its_files in files_of.items()
             ]
         return list(chain.from_iterable(served))
-
-    def _spend(self, size_bytes: int, inodes: int) -> None:
-        """Turn reserved room into used room."""
-        if self._allowance is not None:
-            self._allowance.spend(size_bytes, inodes)
 
     @contextmanager
     def _borrowing(
@@ -523,7 +366,7 @@ class Build:
         with disk.lock:
             if len(record.checksums) < len(record.firsts):
                 raise SourceChanged("a part of the copy was changed while it was written")
-            record.stored_bytes, record.inodes = self._total
+            record.stored_bytes, record.inodes = self.room.total
             record.large_bytes, record.complete = large_bytes, True
             self._cached.superseded = []
             disk.set_used(self._cached)
@@ -656,9 +499,7 @@ class Build:
         with self._lock:
             self.ended = True
         self._sharer.reserved = False
-        self._others_held.close()
-        if self._allowance is not None:
-            self._allowance.close()
+        self.room.close()
         self._disk.release(self._cached)
 
 

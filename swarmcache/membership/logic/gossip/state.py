@@ -3,7 +3,7 @@
 The daemon and the simulator feed it authenticated datagrams and send those that it returns. It
 decides which received records to accept and which peer to contact when. Its parts are:
 
-* ``members.py``: this node's own status record. ``view.py``: the membership table.
+* ``members.py``: this node's own record, and queries. ``view.py``: the membership table.
 * ``broadcast.py``: dissemination of updates to all nodes.
 * ``anti_entropy.py``: requests for missed updates and missing addresses, and the replies.
 * ``failure_detector.py``: probes. ``suspicion.py``: suspicions and tombstones.

@@ -33,7 +33,7 @@ def test_lost_files_give_way_and_the_unchanged_ones_stay(open_cache):
     shards("ab").get(cache)
 
     build = shards("ac").begin(cache)
-    assert build.download_bytes < 3 * MIB
+    assert build.room.download_bytes < 3 * MIB
     shards("ac").fill(cache, build)
 
     assert sorted(os.listdir(build.commit().path)) == [b"a", b"c"]
