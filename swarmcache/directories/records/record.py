@@ -59,7 +59,7 @@ class LargeFile(Struct, array_like=True, frozen=True, gc=False):
 
 
 class PostponedRemoval(Struct):
-    """What goes once no job uses a copy any more; see ``eviction/postponed.py``."""
+    """What goes once no job uses a copy any more; see ``engine/store/eviction/remover.py``."""
 
     requested_s: float = 0.0
     parts: set[bytes] = set()  # names; ``b""`` is the whole copy

@@ -1,7 +1,7 @@
 """Finds the cached directories that jobs have mounted, as ``run --mount`` and containers do.
 
 A mount of a copy shows every change to it, and the job has no other path to fall back to. So a
-mounted copy is not removed on request (``engine/store/eviction/postponed.py``), and gains no link
+mounted copy is not removed on request (``engine/store/eviction/remover.py``), and gains no link
 to itself.
 """
 

@@ -48,8 +48,7 @@ from swarmcache.engine.store.cache_root import INDEX_NAME, CacheRoot
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.downloads.partial_files import PartialFiles
 from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
-from swarmcache.engine.store.eviction.postponed import finish_removals
-from swarmcache.engine.store.eviction.remover import Remover
+from swarmcache.engine.store.eviction.remover import Remover, finish_removals
 from swarmcache.engine.store.eviction.retention import Retention
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.lookups import Lookups

@@ -18,12 +18,14 @@ import errno
 import fcntl
 import logging
 import os
+import re
 import shlex
 import stat
 import threading
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from pathlib import Path
 
-from swarmcache.engine.store.form_marks import FormMarks
 from swarmcache.errors import CacheDirUnusable, DiskFailed, LocalError
 from swarmcache.system.confined import status_within
 from swarmcache.system.files.disk_calls import (
@@ -43,6 +45,9 @@ log = logging.getLogger(__name__)
 
 INDEX_NAME = "index.sqlite"
 _LOCK = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
+FORM = 1  # what this release stores
+_FORM_MARK = re.compile(r"form-([0-9]+)(?:\.begun)?")
+_CREATE = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class CacheRoot:
@@ -304,3 +309,72 @@ def _make_root(path: str, durability: Durability) -> None:
         durability.sync(fd)
     finally:
         os.close(fd)
+
+
+def check_places(roots: Sequence[Path]) -> None:
+    """Reject directories that share a disk or are mount points. Raises CacheDirUnusable.
+
+    A shared disk's space would count twice, and a mount point looks empty when its disk is not
+    mounted.
+    """
+    devices: dict[int, Path] = {}
+    for root in roots:
+        try:
+            device = os.lstat(root).st_dev
+            device_above = os.lstat(os.path.dirname(root)).st_dev
+        except OSError as error:
+            log.debug("%s: %s", root, error)  # opening it will report the error
+            continue
+        if device != device_above:
+            raise CacheDirUnusable(
+                f"{root} is a mount point, so an unmounted disk would look like an empty cache",
+                remedy=f"name a directory below it in cache.dir, such as {root}/swarmcache",
+            )
+        if device in devices:
+            raise CacheDirUnusable(
+                f"{devices[device]} and {root} are on one disk, whose space would count twice",
+                remedy="name only one of them in cache.dir",
+            )
+        devices[device] = root
+
+
+def of_later_release(path: str, number: str) -> CacheDirUnusable:
+    """The refusal of a path that a later release has stored. ``number`` is the evidence."""
+    return CacheDirUnusable(
+        f"a later release of swarmcache has written {path} ({number})",
+        remedy="use that release, or empty the cache directory, or name another one",
+    )
+
+
+class FormMarks:
+    """The marks that say in which *form* a cache directory is stored: how many migrations it has.
+
+        <cache.dir>/.swarmcache/form-N.begun    migration N may have changed something
+        <cache.dir>/.swarmcache/form-N          it has ended
+
+    They are empty files, so a crash cannot leave one half written. Methods raise OSError.
+    """
+
+    def __init__(self, own_fd: int, own_path: str, durability: Durability) -> None:
+        """Read the marks in ``.swarmcache``. Raises CacheDirUnusable for a later form."""
+        self._fd = own_fd
+        self._durability = durability
+        self._names = os.listdir(own_fd)
+
+        marks = filter(None, map(_FORM_MARK.fullmatch, self._names))
+        form = max((int(mark[1]) for mark in marks), default=0)
+        if form > FORM:
+            raise of_later_release(own_path, f"form {form}, and this one knows {FORM}")
+
+    def pending(self) -> list[int]:
+        """The numbers of the migrations that have not ended, in order."""
+        return [number for number in range(1, FORM + 1) if f"form-{number}" not in self._names]
+
+    def begin(self, number: int) -> None:
+        os.close(os.open(f"form-{number}.begun", _CREATE, 0o600, dir_fd=self._fd))
+        self._durability.sync(self._fd)
+
+    def end(self, number: int) -> None:
+        """Not synced, since a migration can be repeated."""
+        name = f"form-{number}"
+        os.rename(f"{name}.begun", name, src_dir_fd=self._fd, dst_dir_fd=self._fd)

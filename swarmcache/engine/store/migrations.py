@@ -1,7 +1,7 @@
 """Converts what earlier releases have stored in a cache directory, before its first request.
 
 A migration must be safe to repeat, also after it was killed half way, and must have synced its
-changes when it returns. To add one, list it here and raise ``form_marks.FORM``.
+changes when it returns. To add one, list it here and raise ``cache_root.FORM``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from swarmcache.directories.records.record import Record, Scope
 from swarmcache.directories.store.extraction import entries_of, mark_of
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.engine.store.form_marks import FORM
+from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
 

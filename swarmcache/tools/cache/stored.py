@@ -22,7 +22,7 @@ from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.logic.node.events import ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
 from swarmcache.engine.store.cache_listing import Removal
-from swarmcache.engine.store.eviction.postponed import postpone_removal
+from swarmcache.engine.store.eviction.remover import postpone_removal
 from swarmcache.engine.store.index.rows import USERS_MAX, Entry
 from swarmcache.engine.wire.local import CachedFile, Outcome
 from swarmcache.values.batches import batches

@@ -24,8 +24,7 @@ from swarmcache.directories.records.table import RecordFiles, read_records
 from swarmcache.engine.config import Config
 from swarmcache.engine.daemon.sources.mounts import misplaced_cache
 from swarmcache.engine.layout.user_tree import acl_for
-from swarmcache.engine.store.cache_places import check_places
-from swarmcache.engine.store.cache_root import open_cache_root
+from swarmcache.engine.store.cache_root import check_places, open_cache_root
 from swarmcache.engine.store.index.rows import Trust
 from swarmcache.engine.wire.status import Document
 from swarmcache.errors import CacheDirUnusable, LocalError

@@ -19,7 +19,7 @@ from typing import Literal
 
 from swarmcache.engine.config import Config, load_secrets
 from swarmcache.engine.net.interfaces import advice_on_advertised
-from swarmcache.engine.store.cache_places import check_places
+from swarmcache.engine.store.cache_root import check_places
 from swarmcache.errors import ConfigError, LocalError, UsageError
 from swarmcache.tools.installing import write_files
 from swarmcache.tools.setup.machine import Machine

@@ -10,13 +10,16 @@ that job may evict it (``directories/store/``). The commands that remove copies 
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections.abc import Collection, Iterable, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass
 
-from swarmcache.directories.records.record import copies_for
+from swarmcache.directories.records.record import CachedDirectory, PostponedRemoval, copies_for
 from swarmcache.directories.store.eviction import DirectoryEviction, Guard, ghost_keys
+from swarmcache.directories.store.mounted import MountedCopy
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.remains import link_missing, replace_replica
 from swarmcache.directories.store.single_files import link_replica
@@ -321,3 +324,78 @@ class Remover:
             return []
         unserved = replace_replica(self._registry, replica, self._index.links(version_id))
         return [(user, replica.path) for user in unserved]
+
+
+def postpone_removal(
+    copy: MountedCopy, *, parts: Iterable[bytes] = (), replicas: Iterable[VersionId] = ()
+) -> None:
+    """Add to the ``PostponedRemoval`` of a copy. The next flush saves it. Does not block.
+
+    This is for a removal that is requested while a job has the copy mounted. It is part of the
+    copy's record, so it outlasts a restart. A later ``get`` or ``pin`` of the copy cancels it, as
+    it would have brought the files back.
+    """
+    with copy.disk.lock:
+        record = copy.cached.record
+        removal = record.postponed or PostponedRemoval()
+        removal.requested_s = time.time()
+        removal.parts.update(parts)
+        removal.replicas.update(replicas)
+        record.postponed = removal
+        copy.cached.saved = False
+
+
+def finish_removals(disk: Registry, remover: Remover) -> None:
+    """Carry out the removals from the copies that are no longer in use. Raises LocalError."""
+    waiting = {
+        cached.record.directory_id: cached for cached in disk.all() if cached.record.postponed
+    }
+    in_use = disk.in_use(waiting)
+    for directory_id, cached in waiting.items():
+        if directory_id not in in_use:
+            _finish_removal(disk, remover, cached)
+
+
+def _finish_removal(disk: Registry, remover: Remover, cached: CachedDirectory) -> None:
+    """Carry out one copy's postponed removal: first the small files, then the replicas.
+
+    Stops if the copy is held or has been requested again.
+    """
+    began_s = time.time()  # a copy that is handed out after this stays
+    with disk.lock:
+        record = cached.record
+        removal = record.postponed
+        if removal is None or disk.is_held(cached):
+            return
+        paths = sorted(map(record.path_of, removal.parts))
+        replicas = sorted(removal.replicas)
+
+    packs = _remove_small_files(remover, cached, paths, began_s)
+    if packs is None:
+        return
+    remover.take_away(packs, math.inf, began_s)
+
+    with disk.lock:
+        if cached.record.postponed is None or cached.busy:
+            return
+        cached.record.postponed = None
+        cached.saved = False
+        disk.holds.keep_only(cached, cached.kept.difference(replicas))
+    remover.take_from_user(record.user.name, replicas, removal.requested_s)
+
+
+def _remove_small_files(
+    remover: Remover, cached: CachedDirectory, paths: list[bytes], newest_s: float
+) -> list[VersionId] | None:
+    """Evict these paths of a copy, or all of it if they include its root.
+
+    Returns the version ids of the packs that had the files, or None if the copy is protected.
+    """
+    record = cached.record
+    if not paths:
+        return []
+    if record.root not in paths:
+        return remover.directories.evict_parts(cached, paths, newest_s, even_pinned=True)
+    if remover.directories.evict(record.directory_id, newest_s, even_pinned=True) is None:
+        return None
+    return [*record.pack_ids, record.snapshot_id]

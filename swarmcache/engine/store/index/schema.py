@@ -15,7 +15,7 @@ import sqlite3
 import time
 from contextlib import suppress
 
-from swarmcache.engine.store.form_marks import of_later_release
+from swarmcache.engine.store.cache_root import of_later_release
 
 SCHEMA_VERSION = 3
 _SCHEMA_2 = """

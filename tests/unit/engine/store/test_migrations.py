@@ -13,7 +13,7 @@ import pytest
 
 from swarmcache.directories.store.extraction import Extractions
 from swarmcache.engine.store import migrations
-from swarmcache.engine.store.form_marks import FORM
+from swarmcache.engine.store.cache_root import FORM
 from swarmcache.engine.store.index.schema import SCHEMA_VERSION
 from swarmcache.errors import CacheDirUnusable
 from tests.support.directories.cached_trees import ME, reopening
