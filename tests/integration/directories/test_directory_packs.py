@@ -31,7 +31,7 @@ DAEMON = """
 import os, sys, time
 from dataclasses import replace
 sys.path.insert(0, {parent!r})
-from swarmcache.engine.daemon import pack_memory
+from swarmcache.directories.daemon import pack_memory
 from swarmcache.engine.daemon import pending
 from swarmcache.engine.daemon.sources import examiner as source
 from swarmcache.directories.store.building.build import Build

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 DAEMON = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
-from swarmcache.engine.daemon import pack_memory
+from swarmcache.directories.daemon import pack_memory
 from tests.support.file_workers import kill_workers_once_in_each_operation
 pack_memory.RECENT_MAX_BYTES = 1 << 20
 kill_workers_once_in_each_operation()

@@ -20,7 +20,7 @@ import asyncio, gc, sys
 gc.disable()
 gc.enable = gc.collect = lambda: None
 
-from swarmcache.engine.daemon import pack_memory
+from swarmcache.directories.daemon import pack_memory
 from swarmcache.directories.daemon.packs import Delivery
 pack_memory.RECENT_S = 0
 take = asyncio.Queue.get
