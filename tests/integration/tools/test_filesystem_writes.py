@@ -450,7 +450,8 @@ def test_a_finished_file_may_outlive_the_modules_at_exit(tmp_path, monkeypatch):
     files = fsspec.filesystem("swarmcache", socket_path=str(tmp_path / "no.sock"))
     with files.open(str(tmp_path / "file"), "wb") as file:
         file.write(b"data")
-    monkeypatch.setattr("swarmcache.tools.fsspec.writers.exits", None)  # as Python does at exit
+    # Python clears the globals at exit.
+    monkeypatch.setattr("swarmcache.tools.fsspec.writers._after_wrappers", None)
 
     file.__del__()
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = [
     sys.executable,
     "-c",
-    "from swarmcache.inputs.buckets import limits; limits.affordable_requests = lambda: 48\n"
+    "from swarmcache.inputs.buckets import relays; relays.affordable_requests = lambda: 48\n"
     "from swarmcache.engine.daemon.sources import reader\n"
     "reader.memory_limit_bytes = lambda: 64 << 30\n"
     + COMMAND[-1].replace("import main; sys.exit(main())", "import run; run()"),
