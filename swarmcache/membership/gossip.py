@@ -64,13 +64,11 @@ FORMER_ASKED = 3
 FILE_S = 5.0  # timeout for writing the peers file
 CONNECTS_MAX = 64
 
+# Of the peers file.
 PEERS_MAX = 64
-
 FILE_MAX_BYTES = 64 << 10
-
 # More digits than any epoch has. Python parses very long numbers slowly or not at all.
 DIGITS_MAX = 40
-
 _FILE_NAME, _NEXT_FILE_NAME = "peers", "peers.next"
 
 

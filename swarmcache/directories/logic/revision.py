@@ -1,12 +1,10 @@
 """Chooses the entries of a snapshot that become links to the original instead of copies.
 
 A ``Revision`` gives up the entries that keep changing or failing. If the whole directory does not
-fit, only a *portion* is cached.
-
-The entries of a directory are taken whole, in a fixed order, up to the first that does not fit. If
-that is a directory, its entries are taken in the same way. So only the directories on one path have
-links to originals, and each of the others can be one mount. The order is mostly that of the
-snapshot, which keeps most packs equal to those of the whole directory.
+fit, only a *portion* is cached. Its entries are taken whole, in a fixed order, up to the first that
+does not fit. If that is a directory, its entries are taken in the same way. So only the directories
+on one path have links to originals, and each of the others can be one mount. The order is mostly
+that of the snapshot, which keeps most packs equal to those of the whole directory.
 
 A *subtree* is a file or a whole subdirectory that the portion takes or leaves out.
 

@@ -390,7 +390,6 @@ class Text(io.TextIOWrapper):
 
 
 _files: WeakValueDictionary[int, _Writer] = WeakValueDictionary()
-
 _collected: list[Callable[[], None]] = []  # see ``_after_wrappers``
 # The ``_bootstrap`` frames of a worker of multiprocessing, innermost first; by process id.
 _workers: dict[int, list[FrameType]] = {}
