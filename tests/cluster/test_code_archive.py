@@ -19,7 +19,7 @@ from testbed.slow_server import SlowServer
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 
 PACKAGES = "venv/lib/python{}.{}/site-packages".format(*sys.version_info)
-USE = "from swarmcache.system import code_archive as archive; print(archive.use(archive.DAEMON))\n"
+USE = "from swarmcache.run import code_archive as archive; print(archive.use(archive.DAEMON))\n"
 # What a coordinator does first. It prints whether it builds, and whether it has an archive.
 START = """
 import sys
@@ -27,7 +27,7 @@ from swarmcache import cli
 sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("builds"))
 sys.argv[1:] = ["run"]
 cli._use_code_archive(sys.argv[1])
-from swarmcache.system import code_archive
+from swarmcache.run import code_archive
 print("archive" if code_archive.is_in_use() else "none")
 """
 
@@ -106,7 +106,7 @@ def test_a_later_job_needs_few_operations_and_sees_nothing_of_the_archive(
 def test_archived_modules_keep_their_attributes_sources_and_data(site: Site, home: Path) -> None:
     script = """
 import importlib.resources, traceback, msgspec._core, swarmcache.run.task as task
-from swarmcache.system import quantities
+from swarmcache.values import quantities
 for module in (msgspec, msgspec._core, task, quantities):
     print(module.__file__, module.__package__, module.__spec__.origin, vars(module).get("__path__"))
 print(importlib.resources.files(task).joinpath("swarmcache-task").read_text())

@@ -15,7 +15,7 @@ ROUNDING_S = 0.05
 SLOW_BUILD = f"""
 import time
 from swarmcache import cli
-from swarmcache.system import code_archive
+from swarmcache.run import code_archive
 from swarmcache.run.archiving import building
 code_archive.use = lambda *_: code_archive.MISSING
 building.build_and_use = lambda: time.sleep({DELAY_S})
