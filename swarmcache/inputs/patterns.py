@@ -9,8 +9,8 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from swarmcache.errors import SourceUnreadable
-from swarmcache.values.common_start import common_start
 from swarmcache.values.globs import literal_start
+from swarmcache.values.paths import common_start
 
 # Compiling a glob can take the square of its length. S3's keys have at most 1,024 bytes too.
 GLOB_MAX_CHARACTERS = 1024

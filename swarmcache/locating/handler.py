@@ -69,8 +69,8 @@ from swarmcache.locating.logic.holder_survey import (
     SurveyEvent,
     SurveyWanted,
 )
-from swarmcache.system.service.background import Spawn
 from swarmcache.system.service.driver import Driver
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 from swarmcache.values.path_expansion import user_name

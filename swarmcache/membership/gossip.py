@@ -48,8 +48,8 @@ from swarmcache.membership.logic.gossip.state import Gossip
 from swarmcache.membership.udp import Address, Datagrams
 from swarmcache.system.clock import boot_id, now_s
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
-from swarmcache.system.service.background import BackgroundTasks
 from swarmcache.system.service.driver import Driver
+from swarmcache.system.service.event_loop import BackgroundTasks
 from swarmcache.system.service.executor import ThreadPool
 
 log = logging.getLogger(__name__)

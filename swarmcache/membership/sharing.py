@@ -38,7 +38,7 @@ from swarmcache.membership.logic.sharing import (
 )
 from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.membership.tracker_session import SessionHandler, TrackerClient
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.system.service.executor import ThreadPool
 
 log = logging.getLogger(__name__)

@@ -85,8 +85,8 @@ from swarmcache.membership.logic.failover import (
 )
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import Spawn
 from swarmcache.system.service.driver import Driver
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.system.service.start_up import collect_garbage_rarely
 
 log = logging.getLogger(__name__)

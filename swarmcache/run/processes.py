@@ -14,7 +14,7 @@ from typing import NoReturn
 from swarmcache.run import code_archive
 from swarmcache.run.logic.protocol import PROTOCOL, Exited, OtherVersion, encode
 from swarmcache.system.libc import libc
-from swarmcache.system.service.interpreter import python_command
+from swarmcache.system.library_path import python_command
 from swarmcache.values.protocol_numbers import UNNUMBERED, describe_release
 
 # Fatal signals that users and schedulers send to all processes of a job, as ``sbatch --signal`` can

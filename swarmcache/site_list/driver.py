@@ -31,8 +31,8 @@ from swarmcache.site_list.logic.keeper import SiteKeeper
 from swarmcache.site_list.logic.path_state import Confirmation
 from swarmcache.site_list.pins import SitePins
 from swarmcache.site_list.updates import FROM_SERVER_OPTION, Update
+from swarmcache.system.library_path import python_command
 from swarmcache.system.service.driver import Driver
-from swarmcache.system.service.interpreter import python_command
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
 

@@ -2,13 +2,14 @@
 
 The dynamic loader reads the variable once, at the start. So a program that starts this Python with
 another value than the caller's saves that one in ``SAVED_VARIABLE``, and Python puts it back. Other
-programs then inherit the caller's value, and ``service/interpreter.py`` passes swarmcache's value
+programs then inherit the caller's value, and ``python_command`` passes swarmcache's value
 to each Python that swarmcache starts.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 
 VARIABLE = "LD_LIBRARY_PATH"
 # It has "=" and the caller's value, or is empty if the caller has none.
@@ -38,3 +39,16 @@ def own_path() -> str:
 def callers_path() -> str:
     """The value that other programs inherit. To the loader, an empty one is the same as none."""
     return os.environ.get(VARIABLE, "")
+
+
+def python_command() -> list[str]:
+    """The words that start this interpreter with its libraries, among the caller's variables.
+
+    They always begin with a shell. Early releases of Python 3.11 hold the GIL until a child's
+    ``exec`` has ended, and the interpreter may be on a slow file server.
+    """
+    if own_path() == callers_path():
+        return ["/bin/sh", "-c", 'exec "$0" "$@"', sys.executable]
+
+    script = f'{SAVE_COMMAND} "$0"; exec "$@"'
+    return ["/bin/sh", "-c", script, f"{VARIABLE}={own_path()}", sys.executable]

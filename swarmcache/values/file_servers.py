@@ -1,7 +1,7 @@
 """File server names: which mounts share one set of slots.
 
-A daemon reports a file's full mount source, and the tracker maps it to a file server. Mapping at
-the tracker keeps old and new daemons in the same slot ledger.
+A daemon reports a file's full mount source, and the tracker maps it to a file server. So all
+daemons share one slot ledger for it, whatever their own settings are.
 """
 
 from __future__ import annotations
@@ -21,6 +21,11 @@ _EXPORT = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
+# The mounts of buckets that multiply the traffic. rclone and s3fs read far ahead, and restart the
+# download at each seek. Nodes that share a file read scattered ranges of it, so the bucket sends it
+# several times, while swarmcache counts it once.
+RCLONE = "fuse.rclone"
+BUCKET_MOUNTS = (RCLONE, "fuse.s3fs")
 
 
 def user_mount_name(source: str, uid: int) -> str:
@@ -51,3 +56,12 @@ def file_server_of(source: str, configured: Container[str]) -> str:
 def metric_label(file_server: str) -> str:
     """The name of a file server in metrics, which anyone can read and which name no user."""
     return "user mounts" if _USER_MOUNT.search(file_server) else file_server
+
+
+def traffic_warning(point: str, fs_type: str) -> str:
+    """The warning for a mount whose type is one of ``BUCKET_MOUNTS``."""
+    program = fs_type.removeprefix("fuse.")
+    return (
+        f"{point} is mounted by {program}, which reads ahead and so multiplies the traffic from its"
+        " server. For an S3 bucket, use s3://BUCKET/KEY instead of the path"
+    )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # a cache hit imports this module, and must not import collections
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
+    from typing import AnyStr
 
 
 def is_within(path: bytes, directory: bytes) -> bool:
@@ -32,3 +33,15 @@ def with_ancestors(path: bytes) -> Iterator[bytes]:
     while path:
         yield path
         path = path.rpartition(b"/")[0]
+
+
+def common_start(names: Sequence[AnyStr]) -> AnyStr:
+    """The longest text that all of these names begin with. There must be at least one.
+
+    It replaces ``os.path.commonprefix``, which 3.15 deprecates.
+    """
+    first, last = min(names), max(names)  # all others lie between them
+    for index in range(len(first)):
+        if first[index] != last[index]:
+            return first[:index]
+    return first

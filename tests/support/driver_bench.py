@@ -17,7 +17,7 @@ from swarmcache.engine.net.chunk_client import Timing
 from swarmcache.engine.wire.control import Lease, NodeAddress
 from swarmcache.errors import ChunkCorrupt, SwarmcacheError
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.system.service.event_loop import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, open_cache
 

@@ -18,7 +18,7 @@ from swarmcache.disk import Cache
 from swarmcache.engine.logic.node.events import NodeEvent, ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.wire.control import LOCATE_MAX
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.timers import timer_delay_s
+from swarmcache.system.service.event_loop import timer_delay_s
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import VersionId
 

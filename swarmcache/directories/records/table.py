@@ -19,8 +19,13 @@ from swarmcache.directories.records.record import CachedDirectory, Listing, Reco
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Kind
 from swarmcache.system import clock
-from swarmcache.system.files.disk_calls import Stamp, disk_errors, unlink_if_there, write_all
-from swarmcache.system.files.durability import Durability
+from swarmcache.system.files.disk_calls import (
+    Durability,
+    Stamp,
+    disk_errors,
+    unlink_if_there,
+    write_all,
+)
 from swarmcache.values.ids import DirectoryId, VersionId
 from swarmcache.values.paths import parent_of, with_ancestors
 

@@ -21,8 +21,8 @@ from swarmcache.directories.workers import worker
 from swarmcache.directories.workers.operations import perform
 from swarmcache.system.clock import now_s
 from swarmcache.system.lazy_imports import IMPORTING
+from swarmcache.system.library_path import python_command
 from swarmcache.system.service.buffers import shared_place
-from swarmcache.system.service.interpreter import python_command
 from swarmcache.system.service.worker_count import worker_count
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import os
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.calls.names import absolute
 from swarmcache.system.lazy_imports import IMPORTING
-from swarmcache.values.bucket_mounts import BUCKET_MOUNTS, traffic_warning
+from swarmcache.values.file_servers import BUCKET_MOUNTS, traffic_warning
 
 
 class BucketMountCheck:

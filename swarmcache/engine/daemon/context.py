@@ -38,7 +38,7 @@ from swarmcache.errors import DiskHangs
 from swarmcache.membership.gossip import GossipServer
 from swarmcache.site_list.logic.path_state import Confirmation
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.system.service.executor import BulkheadPool, ThreadPool
 from swarmcache.system.service.worker_count import worker_count
 

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from swarmcache.errors import NoThread
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.system.service.executor import BulkheadPool
 from swarmcache.values.units import HostPort
 

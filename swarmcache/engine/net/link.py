@@ -34,7 +34,7 @@ from swarmcache.errors import (
     PeerUnavailable,
     SwarmcacheError,
 )
-from swarmcache.system.service.eager import run_eagerly
+from swarmcache.system.service.event_loop import run_eagerly
 from swarmcache.values.units import HostPort
 
 log = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ from swarmcache.engine.wire.local import (
     NotForgotten,
 )
 from swarmcache.errors import PeerUnavailable, SwarmcacheError
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 
 Incoming = TypeVar("Incoming")
 CALLS_MAX = 32  # concurrent, per request

@@ -63,9 +63,8 @@ from swarmcache.engine.wire.control import DiskStatus
 from swarmcache.engine.wire.snapshot import is_of_a_directory
 from swarmcache.errors import NoSpace
 from swarmcache.system.clock import boot_id
-from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.system.files.disk_calls import Durability, disk_errors
 from swarmcache.system.files.disk_gate import DiskGate
-from swarmcache.system.files.durability import Durability
 from swarmcache.values.path_expansion import user_name
 
 log = logging.getLogger(__name__)

@@ -31,13 +31,13 @@ from swarmcache.system.confined import status_within
 from swarmcache.system.files.disk_calls import (
     OPEN_DIRECTORY,
     OPEN_READ,
+    Durability,
     Stamp,
     disk_errors,
     local_error,
     prepare_to_read_past_cache,
     read_past_cache,
 )
-from swarmcache.system.files.durability import Durability
 from swarmcache.system.files.own_directory import check_ours, checked_path
 from swarmcache.values.locations import LOCK_FILE, OWN_DIRECTORY
 

@@ -20,7 +20,7 @@ import msgspec
 from swarmcache.engine.client.calls.threads import POLL_S
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.hub.name import HubName
-from swarmcache.system.service.interpreter import python_command
+from swarmcache.system.library_path import python_command
 
 STOP_S = 0.3  # for a cancelled downloader to remove its files; less than a call's ``CLEANUP_S``
 _MAIN = (

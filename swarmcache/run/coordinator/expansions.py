@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
-from swarmcache.values.common_start import common_start
+from swarmcache.values.paths import common_start
 
 # Shells sort by the locale, which may ignore case and punctuation.
 _COLLATIONS: tuple[Callable[[str], str], ...] = (

@@ -16,7 +16,7 @@ from swarmcache.run.coordinator.launcher import Launcher, local_launcher
 from swarmcache.run.processes import agent_command
 from swarmcache.run.task.interpreter import STARTER
 from swarmcache.system.console import report
-from swarmcache.system.queries import output_of
+from swarmcache.system.schedulers import output_of
 
 # flux exec buffers the stdout of its commands, but not their stderr.
 _TO_STDERR = ("/bin/sh", "-c", 'exec "$@" >&2', "sh")

@@ -19,7 +19,7 @@ from swarmcache.run.logic.protocol import NCCL_VARIABLE
 from swarmcache.run.processes import HELPER_VARIABLE, agent_command
 from swarmcache.run.workspace.places import SCRATCH_VARIABLES
 from swarmcache.system.console import report
-from swarmcache.system.queries import output_of
+from swarmcache.system.schedulers import output_of
 from swarmcache.values.locations import job_of, swarm_prefix
 
 _SSH_OPTIONS = ("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=20", "-oServerAliveInterval=60")

@@ -39,7 +39,7 @@ from swarmcache.run.observer.sampling import Program, Sampler
 from swarmcache.run.observer.scout import Scout
 from swarmcache.run.observer.surveyor import Surveyor
 from swarmcache.run.reports import parts_of, send
-from swarmcache.system.service.heap import trim_heap
+from swarmcache.system.service.process_setup import trim_heap
 
 # How long the command waits for the scout's first guesses, and the result for the last tasks.
 _GUESSING_MAX_S, _FINISHING_MAX_S = 0.2, 0.5

@@ -15,7 +15,7 @@ from pathlib import Path
 from swarmcache.run.job_processes import JobProcesses, names_swarm
 from swarmcache.system.locks import is_locked
 from swarmcache.system.procfs import Process
-from swarmcache.system.slurm_queries import has_state
+from swarmcache.system.schedulers import has_state
 from swarmcache.values.locations import job_of_swarm, jobs_of
 
 # A symbolic link, because that is created in one step, and on most full disks too.

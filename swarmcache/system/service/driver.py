@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar
 
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.timers import timer_delay_s
+from swarmcache.system.service.event_loop import timer_delay_s
 
 log = logging.getLogger(__name__)
 

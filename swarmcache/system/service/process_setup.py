@@ -1,11 +1,12 @@
-"""The set-up of swarmcache's own processes, and the address space that they need."""
+"""The memory of swarmcache's own processes: their heap, their stacks and their address space."""
 
 from __future__ import annotations
 
 import _thread
+import ctypes
 import resource
 
-from swarmcache.system.service.heap import use_one_arena
+from swarmcache.system.libc import libc
 from swarmcache.system.side_by_side import set_thread_size
 
 # What glibc gives a thread under ``ulimit -s unlimited``. Otherwise it gives the size of that
@@ -13,6 +14,7 @@ from swarmcache.system.side_by_side import set_thread_size
 STACK_BYTES = 2 << 20
 # The daemon, the largest process of ``run``, maps 425 MiB for files of 15 MB on 64 cores.
 ADDRESS_SPACE_MIN_BYTES = 512 << 20
+_M_ARENA_MAX = -8  # from malloc.h
 
 
 def set_up_process() -> None:
@@ -44,3 +46,21 @@ def lack_of_address_space() -> str | None:
         f"the address space is limited to {limit_bytes >> 20} MiB (ulimit -v, h_vmem):"
         f" raise that to {ADDRESS_SPACE_MIN_BYTES >> 20} MiB or more"
     )
+
+
+def use_one_arena() -> None:
+    """Let all threads that start from now on allocate from the main heap.
+
+    glibc spreads them over eight heaps per core. Each grows to its own peak, and ``trim_heap``
+    cannot shorten them. The GIL serializes most allocations anyway.
+    """
+    mallopt = getattr(libc, "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, 1)
+
+
+def trim_heap() -> None:
+    """Return freed memory, which glibc keeps unless it is at the end of a heap."""
+    trim = getattr(libc, "malloc_trim", None)
+    if trim is not None:
+        trim(ctypes.c_size_t(0))

@@ -22,7 +22,7 @@ from aiohttp.typedefs import Handler
 
 from swarmcache.engine.logic.tracker.view import TrackerView
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.system.service.event_loop import BackgroundTasks
 from swarmcache.system.version import software_version
 from swarmcache.tools.logic.overview import Overview
 

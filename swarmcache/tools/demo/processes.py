@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 from swarmcache.errors import SwarmcacheError
-from swarmcache.system.service.interpreter import python_command
+from swarmcache.system.library_path import python_command
 
 READY_MAX_S = 30.0
 END_MAX_S = 10.0

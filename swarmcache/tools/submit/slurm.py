@@ -20,7 +20,7 @@ from collections.abc import Collection, Mapping
 from typing import ClassVar
 
 from swarmcache.locating.client import NodeBytes
-from swarmcache.system.slurm_queries import query_environ
+from swarmcache.system.schedulers import query_environ
 from swarmcache.tools.submit.job_script import NoPreference, Submission
 from swarmcache.tools.submit.scheduler import Placement, Rankings, Scheduler, query
 

@@ -18,7 +18,7 @@ from swarmcache.engine.wire.control import NodeAddress, Renewed, encode
 from swarmcache.membership.logic.failover import Failover
 from swarmcache.membership.tracker_session import TrackerClient
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.system.service.event_loop import BackgroundTasks
 from swarmcache.values.units import HostPort
 
 KEY = Keyring([ClusterKey.from_secret(b"the secret of this cluster")])

@@ -26,7 +26,7 @@ from swarmcache.engine.wire.local import (
 )
 from swarmcache.errors import SwarmcacheError
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 
 KEEP_ALIVE_S = 5.0  # a client gives up after 30 s of silence
 # These have no answer, so they may be sent at any time.

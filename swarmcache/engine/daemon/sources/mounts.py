@@ -12,8 +12,7 @@ from functools import lru_cache
 from swarmcache.engine.config import Config
 from swarmcache.errors import LocalError, SourceUnreadable
 from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
-from swarmcache.values.bucket_mounts import BUCKET_MOUNTS, traffic_warning
-from swarmcache.values.file_servers import file_server_of
+from swarmcache.values.file_servers import BUCKET_MOUNTS, file_server_of, traffic_warning
 
 log = logging.getLogger(__name__)
 

@@ -44,7 +44,7 @@ from swarmcache.system.files.mount_table import Mount, MountTable, find_mount
 from swarmcache.system.files.server_stat import server_stat
 from swarmcache.system.procfs import memory_limit_bytes
 from swarmcache.system.service.executor import BulkheadPool
-from swarmcache.values.bucket_mounts import RCLONE
+from swarmcache.values.file_servers import RCLONE
 from swarmcache.values.ids import VersionId
 
 IDLE_THREADS_MAX = 32

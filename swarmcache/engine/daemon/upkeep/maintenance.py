@@ -34,7 +34,7 @@ from swarmcache.engine.store.eviction.retention import PASS_S
 from swarmcache.errors import LocalError
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.executor import BulkheadPool
-from swarmcache.system.service.heap import trim_heap
+from swarmcache.system.service.process_setup import trim_heap
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from concurrent.futures import Future, wait
 from swarmcache.engine.daemon.pending import PendingRequests
 from swarmcache.engine.wire.control import LOCATE_MAX
 from swarmcache.system.clock import now_s
-from swarmcache.system.service.background import Spawn
+from swarmcache.system.service.event_loop import Spawn
 from swarmcache.values.ids import VersionId
 
 log = logging.getLogger(__name__)

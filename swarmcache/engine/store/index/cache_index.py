@@ -26,8 +26,7 @@ from swarmcache.engine.store.index.database import Database
 from swarmcache.engine.store.index.outdated_marks import OutdatedMarks
 from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Replica, Surveyed, Trust
 from swarmcache.engine.store.index.steady_clock import ClockReading
-from swarmcache.system.files.disk_calls import Stamp
-from swarmcache.system.files.durability import Durability
+from swarmcache.system.files.disk_calls import Durability, Stamp
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import NO_VERSION, VersionId
 

@@ -12,8 +12,7 @@ from urllib.parse import quote
 
 from swarmcache.engine.store.index import schema
 from swarmcache.errors import DiskFailed, LocalError, NoSpace
-from swarmcache.system.files.disk_calls import disk_errors
-from swarmcache.system.files.durability import Durability
+from swarmcache.system.files.disk_calls import Durability, disk_errors
 
 _DAMAGE_MARK = ".damaged"
 # SQLite's own default for its automatic checkpoint: 1000 pages of 4 KiB.

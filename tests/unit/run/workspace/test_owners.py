@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache.run.job_processes import SWARM_VARIABLE
 from swarmcache.run.workspace import directories, leftovers, owners, places
-from swarmcache.system import slurm_queries
+from swarmcache.system import schedulers
 from tests.support.programs import stand_in
 from tests.support.run.workspaces import PREFIX, left_in
 
@@ -115,7 +115,7 @@ def test_a_controller_that_does_not_answer_is_waited_for_once(tmp_path, monkeypa
         raise subprocess.TimeoutExpired(words, options["timeout"])
 
     calls = []
-    monkeypatch.setattr(slurm_queries.subprocess, "check_output", times_out)
+    monkeypatch.setattr(schedulers.subprocess, "check_output", times_out)
     left = [left_by(f"{PREFIX}{JOB}{n}-ab", tmp_path, f"stable{n}.cache") for n in range(2)]
 
     start_run(tmp_path)

@@ -23,7 +23,7 @@ from swarmcache.engine.logic.node.events import (
     ReserveSpace,
 )
 from swarmcache.errors import LocalError
-from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.system.service.event_loop import BackgroundTasks
 from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache
 from tests.support.engine.daemon.disk_work import DEADLINE_S, Digesting, context_of
 

@@ -11,7 +11,7 @@ from swarmcache.engine.daemon.transfers.files import FileTransfers
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.logic.node.state import NodeState
 from swarmcache.engine.wire.control import NodeAddress
-from swarmcache.system.service.background import BackgroundTasks
+from swarmcache.system.service.event_loop import BackgroundTasks
 from tests.support.daemon_context import a_context
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
 

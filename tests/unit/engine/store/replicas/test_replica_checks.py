@@ -13,7 +13,7 @@ from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Trust
 from swarmcache.errors import LocalError
-from swarmcache.system.files import durability
+from swarmcache.system.files import disk_calls
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -112,7 +112,7 @@ def test_many_copies_are_made_durable_with_one_call(
         publish(cache, version, data)
     version_ids = [version.version_id for version, _ in files]
     calls: list[int] = []
-    monkeypatch.setattr(durability, "sync_file_system", calls.append)
+    monkeypatch.setattr(disk_calls, "sync_file_system", calls.append)
 
     cache.checks.make_all_durable([b"absent" * 5 + b"--"])
     assert calls == []
@@ -136,7 +136,7 @@ def test_a_failed_sync_drops_all_its_copies(
     def broken_sync(fd: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    monkeypatch.setattr(durability, "sync_file_system", broken_sync)
+    monkeypatch.setattr(disk_calls, "sync_file_system", broken_sync)
     with pytest.raises(LocalError, match="sync"):
         cache.checks.make_all_durable([version.version_id for version, _ in files[:2]])
 

@@ -2,7 +2,7 @@
 
 from hypothesis import given, strategies
 
-from swarmcache.values.common_start import common_start
+from swarmcache.values.paths import common_start
 
 
 @given(strategies.lists(strategies.text("ab", max_size=3), min_size=1))

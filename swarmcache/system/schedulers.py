@@ -1,13 +1,27 @@
-"""Asks Slurm about jobs and nodes, whatever defaults the user has set for its programs."""
+"""Asks a scheduler about jobs and nodes, whatever defaults the user has set for its programs."""
 
 from __future__ import annotations
 
 import os
 import subprocess
-
-from swarmcache.system.queries import output_of
+from collections.abc import Mapping, Sequence
 
 _SQUEUE_MAX_S = 5.0
+
+
+def output_of(command: Sequence[str], environ: Mapping[str, str], timeout_s: float) -> str:
+    """The stdout of a command, which gets none of the job's streams.
+
+    Raises OSError, CalledProcessError, TimeoutExpired.
+    """
+    return subprocess.check_output(
+        command,
+        env=environ,
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        timeout=timeout_s,
+        errors="replace",
+    )
 
 
 def query_environ() -> dict[str, str]:
