@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.compat import adapter, processes
 from tests.compat.frozen import listing, restore
-from tests.support import mock_hub
+from tests.support.inputs import mock_hub
 
 MODEL = "hf://org/model"
 FILES = {"config.json": b"{}", "weights/part": b"old"}

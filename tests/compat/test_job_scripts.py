@@ -15,7 +15,7 @@ import pytest
 from tests.compat import jobs, processes
 from tests.compat.frozen import restore
 from tests.compat.releases import LISTED
-from tests.support import mock_hub
+from tests.support.inputs import mock_hub
 
 pytestmark = pytest.mark.slow
 

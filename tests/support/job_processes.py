@@ -20,7 +20,7 @@ import warnings
 import swarmcache.engine.client
 from swarmcache.api import Client
 from swarmcache.errors import SwarmcacheError
-from tests.support.edited_tree import look, look_below
+from tests.support.directories.edited_tree import look, look_below
 
 TIMEOUT_S = 40.0
 JOB_MARK = b"written by a job"

@@ -33,11 +33,7 @@ from swarmcache.engine.wire.control import (
     decode_from_placed,
 )
 from swarmcache.engine.wire.local import NodeSilent, Notice, Placed, PrefetchTo, Transferred
-from swarmcache.errors import (
-    BadMessage,
-    LocalError,
-    SwarmcacheError,
-)
+from swarmcache.errors import BadMessage, LocalError, SwarmcacheError
 from swarmcache.system.clock import now_s
 from swarmcache.tools.logic.members import known_nodes
 from swarmcache.tools.logic.placement import KnownNode, Placement, nodes_of_status, rank

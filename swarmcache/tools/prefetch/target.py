@@ -43,13 +43,7 @@ from swarmcache.engine.wire.snapshot import (
     DirectorySource,
     Snapshot,
 )
-from swarmcache.errors import (
-    BadMessage,
-    LocalError,
-    NoSpace,
-    NotCached,
-    SourceChanged,
-)
+from swarmcache.errors import BadMessage, LocalError, NoSpace, NotCached, SourceChanged
 from swarmcache.system.clock import now_s
 from swarmcache.tools.status.handler import done_bytes
 from swarmcache.values.ids import VersionId

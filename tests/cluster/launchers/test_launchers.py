@@ -11,7 +11,7 @@ import pytest
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID
 from tests.support.patient_command import PATIENT
-from tests.support.run_site import SCRATCH, SSHD, site_with
+from tests.support.run.run_site import SCRATCH, SSHD, site_with
 from tests.support.tools import installed
 
 pytestmark = [pytest.mark.box, pytest.mark.conda, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -13,9 +13,17 @@ import pytest
 from testbed.box import REPOSITORY
 from testbed.slurm import SYSTEM_PATH, UID
 from tests.support import nfs
-from tests.support.closing_report import without_report
-from tests.support.mock_hub import fill_cache
-from tests.support.run_site import SCRATCH, SSH, SSHD, copies_in, site_with, text_of, wait_for_text
+from tests.support.inputs.mock_hub import fill_cache
+from tests.support.run.closing_report import without_report
+from tests.support.run.run_site import (
+    SCRATCH,
+    SSH,
+    SSHD,
+    copies_in,
+    site_with,
+    text_of,
+    wait_for_text,
+)
 
 pytestmark = [*nfs.MARKS, pytest.mark.conda]
 

@@ -15,9 +15,9 @@ import pytest
 
 from testbed.box import SFTP_PORT, wait_until
 from testbed.slurm import SYSTEM_PATH, UID, USER
-from tests.support.closing_report import without_report
 from tests.support.patient_command import PATIENT
-from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
+from tests.support.run.closing_report import without_report
+from tests.support.run.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from testbed import minio
-from tests.support.run_site import site_with, wait_for_text
+from tests.support.run.run_site import site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.conda, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.run_site import SCRATCH, site_with, wait_for_text
+from tests.support.run.run_site import SCRATCH, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.conda, pytest.mark.slow, pytest.mark.timeout(600)]
 

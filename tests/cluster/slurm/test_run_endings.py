@@ -7,7 +7,7 @@ import pytest
 from swarmcache.run.logic.lifetime import SILENCE_MAX_S
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID, is_older_than
-from tests.support.run_site import copies_in, site_with, text_of, wait_for_text
+from tests.support.run.run_site import copies_in, site_with, text_of, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

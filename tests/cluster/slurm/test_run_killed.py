@@ -11,7 +11,7 @@ import pytest
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S, UID
 from tests.support.reference import DOCS
-from tests.support.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
+from tests.support.run.run_site import SCRATCH, SCRATCH_MIB, copies_in, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -8,9 +8,9 @@ import pytest
 
 from swarmcache.run.logic.mounts import BUDGET
 from testbed.slurm import UID
-from tests.support.closing_report import without_report
 from tests.support.patient_command import PATIENT
-from tests.support.run_site import site_with, wait_for_text
+from tests.support.run.closing_report import without_report
+from tests.support.run.run_site import site_with, wait_for_text
 from tests.support.trees import age
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from testbed.slurm import PATH
-from tests.support.run_site import SCRATCH, site_with, wait_for_text
+from tests.support.run.run_site import SCRATCH, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

@@ -7,7 +7,7 @@ import pytest
 
 from testbed.box import wait_until
 from testbed.slurm import UID
-from tests.support.run_site import SCRATCH, site_with
+from tests.support.run.run_site import SCRATCH, site_with
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 

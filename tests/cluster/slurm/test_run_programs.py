@@ -6,8 +6,8 @@ import shlex
 import pytest
 
 from swarmcache.run.logic.srun import parse
-from tests.support.inheritance import CALLER, PROBE, differences
-from tests.support.run_site import site_with, wait_for_text
+from tests.support.run.inheritance import CALLER, PROBE, differences
+from tests.support.run.run_site import site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -10,7 +10,7 @@ import pytest
 from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S
-from tests.support.run_site import copies_in, site_with, wait_for_text
+from tests.support.run.run_site import copies_in, site_with, wait_for_text
 
 pytestmark = [pytest.mark.box, pytest.mark.slow]
 

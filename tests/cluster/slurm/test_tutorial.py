@@ -6,7 +6,7 @@ import pytest
 
 from testbed.box import wait_until
 from testbed.slurm import TIMEOUT_S
-from tests.support.run_site import site_with
+from tests.support.run.run_site import site_with
 from tests.support.tutorial import TUTORIAL, follow
 
 pytestmark = pytest.mark.box

@@ -1,7 +1,8 @@
 """The six invariants of a directory's copy, under random edits, requests, jobs and kills.
 
-``tests/support/directory_model.py`` states them. A run with one fixed seed is the default.
-``INVARIANTS_S=600`` runs fresh seeds for that long, and ``INVARIANTS_SEED`` repeats one of them.
+``tests/support/directories/directory_model.py`` states them. A run with one fixed seed is the
+default. ``INVARIANTS_S=600`` runs fresh seeds for that long, and ``INVARIANTS_SEED`` repeats one of
+them.
 """
 
 import os
@@ -23,10 +24,10 @@ from swarmcache import Client
 from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Rm
-from tests.support import directory_model as model
 from tests.support import job_processes as jobs
-from tests.support.directory_model import ADDED, Model, Use, name_in_layer
-from tests.support.edited_tree import (
+from tests.support.directories import directory_model as model
+from tests.support.directories.directory_model import ADDED, Model, Use, name_in_layer
+from tests.support.directories.edited_tree import (
     ARCHIVE,
     DIRECTORIES,
     KINDS,

@@ -17,7 +17,7 @@ from swarmcache.directories.workers.pool import START_FILES
 from swarmcache.engine.client.calls.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.system.service.buffers import shared_place
-from tests.support.file_workers import kill_workers_once_in_each_operation
+from tests.support.directories.file_workers import kill_workers_once_in_each_operation
 from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 from tests.support.trees import contents
 
@@ -28,7 +28,7 @@ DAEMON = f"""
 import sys
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache.directories.daemon import pack_memory
-from tests.support.file_workers import kill_workers_once_in_each_operation
+from tests.support.directories.file_workers import kill_workers_once_in_each_operation
 pack_memory.RECENT_MAX_BYTES = 1 << 20
 kill_workers_once_in_each_operation()
 from swarmcache.cli import main

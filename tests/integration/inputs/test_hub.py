@@ -19,8 +19,8 @@ from swarmcache.inputs.hub import coordination, resolver
 from swarmcache.inputs.hub.name import parse
 from swarmcache.inputs.hub.variables import Variables
 from testbed.box import wait_until
+from tests.support.inputs.mock_hub import TOKEN, MockHub, blob_of, content_of, fill_cache
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
-from tests.support.mock_hub import TOKEN, MockHub, blob_of, content_of, fill_cache
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ import pytest
 
 import swarmcache
 from swarmcache.inputs.hub.jobs import job_variables, make_hub_cache, pin
+from tests.support.inputs.mock_hub import MockHub
 from tests.support.local_daemons import LocalDaemons
-from tests.support.mock_hub import MockHub
 
 pytestmark = [pytest.mark.slow, pytest.mark.libraries]
 

@@ -10,8 +10,8 @@ from contextlib import closing
 import pytest
 
 from testbed.box import wait_until
-from tests.support.closing_report import without_report
-from tests.support.mock_hub import MockHub, commit_of, fill_cache
+from tests.support.inputs.mock_hub import MockHub, commit_of, fill_cache
+from tests.support.run.closing_report import without_report
 from tests.support.run.jobs import LARGE, SWARMCACHE, node, pack, run, saved_below, socket
 from tests.support.trees import write
 

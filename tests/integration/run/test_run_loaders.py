@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 
 from swarmcache.run.logic.mounts import BUDGET
-from tests.support.mock_hub import MockHub, commit_of, fill_cache
+from tests.support.inputs.mock_hub import MockHub, commit_of, fill_cache
 from tests.support.run.jobs import SWARMCACHE, run
 from tests.support.run.mounts import crowd, originals_under, put
 

@@ -15,8 +15,8 @@ import pytest
 
 from swarmcache.run.logic.mounts import BUDGET
 from testbed.box import wait_until
-from tests.support.closing_report import without_report
-from tests.support.mock_hub import fill_cache
+from tests.support.inputs.mock_hub import fill_cache
+from tests.support.run.closing_report import without_report
 from tests.support.run.jobs import SWARMCACHE, node, run
 from tests.support.run.mounts import LARGE, crowd, originals_under, put
 from tests.support.trees import age

@@ -13,7 +13,7 @@ from swarmcache.engine.commands.app import run
 from swarmcache.run.coordinator import share
 from swarmcache.run.logic.protocol import Options, Plan
 from swarmcache.values.protocol_numbers import NETWORK_PROTOCOL
-from tests.support.closing_report import without_report
+from tests.support.run.closing_report import without_report
 
 PLACE = f"sweep@{NETWORK_PROTOCOL}@encrypted.swarm"
 SWARMCACHE = str(Path(sys.executable).with_name("swarmcache"))

@@ -8,7 +8,7 @@ import venv
 
 import pytest
 
-from tests.support.inheritance import CALLER, PROBE, differences
+from tests.support.run.inheritance import CALLER, PROBE, differences
 from tests.support.run.jobs import SWARMCACHE, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]

@@ -15,8 +15,8 @@ from swarmcache.system.copies import user_directory_of
 from swarmcache.values.locations import LINK_MTIME_NS
 from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.link_targets import ONLY_IN_CACHE, UNEDITED
-from tests.support.cp.copies import cp, errors, replace, visible
 from tests.support.local_daemons import LocalDaemons
+from tests.support.writeback.copies import cp, errors, replace, visible
 
 pytestmark = pytest.mark.slow
 LARGE = b"x" * (2 << 20)

@@ -21,7 +21,9 @@ from swarmcache.writeback import source_changes, temp_files
 from swarmcache.writeback.main import run_cp
 from swarmcache.writeback.source_changes import GROWN
 from swarmcache.writeback.tree import publishing, staging
-from tests.support.cp.copies import (
+from tests.support.disk_helpers import as_stranger, needs_root
+from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
+from tests.support.writeback.copies import (
     SHARD_BYTES,
     append,
     cp,
@@ -33,8 +35,6 @@ from tests.support.cp.copies import (
     save,
     visible,
 )
-from tests.support.disk_helpers import as_stranger, needs_root
-from tests.support.local_daemons import PACKAGE_PARENT, LocalDaemons
 
 
 def assert_resumable(run):

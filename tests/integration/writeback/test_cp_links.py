@@ -15,7 +15,7 @@ from swarmcache.values.locations import OWN_DIRECTORY
 from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.link_targets import LINKED
 from swarmcache.writeback.tree.stager import LINK_OVER_DIRECTORY
-from tests.support.cp.copies import cp, errors, hidden
+from tests.support.writeback.copies import cp, errors, hidden
 
 NO_DAEMON = "/nonexistent/daemon.sock"
 INPUT = "the only copy"

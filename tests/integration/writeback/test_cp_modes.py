@@ -10,8 +10,8 @@ import pytest
 
 from swarmcache import Client
 from swarmcache.writeback.modes import PRIVATE
-from tests.support.cp.copies import cp
 from tests.support.local_daemons import LocalDaemons
+from tests.support.writeback.copies import cp
 
 pytestmark = pytest.mark.slow
 

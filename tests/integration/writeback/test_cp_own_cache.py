@@ -7,7 +7,7 @@ import pytest
 from swarmcache.run.workspace.places import kept_name
 from swarmcache.values.locations import OWN_DIRECTORY, swarm_prefix
 from swarmcache.writeback.tree.listing import LEFT_OUT
-from tests.support.cp.copies import cp, errors, visible
+from tests.support.writeback.copies import cp, errors, visible
 
 JOB_CACHE = f"{swarm_prefix(os.geteuid())}stable0.cache"
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from swarmcache.engine.layout.user_tree import acl_for
 from swarmcache.writeback.target import WRITE_PROTECTED
-from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
+from tests.support.writeback.copies import cp, errors
 
 each_form = pytest.mark.parametrize("source", ["out/file", "out/."])
 

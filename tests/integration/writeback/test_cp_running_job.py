@@ -1,6 +1,6 @@
 """``cp -r`` beside a job that saves, renames and rotates checkpoints at each step of the copy.
 
-The generated jobs and their rules are in ``tests/support/running_job.py``.
+The generated jobs and their rules are in ``tests/support/writeback/running_job.py``.
 ``CP_SEEDS=100:1000`` runs further seeds.
 """
 
@@ -13,7 +13,7 @@ import pytest
 from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.writeback.logic.copy_passes import PAUSES_MAX
 from swarmcache.writeback.tree import listing
-from tests.support.cp.copies import (
+from tests.support.writeback.copies import (
     SHARD_BYTES,
     append,
     cp,
@@ -24,7 +24,7 @@ from tests.support.cp.copies import (
     replace,
     visible,
 )
-from tests.support.running_job import sync_beside_job
+from tests.support.writeback.running_job import sync_beside_job
 
 FIRST_SEED, END_SEED = map(int, os.environ.get("CP_SEEDS", "0:120").split(":"))
 QUICK_SEEDS = 6

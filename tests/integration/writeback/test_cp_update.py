@@ -22,7 +22,7 @@ from swarmcache.writeback.tree import copy as tree_copy
 from swarmcache.writeback.tree import listing
 from swarmcache.writeback.tree.publishing import is_unfinished_copy
 from swarmcache.writeback.updates import NEWER, earlier_mtime_ns, is_up_to_date
-from tests.support.cp.copies import append, cp, errors, hidden, once_at, save, visible
+from tests.support.writeback.copies import append, cp, errors, hidden, once_at, save, visible
 
 NO_DAEMON = "/nonexistent/daemon.sock"
 SECOND_NS = 10**9

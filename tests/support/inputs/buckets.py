@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mock_bucket import MockBucket
+from tests.support.inputs.mock_bucket import MockBucket
 
 MIB = 1 << 20
 FILES = {"large": os.urandom(3 * MIB), "d/small": b"small", "d/e/empty": b"", "a b+%20é": b"odd"}

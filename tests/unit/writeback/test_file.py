@@ -11,8 +11,8 @@ from swarmcache.errors import CopyFailed
 from swarmcache.writeback import content, file
 from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.source_changes import GROWN
-from tests.support.cp.files import MTIME_NS, fail
 from tests.support.descriptors import has_open
+from tests.support.writeback.files import MTIME_NS, fail
 
 CONTENT = b"3 pieces\0\1\2"  # not text, which would make any file a log
 

@@ -8,8 +8,8 @@ from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from swarmcache.writeback.target import LATER_MTIME
 from swarmcache.writeback.tree import publishing
 from swarmcache.writeback.tree.publishing import Publication
-from tests.support.cp.copies import cp, errors, visible
-from tests.support.cp.files import MTIME_NS, fail
+from tests.support.writeback.copies import cp, errors, visible
+from tests.support.writeback.files import MTIME_NS, fail
 
 DIRECTORIES = ["a", "a/inner", "b"]
 

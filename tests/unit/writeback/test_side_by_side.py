@@ -19,10 +19,10 @@ from swarmcache.writeback.copy import _GatheredProgress
 from swarmcache.writeback.run import CopyProgress, Run
 from swarmcache.writeback.target import TAKEN
 from testbed.box import wait_until
-from tests.support.cp.copies import errors, hidden, visible
-from tests.support.cp.files import fail
 from tests.support.overlap import LATENCY_S, Overlap
 from tests.support.scripted_daemon import ScriptedDaemon
+from tests.support.writeback.copies import errors, hidden, visible
+from tests.support.writeback.files import fail
 
 COUNT = 8
 PATIENCE_S = 30

@@ -13,11 +13,7 @@ from enum import Enum
 from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.charges import Common
 from swarmcache.directories.records.record import CachedDirectory, Record, Scope
-from swarmcache.directories.store.building.admission import (
-    Allowance,
-    NoRoom,
-    demand_for,
-)
+from swarmcache.directories.store.building.admission import Allowance, NoRoom, demand_for
 from swarmcache.directories.store.building.planning import Plan
 from swarmcache.directories.store.disk import Disk
 from swarmcache.directories.store.registry import Registry, held_replicas

@@ -15,8 +15,8 @@ from swarmcache.engine.client.connection import slot
 from swarmcache.errors import LocalProtocolMismatch
 from swarmcache.system.version import software_version
 from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL
+from tests.support.inputs.mock_bucket import MockBucket
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
-from tests.support.mock_bucket import MockBucket
 from tests.support.scripted_daemon import HANG_UP, ScriptedDaemon
 
 pytestmark = pytest.mark.slow

@@ -16,10 +16,10 @@ from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached
 from swarmcache.writeback.target import WRITE_PROTECTED
 from testbed.box import wait_until
-from tests.support.cp.copies import cp, errors
 from tests.support.disk_helpers import as_stranger
+from tests.support.inputs.mock_bucket import MockBucket
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
-from tests.support.mock_bucket import MockBucket
+from tests.support.writeback.copies import cp, errors
 
 pytestmark = pytest.mark.slow
 MIB = 1 << 20

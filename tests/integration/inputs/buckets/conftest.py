@@ -3,8 +3,8 @@ import os
 import pytest
 
 from swarmcache import Client
+from tests.support.inputs.mock_bucket import MockBucket
 from tests.support.local_daemons import LocalDaemons
-from tests.support.mock_bucket import MockBucket
 
 
 @pytest.fixture

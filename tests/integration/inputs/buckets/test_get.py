@@ -19,8 +19,8 @@ from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.inputs.buckets.siblings import ObjectSiblings
 from testbed.box import wait_until
 from tests.support.inputs.buckets import FILES, MIB, content, store
+from tests.support.inputs.mock_bucket import Pause, Refuse
 from tests.support.local_daemons import COMMAND, LocalDaemons
-from tests.support.mock_bucket import Pause, Refuse
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.support import mock_bucket
+from tests.support.inputs import mock_bucket
 from tests.support.run.jobs import SWARMCACHE, run
 
 pytestmark = pytest.mark.slow

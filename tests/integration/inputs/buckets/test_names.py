@@ -10,7 +10,7 @@ import pytest
 
 from swarmcache import Client, aio
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
-from tests.support import mock_bucket
+from tests.support.inputs import mock_bucket
 from tests.support.inputs.buckets import MIB, content, store
 from tests.support.local_daemons import COMMAND
 from tests.support.run.jobs import run

@@ -14,8 +14,8 @@ from swarmcache.engine.client import streaming
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached, ReasonCode
 from testbed.box import wait_until
+from tests.support.inputs.mock_bucket import Pause
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
-from tests.support.mock_bucket import Pause
 
 pytestmark = pytest.mark.slow
 

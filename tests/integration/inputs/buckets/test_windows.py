@@ -9,8 +9,8 @@ import pytest
 
 from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
 from swarmcache.engine.client.files.exchanges import FEW_FILES
+from tests.support.inputs.mock_bucket import Refuse
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
-from tests.support.mock_bucket import Refuse
 
 pytestmark = pytest.mark.slow
 

@@ -27,7 +27,7 @@ from swarmcache.system.clock import now_s
 from swarmcache.system.service import worker_count
 from swarmcache.system.service.buffers import own_buffer, private_buffer
 from testbed.box import wait_until
-from tests.support.file_workers import is_running, workers_of
+from tests.support.directories.file_workers import is_running, workers_of
 
 PATIENCE_S = 60
 CORES = 3

@@ -22,8 +22,8 @@ from swarmcache.inputs.buckets.objects import version_of
 from swarmcache.inputs.buckets.outages import OUTAGE_MAX_S, Outage
 from swarmcache.system import lazy_imports
 from testbed import no_cloud
-from tests.support import mock_bucket
-from tests.support.mock_bucket import Cut, Drop, MockBucket, Refuse
+from tests.support.inputs import mock_bucket
+from tests.support.inputs.mock_bucket import Cut, Drop, MockBucket, Refuse
 
 SIZE = 700_000
 DATA = os.urandom(SIZE)

@@ -15,8 +15,8 @@ from swarmcache.inputs.buckets.bucket import (
 )
 from swarmcache.inputs.buckets.objects import version_from
 from swarmcache.inputs.patterns import parse_patterns
-from tests.support import mock_bucket
-from tests.support.mock_bucket import MockBucket, Refuse
+from tests.support.inputs import mock_bucket
+from tests.support.inputs.mock_bucket import MockBucket, Refuse
 
 
 def ignore(_reason):

@@ -17,8 +17,8 @@ from swarmcache.inputs.buckets import prefixes
 from swarmcache.inputs.buckets.prefixes import Inventory, Prefix
 from swarmcache.inputs.buckets.urls import BucketUrl
 from swarmcache.inputs.hub.name import parse
-from tests.support import mock_bucket
-from tests.support.mock_bucket import MockBucket, Refuse
+from tests.support.inputs import mock_bucket
+from tests.support.inputs.mock_bucket import MockBucket, Refuse
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.protocol import Input, Kind, Options
 from swarmcache.run.workspace.links import path_for_job
 from tests.support.inputs.buckets import server
-from tests.support.mock_bucket import Refuse
+from tests.support.inputs.mock_bucket import Refuse
 
 __all__ = ["server"]  # fixture
 

@@ -8,7 +8,7 @@ import pytest
 from swarmcache.inputs.hub import coordination, downloader, tasks
 from swarmcache.inputs.hub.name import parse
 from swarmcache.inputs.hub.tasks import Cause, Task
-from tests.support.mock_hub import TOKEN, MockHub, blob_of, fill_cache
+from tests.support.inputs.mock_hub import TOKEN, MockHub, blob_of, fill_cache
 
 
 @pytest.fixture

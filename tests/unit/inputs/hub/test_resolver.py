@@ -14,7 +14,7 @@ from swarmcache.inputs.hub.jobs import Pinned, job_variables, make_hub_cache, pi
 from swarmcache.inputs.hub.repository import Repository
 from swarmcache.inputs.hub.tasks import Cause, Outcome
 from swarmcache.inputs.hub.variables import Variables
-from tests.support.mock_hub import blob_of, commit_of, content_of, fill_cache
+from tests.support.inputs.mock_hub import blob_of, commit_of, content_of, fill_cache
 
 NAME = b"hf://org/model"
 FILES = {"config.json": b"{}", "model.bin": b"weights", "onnx/model.onnx": b"other"}

@@ -9,8 +9,8 @@ import pytest
 
 from swarmcache.run.task.interpreter import main_command
 from swarmcache.run.task.wrappers import wrapper_variables
-from tests.support.inheritance import CALLER, PROBE, differences
 from tests.support.programs import run, write_program
+from tests.support.run.inheritance import CALLER, PROBE, differences
 from tests.support.run.workspaces import SWARM
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from testbed.box import Box, require, wait_until
 from testbed.slurm import PATH, TIMEOUT_S, UID, Slurm, missing_programs
-from tests.support.closing_report import without_other_reads
+from tests.support.run.closing_report import without_other_reads
 
 # Each node's own disk. The hosts of a box share /tmp, and their /var/tmp is a tmpfs.
 SCRATCH, SCRATCH_MIB = "/run/scratch", 128

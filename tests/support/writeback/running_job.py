@@ -1,7 +1,7 @@
 """A seeded job that writes at each step of a ``cp -r``, and the rules that the copy must keep.
 
 Time is virtual, so a seed repeats. With the Python of any release from 0.8.0 on,
-``python -P tests/support/running_job.py FIRST END`` prints what it does with these seeds.
+``python -P tests/support/writeback/running_job.py FIRST END`` prints what it does with these seeds.
 """
 
 import itertools

@@ -10,7 +10,15 @@ import os
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from tests.support.edited_tree import ABSENT, MARK, VENV, EditedTree, Seen, is_within, join
+from tests.support.directories.edited_tree import (
+    ABSENT,
+    MARK,
+    VENV,
+    EditedTree,
+    Seen,
+    is_within,
+    join,
+)
 from tests.support.job_processes import JOB_MARK
 
 INVARIANTS = {
