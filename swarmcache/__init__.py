@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         SwarmcacheError,
     )
     from swarmcache.locating.client import FileLocations, Replica
-    from swarmcache.writeback.run import CopyProgress
+    from swarmcache.writeback.session import CopyProgress
 
 __all__ = [
     "Answer",
@@ -67,7 +67,7 @@ _MODULES = {
     "engine.client.answers": ("Answer", "Progress"),
     "engine.client.holds": ("Hold",),
     "locating.client": ("FileLocations", "Replica"),
-    "writeback.run": ("CopyProgress",),
+    "writeback.session": ("CopyProgress",),
     # Not public. ``run/processes.py`` asks each node for it, whichever release that has.
     "values.protocol_numbers": ("NETWORK_PROTOCOL",),
 }

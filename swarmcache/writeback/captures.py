@@ -11,7 +11,7 @@ from swarmcache.engine.client.files.source import Source, open_source
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system import open_files
 from swarmcache.system.lazy_imports import IMPORTING
-from swarmcache.writeback.run import copy_errors
+from swarmcache.writeback.session import copy_errors
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES, is_open_for_writing
 
 

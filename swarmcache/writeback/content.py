@@ -16,7 +16,7 @@ from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.files.source import Source
 from swarmcache.errors import CopyFailed
 from swarmcache.writeback.dirty_pages import Writeback
-from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run, copy_errors
+from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.writeback.source_changes import GROWN, has_grown, is_log
 
 PIECE_BYTES = 512 * 1024

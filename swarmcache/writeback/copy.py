@@ -22,7 +22,7 @@ from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.locations import MOUNTS_VARIABLE
 from swarmcache.writeback.deferred_signals import await_publications
 from swarmcache.writeback.file_list import ListCopy
-from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run
+from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.tree.copy import TreeCopy
 from swarmcache.writeback.tree.entries import Entry
 from swarmcache.writeback.tree.named import named_entries

@@ -42,7 +42,7 @@ from swarmcache.writeback.link_targets import replaced_copy
 from swarmcache.writeback.permissions import Permissions
 from swarmcache.writeback.pipeline import Position, Step
 from swarmcache.writeback.replica import WaitingOffers, Written, offer
-from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run, copy_errors
+from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run, copy_errors
 from swarmcache.writeback.source_changes import (
     MARKER_MAX_BYTES,
     has_grown,

@@ -22,7 +22,7 @@ from swarmcache.writeback.link_targets import (
 )
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
 from swarmcache.writeback.replica import WaitingOffers
-from swarmcache.writeback.run import CopyOutcome, Run
+from swarmcache.writeback.session import CopyOutcome, Run
 from swarmcache.writeback.target import TAKEN, real_place
 from swarmcache.writeback.updates import is_up_to_date, notes_on_skip, status_of
 

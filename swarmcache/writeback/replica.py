@@ -40,7 +40,7 @@ from swarmcache.system import open_files
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import Digest
 from swarmcache.writeback.pipeline import has_spare_descriptors
-from swarmcache.writeback.run import CopyOutcome, Run
+from swarmcache.writeback.session import CopyOutcome, Run
 
 _OPEN = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CHANGED = "the source has changed since"

@@ -12,7 +12,7 @@ from swarmcache.engine.client.calls.threads import current_names
 from swarmcache.engine.client.files.source import Source, link_target_of, real_path_of
 from swarmcache.errors import CopyFailed
 from swarmcache.system.linux import O_PATH
-from swarmcache.writeback.run import copy_errors
+from swarmcache.writeback.session import copy_errors
 from swarmcache.writeback.temp_files import LIST
 from swarmcache.writeback.updates import notes_on_skip, status_of, stays_for_file
 

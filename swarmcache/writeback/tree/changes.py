@@ -21,7 +21,7 @@ from swarmcache.writeback.logic import late_entries
 from swarmcache.writeback.logic.checkpoint_names import names_one_checkpoint
 from swarmcache.writeback.logic.late_entries import Change, Verdict, outermost
 from swarmcache.writeback.modes import Modes
-from swarmcache.writeback.run import CopyOutcome
+from swarmcache.writeback.session import CopyOutcome
 from swarmcache.writeback.source_changes import (
     GROWN,
     MARKER_MAX_BYTES,

@@ -14,7 +14,7 @@ from swarmcache.writeback.deferred_signals import deferred_signals
 from swarmcache.writeback.logic.copy_passes import Fate, Passes
 from swarmcache.writeback.logic.late_entries import Change
 from swarmcache.writeback.replica import Written, in_batches, offer_published
-from swarmcache.writeback.run import CopyOutcome, CopyProgress, Run
+from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run
 from swarmcache.writeback.source_changes import change_of, outwait_pause, wait_for_writers
 from swarmcache.writeback.tree.changes import (
     check_sources,

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from swarmcache.writeback.logic.late_entries import File, is_awaited, is_within
 from swarmcache.writeback.replica import Written
-from swarmcache.writeback.run import CopyOutcome
+from swarmcache.writeback.session import CopyOutcome
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from swarmcache.writeback.tree.entries import Entry
 

@@ -24,7 +24,7 @@ from swarmcache.writeback.link_targets import (
 )
 from swarmcache.writeback.modes import Modes
 from swarmcache.writeback.pipeline import for_each
-from swarmcache.writeback.run import Run
+from swarmcache.writeback.session import Run
 from swarmcache.writeback.target import real_place
 from swarmcache.writeback.tree.entries import Entry, Paths
 from swarmcache.writeback.tree.listing import LEFT_OUT, is_cache, list_entries

@@ -23,7 +23,7 @@ from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback.pipeline import for_each
-from swarmcache.writeback.run import CopyOutcome
+from swarmcache.writeback.session import CopyOutcome
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES
 from swarmcache.writeback.target import LATER_MTIME, Predecessors
 from swarmcache.writeback.temp_files import CREATE, open_directory, sync_directory

@@ -41,7 +41,7 @@ from swarmcache.writeback.link_targets import (
 from swarmcache.writeback.logic.late_entries import Change, File, is_within, may_copy, parents
 from swarmcache.writeback.pipeline import OrderedWrites, Position, Step
 from swarmcache.writeback.replica import Written
-from swarmcache.writeback.run import CopyOutcome, Run
+from swarmcache.writeback.session import CopyOutcome, Run
 from swarmcache.writeback.source_changes import MARKER_MAX_BYTES, change_of, is_log, may_be_marker
 from swarmcache.writeback.target import TAKEN
 from swarmcache.writeback.tree.entries import Entry, Paths

@@ -7,7 +7,7 @@ import pytest
 
 from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.daemon_client import Client
-from swarmcache.writeback.run import Run
+from swarmcache.writeback.session import Run
 from tests.support.local_daemons import LocalDaemons
 
 pytestmark = pytest.mark.slow
@@ -61,7 +61,7 @@ def test_a_copy_to_another_device_waits_for_the_slot_and_can_be_cancelled(
             raise InterruptedError
 
     monkeypatch.setattr(run._slot_unused, "wait", waits.append)
-    monkeypatch.setattr("swarmcache.writeback.run.check_cancelled", cancel_after_a_wait)
+    monkeypatch.setattr("swarmcache.writeback.session.check_cancelled", cancel_after_a_wait)
 
     with run.slot(bytes(tmp_path)), pytest.raises(InterruptedError):
         use_slot(run, b"/dev/shm")

@@ -19,7 +19,7 @@ from unittest.mock import patch
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback import copy, source_changes
-from swarmcache.writeback.run import Run
+from swarmcache.writeback.session import Run
 
 DATA = bytes(source_changes.MARKER_MAX_BYTES + 1)
 STEP_S = 0.25

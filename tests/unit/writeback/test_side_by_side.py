@@ -16,7 +16,7 @@ from swarmcache.system.clock import now_s
 from swarmcache.writeback import copy, file, pipeline, replica
 from swarmcache.writeback import dirty_pages as writeback
 from swarmcache.writeback.copy import _GatheredProgress
-from swarmcache.writeback.run import CopyProgress, Run
+from swarmcache.writeback.session import CopyProgress, Run
 from swarmcache.writeback.target import TAKEN
 from testbed.box import wait_until
 from tests.support.overlap import LATENCY_S, Overlap
