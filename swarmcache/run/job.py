@@ -1,5 +1,4 @@
 """Runs the user's COMMAND as a child process, and passes signals and the exit status through."""
-# replaced.
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The output of ``swarmcache cp``. The copying is in ``writeback/``."""
+"""The output of ``swarmcache cp``. The copying is in ``copy.py``."""
 
 from __future__ import annotations
 

@@ -30,6 +30,8 @@ class CopyOutcome:
     ``error``: why it was not copied; ``destination`` is then unchanged. ``unsupervised``: why it
     was copied without a slot. ``not_registered``: why it did not become a replica. ``notes``: other
     remarks. ``errno``: that of the system call which has caused ``error``, if one has.
+
+    A file that ``--update`` has skipped has no ``error`` either.
     """
 
     source: bytes

@@ -192,7 +192,8 @@ class Usage(NamedTuple):
 def closing_report(plan: Plan, outcome: Outcome, waited_s: float, *, succeeded: bool) -> list[str]:
     """The report: how long the job waited, its use of each input, and its other reads.
 
-    ``succeeded``: the command has succeeded, so it has opened and written all that it needs.
+    ``waited_s``: from the start of ``run`` to that of the command. ``succeeded``: the command has
+    succeeded, so it has opened and written all that it needs.
     """
     if not outcome.observations:
         return []

@@ -1,7 +1,5 @@
 """Ways to run work on the event loop: in background tasks, eagerly, or after a timer."""
 
-# MERGED-DOC Runs a coroutine without a task, for work that almost never waits.
-
 from __future__ import annotations
 
 import asyncio
