@@ -26,6 +26,7 @@ class Disk(TypedDict):
     free_bytes: int  # their free space
     used_bytes: int  # the space that the cache uses or has reserved
     file_count: int  # the number of cached files
+    occupied_bytes: int  # the space that all files take, as df shows it
 
 
 class Directory(TypedDict):

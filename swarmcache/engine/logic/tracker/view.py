@@ -73,6 +73,7 @@ class TrackerView:
             "name": node.address.name,
             "connected_s": round(now_s - node.connected_s, 3),
             "capacity_bytes": node.disk.capacity_bytes,
+            "occupied_bytes": node.disk.occupied_bytes,
             "free_bytes": node.disk.free_bytes,
             "used_bytes": node.disk.used_bytes,
             "file_count": node.disk.file_count,
