@@ -28,12 +28,16 @@ from swarmcache.directories.store.building.written_files import PackAt
 from swarmcache.directories.workers.pool import file_workers
 from swarmcache.engine.logic.groups import Fragment
 from swarmcache.engine.wire.snapshot import DirectorySource, Segment, Snapshot
+from swarmcache.errors import NotCached
 from swarmcache.system.service.buffers import ReadData
 from swarmcache.values.ids import VersionId
 
 # Without file workers, a request unpacks one pack at a time if its files are smaller than this on
 # average. Their system calls are so short that a second thread mostly contends for the GIL.
 PARALLEL_FILE_MIN_BYTES = 32 << 10
+
+# A download that an earlier request has left delivers nothing, so one attempt may not be enough.
+FILL_ATTEMPTS_MAX = 8
 
 
 class _WantedPack(NamedTuple):
@@ -250,9 +254,11 @@ class Filler:
             wanted = wanted.widened()  # a file was damaged, or evicted since the plan
 
         filled: list[SegmentFilled] = []
-        while not filled:  # a download that an earlier request has left delivers nothing
+        for _ in range(FILL_ATTEMPTS_MAX):
             await self._get(wanted.version, [number], [wanted], filled.append)
-        return filled[0]
+            if filled:
+                return filled[0]
+        raise NotCached("a pack was downloaded, but did not arrive")
 
     async def _get(
         self,

@@ -30,6 +30,7 @@ from swarmcache.engine.daemon.transfers.chunk_io import ChunkIO, read_failure
 from swarmcache.engine.logic.groups import Fragment, GroupLayout
 from swarmcache.engine.logic.node import events
 from swarmcache.engine.store.chunk_sources import ChunkSource
+from swarmcache.errors import LeaseExpired
 from swarmcache.system.clock import now_s
 from swarmcache.system.service.buffers import ReadData
 from swarmcache.values.ids import Digest, VersionId
@@ -232,7 +233,8 @@ class PackTransfers:
         read_bytes = 0
         fragments = download.served.layout.fragments(effect.first, effect.count)
         try:
-            assert download.read is not None, "a lease without a client"
+            if download.read is None:  # its request has just timed out
+                raise LeaseExpired("no client on this node can read the pack")
             async for read in download.read(fragments, effect.lease_id):
                 read_bytes += read.read_bytes
                 self._count(download, read)

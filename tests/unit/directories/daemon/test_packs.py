@@ -132,3 +132,12 @@ async def test_a_torrent_that_splits_a_single_pack_is_refused(bench):
     PackTransfers(bench.context, bench.io).reserve(events.ReserveSpace(SINGLE, 10))
 
     assert "split a pack" in (await bench.take(events.SpaceRefused)).reason
+
+
+async def test_a_lease_for_a_request_that_has_timed_out_is_no_internal_error(bench):
+    driver = PackTransfers(bench.context, bench.io)
+    await bench.reserve(driver, SINGLE, CHUNK_SIZE_MIN_BYTES)
+
+    failed = await bench.read(driver, SINGLE, 0, 1)
+
+    assert failed.reason == "no client on this node can read the pack"
