@@ -72,9 +72,9 @@ WebSocket = aiohttp.ClientWebSocketResponse | web.WebSocketResponse
 class Link:
     """An open connection. ``identity`` is the authenticated identity of the other side."""
 
-    def __init__(self, socket: WebSocket, keyring: Keyring, side: Initiator | Acceptor) -> None:
+    def __init__(self, websocket: WebSocket, keyring: Keyring, side: Initiator | Acceptor) -> None:
         self.identity = side.peer_identity
-        self._socket = socket
+        self._socket = websocket
         self._keyring = keyring
         self._key = side.key
         self._keys = side.session_keys()
@@ -87,7 +87,7 @@ class Link:
         self._delayed: asyncio.TimerHandle | None = None
         self._idle: asyncio.Event | None = None  # exists while a task waits for ``_write``
         self._closing: asyncio.Task[None] | None = None
-        self._keepalive = Keepalive(socket, PING_S)
+        self._keepalive = Keepalive(websocket, PING_S)
 
     @property
     def remote(self) -> str:
@@ -260,10 +260,12 @@ async def connect(
     frame_max_bytes = STATE_MAX_BYTES if purpose in ("tracker", "stand-in") else FRAME_MAX_BYTES
     try:
         async with asyncio.timeout(timeout_s or HANDSHAKE_S):
-            socket = await session.ws_connect(
+            websocket = await session.ws_connect(
                 f"http://{address}/v1/{purpose}", max_msg_size=frame_max_bytes
             )
-            return await _closing_on_error(socket, _initiate(socket, keyring, purpose, identity))
+            return await _closing_on_error(
+                websocket, _initiate(websocket, keyring, purpose, identity)
+            )
     except aiohttp.WSServerHandshakeError as error:
         raise PeerUnavailable(f"{address} is no swarmcache {purpose}") from error
     except aiohttp.ServerTimeoutError as error:
@@ -325,52 +327,54 @@ async def serve(
 
     A protocol violation or an incompatible side closes the connection and logs one line.
     """
-    socket = web.WebSocketResponse(max_msg_size=FRAME_MAX_BYTES, compress=False, timeout=1.0)
+    websocket = web.WebSocketResponse(max_msg_size=FRAME_MAX_BYTES, compress=False, timeout=1.0)
     try:
-        await socket.prepare(request)
-        link = await _accept_in_time(socket, _accept(socket, keyring, purpose, identity, reject))
+        await websocket.prepare(request)
+        link = await _accept_in_time(
+            websocket, _accept(websocket, keyring, purpose, identity, reject)
+        )
         mark_authenticated(request)
         await talk(link)
     except SwarmcacheError as error:
         log.warning("%s: %s", request.remote, error)
     except (ConnectionError, aiohttp.ClientError) as error:
         log.info("%s disconnected before the handshake: %s", request.remote, error)
-        if not socket.prepared:
+        if not websocket.prepared:
             return web.Response()  # never read, but aiohttp needs one to finish
-    return socket
+    return websocket
 
 
-async def _accept_in_time(socket: web.WebSocketResponse, handshake: Awaitable[Link]) -> Link:
+async def _accept_in_time(websocket: web.WebSocketResponse, handshake: Awaitable[Link]) -> Link:
     try:
         async with asyncio.timeout(HANDSHAKE_S):
-            return await _closing_on_error(socket, handshake)
+            return await _closing_on_error(websocket, handshake)
     except TimeoutError as error:
         raise PeerUnavailable("the connecting side did not authenticate in time") from error
 
 
-async def _closing_on_error(socket: WebSocket, handshake: Awaitable[Link]) -> Link:
+async def _closing_on_error(websocket: WebSocket, handshake: Awaitable[Link]) -> Link:
     try:
         return await handshake
     except asyncio.CancelledError:  # usually by a timeout
-        await socket.close(code=_GAVE_UP)
+        await websocket.close(code=_GAVE_UP)
         raise
     except (SwarmcacheError, TypeError):
-        await socket.close()
+        await websocket.close()
         raise
 
 
 async def _initiate(
-    socket: aiohttp.ClientWebSocketResponse, keyring: Keyring, purpose: Purpose, identity: bytes
+    websocket: aiohttp.ClientWebSocketResponse, keyring: Keyring, purpose: Purpose, identity: bytes
 ) -> Link:
     """Run the connecting side of the handshake."""
     side = Initiator(keyring, purpose, os.urandom(NONCE_BYTES), identity)
-    await socket.send_bytes(side.first())
-    await _exchange(socket, side)
-    return Link(socket, keyring, side)
+    await websocket.send_bytes(side.first())
+    await _exchange(websocket, side)
+    return Link(websocket, keyring, side)
 
 
 async def _accept(
-    socket: web.WebSocketResponse,
+    websocket: web.WebSocketResponse,
     keyring: Keyring,
     purpose: Purpose,
     identity: bytes,
@@ -378,26 +382,26 @@ async def _accept(
 ) -> Link:
     """Run the accepting side of the handshake, and send any refusal that ``reject`` returns."""
     side = Acceptor(keyring, purpose, os.urandom(NONCE_BYTES), identity)
-    await _exchange(socket, side)
+    await _exchange(websocket, side)
     try:
-        return Link(socket, keyring, side)
+        return Link(websocket, keyring, side)
     except Incompatible as why:
         if reject is not None and (refusal := reject(side.peer_identity, why)) is not None:
             with suppress(ConnectionError):  # it has found the cause too, and left
-                await socket.send_bytes(side.seal_refusal(_encode_batch([encode(refusal)])))
+                await websocket.send_bytes(side.seal_refusal(_encode_batch([encode(refusal)])))
         raise
 
 
-async def _exchange(socket: WebSocket, side: Initiator | Acceptor) -> None:
+async def _exchange(websocket: WebSocket, side: Initiator | Acceptor) -> None:
     while not side.done:
-        answer = side.handle(await _receive_frame(socket, side))
+        answer = side.handle(await _receive_frame(websocket, side))
         if answer is not None:
-            await socket.send_bytes(answer)
+            await websocket.send_bytes(answer)
 
 
-async def _receive_frame(socket: WebSocket, side: Initiator | Acceptor) -> bytes:
+async def _receive_frame(websocket: WebSocket, side: Initiator | Acceptor) -> bytes:
     """The next frame of the handshake. Raises AuthenticationFailed, BadMessage, PeerUnavailable."""
-    frame = await socket.receive()
+    frame = await websocket.receive()
     if frame.type is _BINARY:
         return bytes(frame.data)
     if frame.type not in _CLOSED:
