@@ -177,7 +177,7 @@ def _adapt_for_mypyc(module: Path) -> None:
     constants become ``Final``.
     """
     text = re.sub(r", slots=True|slots=True(, )?", "", module.read_text())
-    text = text.replace("from msgspec import Struct\n", "from dataclasses import dataclass\n")
+    text = re.sub(r"from msgspec import Struct\b", "from dataclasses import dataclass", text)
     text = text.replace("from msgspec.structs import replace", "from dataclasses import replace")
     text = re.sub(r"^class (\w+)\(Struct\):", r"@dataclass\nclass \1:", text, flags=re.M)
     text, count = re.subn(

@@ -7,6 +7,7 @@ import inspect
 import json
 import os
 import pkgutil
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -53,6 +54,20 @@ def test_a_compiled_simulation_has_the_same_trace(tmp_path: Path) -> None:
     expected = SCENARIOS["racks"](ClusterSettings(20, seed=3), size_bytes, None)
     assert json.loads(run.stdout)["trace_digest"] == expected.trace_digest
     assert compiled.compiled_copy(tmp_path, SOME_MODULES, optimization="0") == copy
+
+
+@pytest.mark.slow
+def test_each_module_can_be_imported_once_it_is_adapted_for_the_compiler(tmp_path: Path) -> None:
+    for package in compiled.PACKAGES:
+        shutil.copytree(compiled.ROOT / package, tmp_path / package)
+    for module in compiled.MODULES:
+        compiled._adapt_for_mypyc(tmp_path / module)
+
+    names = ", ".join(module.removesuffix(".py").replace("/", ".") for module in compiled.MODULES)
+    words = [sys.executable, "-c", f"import {names}"]
+    imported = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert imported.stderr == ""
 
 
 def test_no_compiled_class_has_an_interpreted_subclass() -> None:
