@@ -18,12 +18,12 @@ from collections.abc import Iterable
 from swarmcache.engine.client import branches, lanes  # noqa: F401
 from swarmcache.engine.client import daemon_client as client
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.calls.threads import TimedOut, call
 from swarmcache.engine.client.daemon_client import AnyPath
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, real_path_of
 from swarmcache.engine.client.holds import Hold
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.client.request import Request, originals
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.errors import CopyFailed, NotCached, SourceUnreadable
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.system.open_files import close_before_exit

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import find, settings, strategies
 
 from swarmcache.directories.workers import pool
-from swarmcache.engine.client.connection import local_socket
+from swarmcache.engine.client import local_socket
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.system.service.start_up import lasting_imports
 from testbed import no_cloud

@@ -1,6 +1,6 @@
 """Clients that copy files to the file server (``swarmcache cp``), a piece at a time.
 
-Models ``swarmcache/engine/client/connection/slot.py``. The client requests a slot from its daemon,
+Models ``swarmcache/engine/client/slot.py``. The client requests a slot from its daemon,
 writes until the deadline of the last *promise* on its own clock, and acknowledges every message. If
 the daemon is gone it retries for a while, then writes without a slot, as it does without a tracker.
 
@@ -21,7 +21,7 @@ from simulations.model.nodes import Node
 from simulations.model.racks import between
 from simulations.model.runtime import Runtime
 from simulations.model.settings import FILE_SERVER, USER
-from swarmcache.engine.client.connection.slot import RESTART_WAIT_S, RETRY_S
+from swarmcache.engine.client.slot import RESTART_WAIT_S, RETRY_S
 from swarmcache.engine.logic.node.events import (
     AnswerNoSlot,
     AnswerSlot,

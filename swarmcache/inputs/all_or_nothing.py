@@ -15,10 +15,10 @@ from itertools import chain
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, NewCopy
 from swarmcache.engine.client.batches import looking_ahead, opened_sources
-from swarmcache.engine.client.connection.cache_client import ask
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.holds import Holder
 from swarmcache.engine.client.listing import Listing
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.wire.local import LOCATIONS_FILES_MAX, CachedFile, Ls, Rm
 from swarmcache.errors import ReasonCode, SourceUnreadable, SwarmcacheError
 from swarmcache.locating.client import files_of, local_path, members_by_path, room_for

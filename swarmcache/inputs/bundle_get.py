@@ -14,11 +14,11 @@ from functools import partial
 
 from swarmcache.engine.client.answers import Answer, MountedAnswer
 from swarmcache.engine.client.bundles import NoBundle, is_member, read_lines_if_bundle, write_result
-from swarmcache.engine.client.calls.threads import GRACE_S, enter_directories_of, side_by_side
-from swarmcache.engine.client.connection.local_socket import Connections, reason_of
 from swarmcache.engine.client.files.exchanges import reported
 from swarmcache.engine.client.files.source import lexists, real_path_of, requested_path
+from swarmcache.engine.client.local_socket import Connections, reason_of
 from swarmcache.engine.client.request import Held
+from swarmcache.engine.client.threads import GRACE_S, enter_directories_of, side_by_side
 from swarmcache.errors import ReasonCode, SourceUnreadable
 from swarmcache.system.copies import user_directory_of
 from swarmcache.system.lazy_imports import IMPORTING

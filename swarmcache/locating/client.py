@@ -21,10 +21,10 @@ from swarmcache.directories.client.get import snapshot_of
 from swarmcache.directories.client.root import Root
 from swarmcache.engine.client.batches import looking_ahead, opened_sources
 from swarmcache.engine.client.bundles import NoBundle, read_if_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
-from swarmcache.engine.client.connection.local_socket import Connection, Connections
 from swarmcache.engine.client.files.source import Source, is_directory, open_source, real_path_of
 from swarmcache.engine.client.listing import Listing
+from swarmcache.engine.client.local_socket import Connection, Connections
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.local import (
     LOCATIONS_FILES_MAX,
     AboutPlaces,

@@ -6,8 +6,8 @@ import glob
 import os
 from dataclasses import dataclass
 
-from swarmcache.engine.client.calls.names import SELECTION_ADVICE
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.names import SELECTION_ADVICE
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic.protocol import Options
 from swarmcache.values.globs import Globs, has_wildcard, literal_start
 from swarmcache.values.paths import with_ancestors

@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name, is_too_long
+from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name, is_too_long
 from swarmcache.run.logic.protocol import Input, Kind
 from swarmcache.system.console import BadOption
 from swarmcache.system.linux import PATH_MAX

@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterator
 
 from swarmcache.engine.client.answers import Answer, MountedAnswer
-from swarmcache.engine.client.calls.threads import enter_directories_of, side_by_side
 from swarmcache.engine.client.files.source import real_path_of, requested_path
+from swarmcache.engine.client.threads import enter_directories_of, side_by_side
 from swarmcache.errors import ReasonCode
 from swarmcache.system.job_mounts import own_points
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, islice
 
-from swarmcache.engine.client.calls.names import may_be_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.names import may_be_bundle
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic.protocol import Input, Kind
 
 _CHECKED_AT_ONCE = 256  # after which the first writable entry ends the search

@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from swarmcache.engine.client.connection.local_socket import Connection, connect, standing_sockets
+from swarmcache.engine.client.local_socket import Connection, connect, standing_sockets
 from swarmcache.engine.wire.status import Encryption
 from swarmcache.errors import ConfigError, DaemonUnavailable, LocalProtocolMismatch, SwarmcacheError
 from swarmcache.values.locations import find_config_file

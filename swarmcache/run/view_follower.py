@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.surroundings import (
     INPUT,

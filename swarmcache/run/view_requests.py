@@ -8,9 +8,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 
-from swarmcache.engine.client.connection import cache_client
-from swarmcache.engine.client.connection.cache_client import LISTED_MAX_BYTES, batches_of_paths
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client import cache_client
+from swarmcache.engine.client.cache_client import LISTED_MAX_BYTES, batches_of_paths
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.wire.local import (
     AboutViews,
     LinkIntoView,

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run import system_calls
 from swarmcache.run.inotify import events_in, name_in, watch_of
 from swarmcache.system.procfs import descriptors_of, is_open_for_writing, processes_of

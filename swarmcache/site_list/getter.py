@@ -19,8 +19,8 @@ import msgspec
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.directories.client.get import NoRoomAnswer
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, Progress
-from swarmcache.engine.client.connection.local_socket import Connections, reason_of
 from swarmcache.engine.client.directory_options import DirectoryOptions
+from swarmcache.engine.client.local_socket import Connections, reason_of
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_answers
 from swarmcache.engine.wire.directories import Need

@@ -5,7 +5,7 @@ waiting. Calls that the kernel answers from its caches thus need no threads, whi
 contend for the GIL, and a mount that hangs from the start blocks a single thread. A helper does not
 keep the process from exiting.
 
-Imported on a cache hit of several files: see ``engine/client/connection/local_socket.py``.
+Imported on a cache hit of several files: see ``engine/client/local_socket.py``.
 
 Invariant: no call is running when the loop ends, unless a signal handler has raised an exception.
 """

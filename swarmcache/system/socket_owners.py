@@ -1,6 +1,6 @@
 """Who is behind a UNIX socket, and whether a client may trust that user.
 
-Imported on every cache hit: see ``engine/client/connection/local_socket.py``.
+Imported on every cache hit: see ``engine/client/local_socket.py``.
 """
 
 from __future__ import annotations

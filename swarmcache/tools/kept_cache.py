@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from swarmcache.engine.client.connection.local_socket import standing_sockets
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.errors import ConfigError, DaemonUnavailable, ReasonCode
 from swarmcache.system.console import report
 

@@ -1,6 +1,6 @@
 """Default paths, reserved file names, and the search for the settings file.
 
-Imported on every cache hit: see ``engine/client/connection/local_socket.py``.
+Imported on every cache hit: see ``engine/client/local_socket.py``.
 
 root's daemon serves the whole node from the usual system directories. Any other user's daemon uses
 ``/var/tmp/swarmcache-UID``, which is on a local disk, survives reboots, is writable without setup

@@ -12,8 +12,8 @@ import os
 
 from blake3 import blake3
 
-from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.files.source import Source
+from swarmcache.engine.client.slot import Slot
 from swarmcache.errors import CopyFailed
 from swarmcache.writeback.dirty_pages import Writeback
 from swarmcache.writeback.session import CopyOutcome, CopyProgress, Run, copy_errors

@@ -13,9 +13,9 @@ from dataclasses import replace
 from functools import partial
 
 from swarmcache.engine.client.bundles import NoBundle, read_if_bundle
-from swarmcache.engine.client.calls.threads import TimedOut, stream
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import is_directory
+from swarmcache.engine.client.threads import TimedOut, stream
 from swarmcache.errors import SourceUnreadable, UsageError
 from swarmcache.system.clock import now_s
 from swarmcache.system.lazy_imports import IMPORTING

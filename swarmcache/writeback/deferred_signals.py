@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from swarmcache.engine.client.calls.threads import POLL_S
+from swarmcache.engine.client.threads import POLL_S
 
 # Then the file server counts as hung. Slurm sends SIGKILL 30 s after SIGTERM.
 STALL_S = 10.0

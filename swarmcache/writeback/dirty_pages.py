@@ -26,8 +26,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from swarmcache.engine.client.calls.names import nfs_options
-from swarmcache.engine.client.calls.threads import POLL_S, check_cancelled
+from swarmcache.engine.client.names import nfs_options
+from swarmcache.engine.client.threads import POLL_S, check_cancelled
 from swarmcache.system.files.disk_calls import write_all
 from swarmcache.system.libc import libc
 

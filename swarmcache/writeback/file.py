@@ -26,10 +26,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 from swarmcache.chunks import TICK_NS_MAX, TIME_STEP_NS_MAX, FileVersion
-from swarmcache.engine.client.calls.threads import Cancelled, check_cancelled
-from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.client.files.source import Source, open_source, real_path_of
+from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.threads import Cancelled, check_cancelled
 from swarmcache.errors import CopyFailed, SourceUnreadable
 from swarmcache.system import open_files
 from swarmcache.system.clock import now_s

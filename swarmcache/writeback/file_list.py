@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
-from swarmcache.engine.client.calls.threads import check_cancelled
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.writeback.file import FileCopy
 from swarmcache.writeback.link_targets import (
     LINKED,

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from swarmcache.engine.client.calls.names import is_hub_name
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, is_unsupported_url
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.terminal.meter import Meter
 from swarmcache.engine.terminal.tally import Figures, name_text
 from swarmcache.errors import UsageError

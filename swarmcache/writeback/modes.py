@@ -12,7 +12,7 @@ import stat
 import threading
 from contextlib import suppress
 
-from swarmcache.engine.client.calls.names import is_too_long
+from swarmcache.engine.client.names import is_too_long
 from swarmcache.engine.wire.layers import without_layer
 from swarmcache.system.copies import is_user_directory
 from swarmcache.system.job_mounts import own_points

@@ -20,7 +20,8 @@ from enum import IntEnum, auto
 from queue import SimpleQueue
 from typing import Generic, TypeVar
 
-from swarmcache.engine.client.calls.threads import (
+from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
+from swarmcache.engine.client.threads import (
     Call,
     Cancelled,
     Wakeup,
@@ -30,7 +31,6 @@ from swarmcache.engine.client.calls.threads import (
     side_by_side,
     start_thread,
 )
-from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.system.side_by_side import HELPERS_MAX, can_have_helpers
 
 # A thread has up to five open, and the sixth allows for the locks of the staging directories.

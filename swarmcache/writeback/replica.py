@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
-from swarmcache.engine.client.connection import cache_client
-from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, reason_of
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, reason_of
+from swarmcache.engine.client.threads import check_cancelled, side_by_side
 from swarmcache.engine.wire.local import (
     OFFERS_MAX,
     OFFERS_MAX_BYTES,

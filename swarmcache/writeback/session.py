@@ -11,10 +11,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 
-from swarmcache.engine.client.calls.threads import POLL_S, check_cancelled
-from swarmcache.engine.client.connection.local_socket import reason_of
-from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.threads import POLL_S, check_cancelled
 from swarmcache.errors import CopyFailed
 from swarmcache.system.clock import now_s
 from swarmcache.system.linux import O_PATH

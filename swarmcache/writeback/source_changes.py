@@ -13,8 +13,8 @@ import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
 
-from swarmcache.engine.client.calls.names import nfs_options
 from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.client.names import nfs_options
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.files.leases import may_have_writer
 from swarmcache.system.lazy_imports import IMPORTING

@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarmcache.chunks import TIME_STEP_NS_MAX, time_step_ns
-from swarmcache.engine.client.calls.threads import current_names
 from swarmcache.engine.client.files.source import Source, link_target_of, real_path_of
+from swarmcache.engine.client.threads import current_names
 from swarmcache.errors import CopyFailed
 from swarmcache.system.linux import O_PATH
 from swarmcache.writeback.session import copy_errors

@@ -28,7 +28,7 @@ from itertools import islice
 
 from blake3 import blake3
 
-from swarmcache.engine.client.calls.names import nfs_options
+from swarmcache.engine.client.names import nfs_options
 from swarmcache.system import open_files
 from swarmcache.system.clock import boot_uuid
 from swarmcache.system.confined import open_within, status_within

@@ -6,7 +6,7 @@ import math
 import os
 import stat
 
-from swarmcache.engine.client.calls.threads import current_names
+from swarmcache.engine.client.threads import current_names
 
 NEWER = "left as it is, because it is newer than its source, which differs from it"
 _SECOND_NS = 10**9

@@ -14,13 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import (
-    REPLY_MAX_BYTES,
-    Connection,
-    parse_answer,
-    path_of,
-)
 from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection, parse_answer, path_of
 from swarmcache.engine.layout.user_tree import User, acl_for
 from swarmcache.errors import CacheDirUnusable, DirectoryUnusable
 from swarmcache.system.files.attributes import ACL_NAME

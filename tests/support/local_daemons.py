@@ -27,9 +27,7 @@ from testbed.fork_server import NO_CERTIFICATES, Forked
 
 PACKAGE_PARENT = Path(swarmcache.__file__).parent.parent
 # For a child process, what the fixture ``_no_swarms_of_others`` does for a test's own.
-NO_SWARMS = (
-    "from swarmcache.engine.client.connection import local_socket; local_socket.SWARMS_DIRS = ()\n"
-)
+NO_SWARMS = "from swarmcache.engine.client import local_socket; local_socket.SWARMS_DIRS = ()\n"
 COMMAND = [
     sys.executable,
     "-c",

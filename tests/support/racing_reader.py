@@ -23,8 +23,8 @@ from random import Random
 
 from blake3 import blake3
 
-from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, Connection
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection
 
 OTHERS_MAX = 6  # files requested while another one is in use
 

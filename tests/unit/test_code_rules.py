@@ -28,7 +28,7 @@ HIT_MODULES = {
     "engine.client",
     "engine.client.daemon_client",
     "engine.client.files.exchanges",
-    "engine.client.connection.local_socket",
+    "engine.client.local_socket",
     "engine.client.answers",
     "engine.client.files.messages",
     "engine.client.request",

@@ -19,10 +19,10 @@ from swarmcache.directories.client.packs import Pack
 from swarmcache.directories.client.trees import Tree, Work
 from swarmcache.directories.workers.pool import Gate, file_workers
 from swarmcache.engine.client.answers import Answer, NewCopy, Progress
-from swarmcache.engine.client.calls.workers import Workers
-from swarmcache.engine.client.connection.local_socket import Connections, reason_of
-from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.local_socket import Connections, reason_of
+from swarmcache.engine.client.slot import Slot
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import (
     EntryUnreadable,
     GetFiles,

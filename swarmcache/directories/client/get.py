@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.session import DaemonLost, Session
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.exchanges import ATTEMPTS_MAX, reported
 from swarmcache.engine.client.files.source import (
@@ -21,6 +20,7 @@ from swarmcache.engine.client.files.source import (
     is_denied,
     real_path_of,
 )
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.request import Request, SiblingCheck
 from swarmcache.engine.wire.directories import FROM_CLIENT_MAX_BYTES, Done, Fallback, Need
 from swarmcache.engine.wire.snapshot import Snapshot

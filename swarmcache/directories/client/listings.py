@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from swarmcache.engine.client.calls.names import nfs_options
+from swarmcache.engine.client.names import nfs_options
 from swarmcache.system.files.server_stat import cached_stat
 from swarmcache.values.batches import batches
 

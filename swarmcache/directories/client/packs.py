@@ -20,9 +20,9 @@ from swarmcache.directories.client.listings import Listings
 from swarmcache.directories.client.root import DIRECTORY, Root
 from swarmcache.directories.workers.operations import CHANGED, read_sources
 from swarmcache.directories.workers.pool import Gate, file_workers
-from swarmcache.engine.client.calls.names import nfs_options
-from swarmcache.engine.client.calls.workers import TaskGroup, Workers
-from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.names import nfs_options
+from swarmcache.engine.client.workers import TaskGroup, Workers
 from swarmcache.engine.wire.directories import UNREADABLE, EntryUnreadable
 from swarmcache.engine.wire.snapshot import Entry, packed_among
 from swarmcache.errors import SourceChanged, SourceFailed

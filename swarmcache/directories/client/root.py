@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from swarmcache.engine.client.calls.threads import current_names
-from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import current_names
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.procfs import read_mountinfo
 

@@ -27,10 +27,10 @@ from swarmcache.directories.logic.layout import is_unneeded
 from swarmcache.directories.logic.orders import Orders
 from swarmcache.directories.workers.operations import StatusFields, examine, fields_of
 from swarmcache.directories.workers.pool import Gate, file_workers
-from swarmcache.engine.client.calls.names import Names, nfs_options
-from swarmcache.engine.client.calls.workers import TASK_ITEMS_MAX, TaskGroup, Workers
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.names import Names, nfs_options
+from swarmcache.engine.client.workers import TASK_ITEMS_MAX, TaskGroup, Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import (
     ENTRIES_MAX,

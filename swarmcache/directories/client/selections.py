@@ -17,10 +17,10 @@ from blake3 import blake3
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.session import Session
 from swarmcache.engine.client.answers import Answer, NewCopy
-from swarmcache.engine.client.calls.threads import current_names, side_by_side
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
 from swarmcache.engine.client.request import Request
+from swarmcache.engine.client.threads import current_names, side_by_side
 from swarmcache.engine.wire.directories import Done
 from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, is_safe_name
 from swarmcache.errors import BadMessage, DaemonUnavailable, SourceUnreadable

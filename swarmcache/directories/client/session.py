@@ -20,8 +20,8 @@ import msgspec
 
 from swarmcache.directories.client.root import Root
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.calls.threads import GRACE_S, listen_for_daemon
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.files.exchanges import BUSY_MAX_S, BUSY_PAUSE_S
+from swarmcache.engine.client.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connection,
@@ -30,7 +30,7 @@ from swarmcache.engine.client.connection.local_socket import (
     reason_of,
     request_line,
 )
-from swarmcache.engine.client.files.exchanges import BUSY_MAX_S, BUSY_PAUSE_S
+from swarmcache.engine.client.threads import GRACE_S, listen_for_daemon
 from swarmcache.engine.wire.directories import (
     HEADER,
     Alive,

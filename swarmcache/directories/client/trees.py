@@ -12,7 +12,7 @@ from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.scan import scan_directory, scan_selection
 from swarmcache.directories.workers.operations import FILE
 from swarmcache.directories.workers.pool import Gate
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import UNREADABLE, EntryUnreadable, Scan
 from swarmcache.engine.wire.snapshot import Entry
 from swarmcache.errors import SourceChanged, SourceFailed

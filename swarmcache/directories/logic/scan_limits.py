@@ -3,7 +3,7 @@
 * Per directory, one node scans at a time, and the others share its snapshot. The tracker gives out
   this *scan right* (``engine/logic/tracker/scans.py``).
 * Per file server, a scan takes one of the ``slots_max`` slots, like a read or a write. The scanning
-  client holds it (``engine/client/connection/slot.py``).
+  client holds it (``engine/client/slot.py``).
 * Per user and node, per scan and per request, the constants below apply.
 """
 

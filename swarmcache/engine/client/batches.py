@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TypeVar
 
-from swarmcache.engine.client.calls.threads import enter_directories_of, side_by_side
 from swarmcache.engine.client.files.source import Source, open_source
+from swarmcache.engine.client.threads import enter_directories_of, side_by_side
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.side_by_side import CALLS_MAX
 from swarmcache.values.batches import batches

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from swarmcache.engine.client.calls.threads import CLEANUP_S, Call, Wakeup, check_cancelled
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.threads import CLEANUP_S, Call, Wakeup, check_cancelled
+from swarmcache.engine.client.workers import Workers
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

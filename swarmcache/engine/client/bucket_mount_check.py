@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.calls.names import absolute
+from swarmcache.engine.client.names import absolute
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.file_servers import BUCKET_MOUNTS, traffic_warning
 

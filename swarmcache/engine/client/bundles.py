@@ -17,9 +17,9 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from swarmcache.engine.client.calls.names import may_be_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.files.source import is_directory, lexists, open_source
+from swarmcache.engine.client.names import may_be_bundle
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.errors import SourceUnreadable, UsageError
 from swarmcache.values.locations import BUCKET_SCHEME, RESULTS_DIRECTORY
 from swarmcache.values.path_expansion import expand_path

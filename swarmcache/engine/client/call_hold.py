@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from _thread import allocate_lock
 
-from swarmcache.engine.client.connection.local_socket import Connection, Connections, request_line
+from swarmcache.engine.client.local_socket import Connection, Connections, request_line
 
 # The number must differ from those of the user's other calls, in any process.
 _NUMBER_BYTES = 7

@@ -18,8 +18,8 @@ from __future__ import annotations
 import os
 
 from swarmcache.engine.client.answers import Answer, NoCopy, Progress
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.local_socket import Connections
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.client.request import Request, SiblingCheck, get_files, holding, in_time
 from swarmcache.engine.client.route import get_answers
 from swarmcache.system.lazy_imports import IMPORTING

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.calls.threads import Call, Cancelled, note_exit, start_thread
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.files.exchanges import LOOK_UP_FILES, LOOK_UPS_MAX
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.small_batches import PATIENCE_S, TIMEOUT_SHARE, Outcomes, SmallBatch
+from swarmcache.engine.client.threads import Call, Cancelled, note_exit, start_thread
 
 # In the running batches, as in one ``get_many``. A batch counts for ``PATIENCE_S`` at most, since
 # it may wait hours for a slot, and the calls behind it may be hits.

@@ -16,8 +16,14 @@ from contextlib import ExitStack, suppress
 from itertools import chain, count
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
-from swarmcache.engine.client.calls.threads import GRACE_S, TimedOut, call
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.files.source import (
+    Source,
+    check_copy,
+    keep_requested_name,
+    open_source,
+)
+from swarmcache.engine.client.local_socket import (
     REPLY_MAX_BYTES,
     SILENCE_MAX_S,
     Connection,
@@ -26,15 +32,9 @@ from swarmcache.engine.client.connection.local_socket import (
     path_of,
     request_line,
 )
-from swarmcache.engine.client.files.messages import get_line
-from swarmcache.engine.client.files.source import (
-    Source,
-    check_copy,
-    keep_requested_name,
-    open_source,
-)
 from swarmcache.engine.client.request import Request, originals
 from swarmcache.engine.client.single_name import openable, resolve_single
+from swarmcache.engine.client.threads import GRACE_S, TimedOut, call
 from swarmcache.errors import BadMessage, DaemonUnavailable, NotCached, SourceUnreadable
 from swarmcache.system.copies import user_directory_of
 from swarmcache.system.lazy_imports import IMPORTING

@@ -8,9 +8,9 @@ Paths that are all on one mount take no extra lane.
 
 from __future__ import annotations
 
-from swarmcache.engine.client.calls.names import Mounts
-from swarmcache.engine.client.calls.threads import TimedOut, stream
+from swarmcache.engine.client.names import Mounts
 from swarmcache.engine.client.request import Request, originals
+from swarmcache.engine.client.threads import TimedOut, stream
 from swarmcache.system.lazy_imports import IMPORTING
 
 TYPE_CHECKING = False  # avoids importing typing

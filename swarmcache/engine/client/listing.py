@@ -6,10 +6,10 @@ import errno
 import os
 import stat
 
-from swarmcache.engine.client.calls.threads import current_names
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import current_names
 from swarmcache.errors import SourceUnreadable
 from swarmcache.values.paths import is_within
 

@@ -9,8 +9,10 @@ import os
 import time
 
 from swarmcache.engine.client.answers import Answer, NewCopy, NoCopy, Progress
-from swarmcache.engine.client.calls.names import absolute
-from swarmcache.engine.client.calls.threads import (
+from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.files.source import Relayed
+from swarmcache.engine.client.names import absolute
+from swarmcache.engine.client.threads import (
     CLEANUP_S,
     GRACE_S,
     Call,
@@ -19,8 +21,6 @@ from swarmcache.engine.client.calls.threads import (
     stream,
     time_left_s,
 )
-from swarmcache.engine.client.files.exchanges import Exchanges
-from swarmcache.engine.client.files.source import Relayed
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.locations import DATA_VARIABLE
 
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from swarmcache.engine.client.answers import OnProgress
     from swarmcache.engine.client.call_hold import CallHold
-    from swarmcache.engine.client.connection.local_socket import Connections
     from swarmcache.engine.client.directory_options import DirectoryOptions
     from swarmcache.engine.client.files.siblings import Namesakes, Siblings
+    from swarmcache.engine.client.local_socket import Connections
     from swarmcache.run.view_follower import Follower
 
     Stage = Callable[["Request"], Iterator[Answer]]  # gives one answer per path, in order
@@ -94,7 +94,7 @@ class Request:
         """The timeout for a call's thread.
 
         It is negative after the deadline, so that a later stage does not restart the grace period
-        (``GRACE_S`` in ``calls/threads.py``).
+        (``GRACE_S`` in ``threads.py``).
         """
         return None if self.end_s is None else self.end_s - self.spare_s - time.monotonic()
 

@@ -32,14 +32,8 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.engine.client.calls.names import (
-    absolute,
-    has_bucket_scheme,
-    is_hub_name,
-    may_be_bundle,
-)
-from swarmcache.engine.client.calls.threads import TimedOut, call
 from swarmcache.engine.client.files.source import NoFile, directories_among
+from swarmcache.engine.client.names import absolute, has_bucket_scheme, is_hub_name, may_be_bundle
 from swarmcache.engine.client.request import (
     Request,
     SiblingCheck,
@@ -48,6 +42,7 @@ from swarmcache.engine.client.request import (
     in_time,
     originals,
 )
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.locations import DATA_VARIABLE, MOUNTS_VARIABLE
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 
-from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name
-from swarmcache.engine.client.calls.threads import TimedOut, call
 from swarmcache.engine.client.files.source import is_bucket_url
+from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
 from swarmcache.engine.client.request import Request
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.system.lazy_imports import IMPORTING
 
 

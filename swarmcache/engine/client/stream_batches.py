@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.calls.threads import POLL_S, await_daemon
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.files.marks import marks_of_source
 from swarmcache.engine.client.files.messages import Exchange, Found, LookUp, look_up_line
 from swarmcache.engine.client.files.source import Source, check_copy, keep_requested_name
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.small_batches import PATIENCE_S
+from swarmcache.engine.client.threads import POLL_S, await_daemon
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable
 from swarmcache.system.copies import is_alike
 

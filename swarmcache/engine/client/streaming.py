@@ -25,26 +25,17 @@ from typing import Any, Generic, Self, TypeVar
 
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import opened_sources
-from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name
-from swarmcache.engine.client.calls.threads import (
-    TimedOut,
-    call,
-    check_cancelled,
-    deadline_s,
-    ends_within,
-    side_by_side,
-    time_left_s,
-)
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.daemon_client import AnyPath, Client
+from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.files.source import Relayed, Source, open_source
+from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
+from swarmcache.engine.client.local_socket import (
     REPLY_MAX_BYTES,
     Connection,
     Connections,
     parse_answer,
 )
-from swarmcache.engine.client.daemon_client import AnyPath, Client
-from swarmcache.engine.client.files.messages import get_line
-from swarmcache.engine.client.files.source import Relayed, Source, open_source
-from swarmcache.engine.client.holds import Hold, held_copy, silence_limit_s
+from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
 from swarmcache.engine.client.request import originals
 from swarmcache.engine.client.single_name import openable
 from swarmcache.engine.client.small_batches import PATIENCE_S, has_time_for_batch
@@ -53,6 +44,15 @@ from swarmcache.engine.client.stream_batches import (
     Member,
     StreamBatch,
     batch_length,
+)
+from swarmcache.engine.client.threads import (
+    TimedOut,
+    call,
+    check_cancelled,
+    deadline_s,
+    ends_within,
+    side_by_side,
+    time_left_s,
 )
 from swarmcache.errors import BadMessage, DaemonRefused, DaemonUnavailable, SourceUnreadable
 

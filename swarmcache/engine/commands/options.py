@@ -10,9 +10,9 @@ from typing import Annotated, Any, NoReturn
 import typer
 from typer.core import TyperCommand
 
-from swarmcache.engine.client.calls.names import is_too_long
-from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.files.source import is_bucket_url, real_path_of
+from swarmcache.engine.client.names import is_too_long
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.commands.fast_parser import parse_timeout
 from swarmcache.errors import SourceUnreadable
 from swarmcache.system.console import BadOption

@@ -1,4 +1,4 @@
-"""Lets signals end a command while a file server hangs: see ``client/calls/threads.py``.
+"""Lets signals end a command while a file server hangs: see ``client/threads.py``.
 
 Imported on every cache hit, so it uses the C module behind ``signal``, which needs no ``enum``.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import os
 
-from swarmcache.engine.client.calls.threads import CLEANUP_S, Call
+from swarmcache.engine.client.threads import CLEANUP_S, Call
 from swarmcache.system.open_files import close_before_exit
 
 TYPE_CHECKING = False  # avoids importing typing

@@ -11,7 +11,7 @@ A connection begins with ``Hello``, which the client sends together with its fir
 directory means all cached files below it. Paths that do not fit into one line are split over
 several requests.
 
-The modules that a hit imports use plain JSON (``client/connection/local_socket.py``). All other
+The modules that a hit imports use plain JSON (``client/local_socket.py``). All other
 code validates messages with the types here.
 """
 

@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.calls.threads import check_cancelled
-from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, Connection, reason_of
 from swarmcache.engine.client.files.source import Relayed, Source, is_same
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection, reason_of
 from swarmcache.engine.client.request import Request, SiblingCheck
 from swarmcache.engine.client.streaming import BUSY_MAX_S, BUSY_POLL_S, daemon_is_busy
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.engine.wire.local import (
     AboutExtraction,
     CommitExtraction,

@@ -10,17 +10,17 @@ import time
 from itertools import chain
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.calls.threads import TimedOut, call
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.files.exchanges import ATTEMPTS_MAX
+from swarmcache.engine.client.files.source import give_up_copies, is_denied, open_source
+from swarmcache.engine.client.local_socket import (
     REPLY_MAX_BYTES,
     parse_answer,
     path_of,
     reason_of,
     request_line,
 )
-from swarmcache.engine.client.files.exchanges import ATTEMPTS_MAX
-from swarmcache.engine.client.files.source import give_up_copies, is_denied, open_source
 from swarmcache.engine.client.single_name import resolve_single
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.errors import NotCached, SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.inputs.archives.variants import SHARED, NoArchive, Variant
 from swarmcache.system.lazy_imports import IMPORTING

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from swarmcache.engine.client.calls.names import SELECTION_ADVICE
+from swarmcache.engine.client.names import SELECTION_ADVICE
 from swarmcache.engine.wire.relay import ObjectVersion
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.inputs.buckets.bucket_settings import bucket_variables

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 
 from swarmcache.engine.client.answers import Answer, NoCopy, Progress
 from swarmcache.engine.client.branches import Branches
-from swarmcache.engine.client.calls.names import has_bucket_scheme
-from swarmcache.engine.client.calls.threads import TimedOut, call, check_cancelled, side_by_side
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.source import LOCAL_PATH_WINS, is_bucket_url
+from swarmcache.engine.client.names import has_bucket_scheme
 from swarmcache.engine.client.request import SiblingCheck, until_timeout
+from swarmcache.engine.client.threads import TimedOut, call, check_cancelled, side_by_side
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.inputs.buckets.urls import BucketUrl
 from swarmcache.system.lazy_imports import IMPORTING

@@ -10,7 +10,7 @@ from typing import Any
 from swarmcache.directories.client.packs import Pack
 from swarmcache.directories.client.trees import Work
 from swarmcache.directories.logic.scan_limits import THREADS_REMOTE
-from swarmcache.engine.client.calls.workers import TaskGroup
+from swarmcache.engine.client.workers import TaskGroup
 from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX, SMALL_PER_REQUEST, SlowRequests
 from swarmcache.engine.wire.directories import EntryUnreadable, Scan
 from swarmcache.engine.wire.relay import Claim, ObjectVersion

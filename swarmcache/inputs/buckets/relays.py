@@ -17,8 +17,8 @@ from functools import cache
 
 import msgspec
 
-from swarmcache.engine.client.calls.threads import start_thread
-from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import start_thread
 from swarmcache.engine.logic.further_requests import further_request_count
 from swarmcache.engine.wire.relay import CHANGED, FAILED, FINE, QUESTION, REASON_MAX_BYTES, Claim
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError

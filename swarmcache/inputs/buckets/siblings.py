@@ -17,9 +17,9 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmcache.engine.client.answers import NewCopy
-from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX, Siblings
+from swarmcache.engine.client.local_socket import Connections
+from swarmcache.engine.client.threads import check_cancelled, side_by_side
 from swarmcache.engine.wire.relay import ObjectVersion
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.failures import RequestFailed

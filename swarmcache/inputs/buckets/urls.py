@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 from blake3 import blake3
 
-from swarmcache.engine.client.calls.names import split_patterns
-from swarmcache.engine.client.calls.threads import check_cancelled
 from swarmcache.engine.client.files.source import Relayed, Source
+from swarmcache.engine.client.names import split_patterns
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.engine.wire.relay import Claim, ObjectVersion, bucket_path
 from swarmcache.errors import NotCached, SourceUnreadable
 from swarmcache.inputs.buckets.objects import is_file_name, prefix_of

@@ -16,10 +16,10 @@ from functools import partial
 from typing import Protocol
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
-from swarmcache.engine.client.calls.names import absolute
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.client.files.source import real_path_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.names import absolute
 from swarmcache.engine.client.request import Held, Request
 from swarmcache.engine.client.route import get_shared_answers
 from swarmcache.engine.wire.layers import LAYER_NAME

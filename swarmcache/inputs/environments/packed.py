@@ -23,9 +23,9 @@ from functools import partial
 
 import msgspec
 
-from swarmcache.engine.client.calls.names import absolute
-from swarmcache.engine.client.calls.threads import check_cancelled
 from swarmcache.engine.client.files.source import Source, real_path_of
+from swarmcache.engine.client.names import absolute
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.engine.wire.layers import LAYER_NAME
 from swarmcache.errors import ArchiveRefused
 from swarmcache.inputs.archives.variants import NoArchive, Variant, extraction_name, regular_files

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from swarmcache.engine.client.calls.names import Names
+from swarmcache.engine.client.names import Names
 from swarmcache.values.locations import COPY_PREFIX
 
 

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.calls.threads import TimedOut, call, deadline_s, stream, time_left_s
 from swarmcache.engine.client.directory_options import DirectoryOptions
+from swarmcache.engine.client.names import is_hub_name
+from swarmcache.engine.client.threads import TimedOut, call, deadline_s, stream, time_left_s
 from swarmcache.errors import ReasonCode, SourceUnreadable
 from swarmcache.inputs.hub.name import HubName, parse
 from swarmcache.inputs.hub.resolver import Resolved, Resolver

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.calls.threads import call
+from swarmcache.engine.client.names import is_hub_name
+from swarmcache.engine.client.threads import call
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.hub import files
 from swarmcache.inputs.hub.name import is_commit, parse

@@ -19,8 +19,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 
-from swarmcache.engine.client.calls.threads import POLL_S, check_cancelled
-from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import POLL_S, check_cancelled
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.hub import files, tasks
 from swarmcache.inputs.hub.coordination import Coordination, Lock, own_directory

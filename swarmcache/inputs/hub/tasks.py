@@ -17,7 +17,7 @@ from enum import StrEnum
 
 import msgspec
 
-from swarmcache.engine.client.calls.threads import POLL_S
+from swarmcache.engine.client.threads import POLL_S
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.hub.name import HubName
 from swarmcache.system.library_path import python_command

@@ -13,8 +13,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
-from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.commands.fast_parser import RUN
 
 _INPUT_OPTIONS = ("--prefetch", "--mount")

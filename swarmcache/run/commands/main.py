@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from swarmcache.engine.client.calls.names import SELECTION_ADVICE, has_bucket_scheme
+from swarmcache.engine.client.names import SELECTION_ADVICE, has_bucket_scheme
 from swarmcache.run.commands import LOADED_S
 from swarmcache.run.coordinator.main import run_command, start_swarm, stop_swarm
 from swarmcache.run.coordinator.planning import working_directory

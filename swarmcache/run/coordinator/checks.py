@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from itertools import compress
 
-from swarmcache.engine.client.calls.names import may_be_bundle
+from swarmcache.engine.client.names import may_be_bundle
 from swarmcache.run.coordinator.swarm import Swarm
 from swarmcache.run.inputs import bypassed
 from swarmcache.run.logic import handover

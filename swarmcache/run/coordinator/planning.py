@@ -12,7 +12,6 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from swarmcache.engine.client.calls.names import SELECTION_ADVICE, has_bucket_scheme, is_hub_name
 from swarmcache.engine.client.files.source import (
     LOCAL_PATH_WINS,
     LOST_SLASH,
@@ -21,6 +20,7 @@ from swarmcache.engine.client.files.source import (
     is_mangled_url,
     is_unsupported_url,
 )
+from swarmcache.engine.client.names import SELECTION_ADVICE, has_bucket_scheme, is_hub_name
 from swarmcache.engine.wire.status import Encryption
 from swarmcache.errors import SourceUnreadable
 from swarmcache.inputs.buckets.bucket_settings import bucket_variables, with_absolute_paths
@@ -210,7 +210,7 @@ def _recent_work(options: Options) -> list[bytes]:
     if not mounts:
         return []
 
-    from swarmcache.engine.client.calls.threads import TimedOut, call, side_by_side
+    from swarmcache.engine.client.threads import TimedOut, call, side_by_side
     from swarmcache.run.mounts.recent_work import RecentWork
 
     found: list[bytes] = []

@@ -18,8 +18,8 @@ from typing import Protocol
 from msgspec import Struct
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer
-from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.route import DIRECTORIES_IN_FLIGHT
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.directories import Quota
 from swarmcache.errors import ReasonCode
 from swarmcache.run.fetcher.requests import Query, Requests

@@ -16,8 +16,8 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.engine.client.calls.threads import side_by_side
-from swarmcache.engine.client.connection.local_socket import Connection
+from swarmcache.engine.client.local_socket import Connection
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.fetcher.job_input import JobInput
 from swarmcache.run.fetcher.notices import CopiedDirectories

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer, MountedAnswer
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Snapshot
 from swarmcache.errors import SourceChanged, SourceUnreadable, SwarmcacheError
 from swarmcache.run.fetcher import neighbours, notices

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import compress
 
 from swarmcache.directories.logic.layout import is_among_packages
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.layers import LAYER_NAME
 from swarmcache.run.reports import listed, send_problem
 

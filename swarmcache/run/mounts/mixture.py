@@ -10,8 +10,8 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.run.mounts.tree import Tree
 from swarmcache.system.copies import is_alike

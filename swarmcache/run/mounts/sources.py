@@ -16,7 +16,7 @@ from msgspec import Struct
 from swarmcache.chunks import sparse_data_bytes
 from swarmcache.directories.client.root import FileSystemTypes
 from swarmcache.engine.client.bundles import read_if_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.directories import UNNEEDED_MAX
 from swarmcache.inputs.environments.venvs import base_python, is_environment
 from swarmcache.run.originals import members_of

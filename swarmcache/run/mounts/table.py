@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from swarmcache.directories.logic.layout import Layout, is_among_packages, is_in_any
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Kind
 from swarmcache.run.logic.hub_records import closed_among, is_store, repository_of
 from swarmcache.run.logic.mount_policy import Candidate, Project, Verdict, decide

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from swarmcache.directories.logic.layout import JOURNAL_SUFFIXES, is_in_any, layout_of
 from swarmcache.directories.logic.orders import OrderedDirectory, Orders
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.hub_records import is_store, repository_of

@@ -17,7 +17,7 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from itertools import chain, compress
 
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.errors import SwarmcacheError
 from swarmcache.run.inotify import HEAD, IN_OPEN, OVERFLOW, Inotify, heads_of, open_event, watch_of
 from swarmcache.run.logic.observations import InputUse, bitmap_of

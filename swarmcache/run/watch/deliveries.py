@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.engine.wire.deliveries import Call, Write
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic import watch

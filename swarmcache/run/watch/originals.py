@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic.protocol import Fetch, Mount
 from swarmcache.run.reports import listed, send_problem
 from swarmcache.run.watch.journal import Journal

@@ -24,7 +24,7 @@ from typing import NoReturn
 
 import msgspec
 
-from swarmcache.engine.client.calls.threads import side_by_side
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.run.logic import name_watch, watch
 from swarmcache.run.logic.name_watch import Compared, Cover, Examined, Stamp
 from swarmcache.run.logic.protocol import CacheRemoved, Fetch, Link, Mount, WatcherOrder

@@ -16,7 +16,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.system.files.disk_calls import OPEN_DIRECTORY
 
 # Deeper directories are moved to the top first. That bounds the recursion and the descriptors.

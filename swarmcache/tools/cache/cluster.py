@@ -12,8 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from swarmcache.engine.client.calls import threads
-from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.client import cache_client, threads
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import real_path_of
 from swarmcache.engine.commands.head_advice import referring_to_nodes

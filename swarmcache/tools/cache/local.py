@@ -12,9 +12,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.commands.options import ConfigOption, JsonOption, SocketOption, real_paths
 from swarmcache.engine.terminal.layout import GAP, Screen, shortened
 from swarmcache.engine.terminal.output import (

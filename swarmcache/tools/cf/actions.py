@@ -9,13 +9,13 @@ from pathlib import Path
 
 from swarmcache.engine.client.answers import Answer, Progress
 from swarmcache.engine.client.bundles import NoBundle
-from swarmcache.engine.client.calls.names import may_be_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import real_path_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.names import may_be_bundle
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_answers
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.errors import (
     BadMessage,
     DaemonRefused,

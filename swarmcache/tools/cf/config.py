@@ -16,7 +16,7 @@ import os
 import pwd
 import stat
 
-from swarmcache.engine.client.connection.local_socket import reason_of
+from swarmcache.engine.client.local_socket import reason_of
 from swarmcache.values.text_files import to_utf8
 
 FILE_NAME = b".cmclient"

@@ -9,17 +9,17 @@ printed), or another operation failed. 3: the path is usable but not cached, and
 set.
 
 Every cache hit imports this module, so keep its imports light (see
-``engine/client/connection/local_socket.py``).
+``engine/client/local_socket.py``).
 """
 
 from __future__ import annotations
 
 import os
 
-from swarmcache.engine.client.calls.names import may_be_bundle
-from swarmcache.engine.client.connection.local_socket import connect
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import real_path_of
+from swarmcache.engine.client.local_socket import connect
+from swarmcache.engine.client.names import may_be_bundle
 from swarmcache.engine.commands.signals import run_until_signal
 from swarmcache.errors import DaemonUnavailable, UsageError
 from swarmcache.system.console import EXIT_FAILED, EXIT_NOT_CACHED, abandon_stdout, print_stderr

@@ -1,7 +1,7 @@
 """The output of ``cf``. Scripts search for CacheManager's wording, so the texts must not change.
 
 Every cache hit imports this module, so keep its imports light (see
-``engine/client/connection/local_socket.py``).
+``engine/client/local_socket.py``).
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 import swarmcache
-from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.wire.local import Rm
 from swarmcache.errors import RemoteError, SwarmcacheError

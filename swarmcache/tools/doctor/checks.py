@@ -16,8 +16,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
-from swarmcache.engine.client.connection.local_socket import USE_RUN
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.local_socket import USE_RUN
 from swarmcache.engine.config import Config
 from swarmcache.engine.config.listing import differences
 from swarmcache.engine.config.loading import Loaded, load_with_origins

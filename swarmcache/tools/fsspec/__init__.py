@@ -3,7 +3,7 @@
 Listings and all other metadata operations go to the file server. This is not a subclass of
 ``LocalFileSystem``, because dask and others open the paths of such a subclass directly.
 
-Every access to a file server is a ``call`` (see ``engine/client/calls/threads.py``). Its
+Every access to a file server is a ``call`` (see ``engine/client/threads.py``). Its
 ``TimedOut`` is no ``OSError``, which ``walk``, ``glob`` and ``isdir`` would take for a missing
 path.
 """
@@ -33,10 +33,10 @@ from fsspec.utils import isfilelike, stringify_path
 from swarmcache.api import Client
 from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.batches import LOOK_AHEAD_MAX
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.calls.threads import TimedOut, call
 from swarmcache.engine.client.files.source import HUB_NAME_REFUSED, is_directory
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.client.request import originals
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.errors import CopyFailed
 from swarmcache.tools.fsspec import bulk, destinations, writers
 from swarmcache.tools.fsspec.bulk import BulkReader, Read, list_details, map_steps

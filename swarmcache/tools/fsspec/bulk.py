@@ -22,7 +22,7 @@ from fsspec.utils import other_paths, stringify_path
 
 from swarmcache.api import Client
 from swarmcache.engine.client.batches import LOOK_AHEAD_MAX
-from swarmcache.engine.client.calls.threads import (
+from swarmcache.engine.client.threads import (
     CLEANUP_S,
     Call,
     TimedOut,

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from swarmcache.engine.client.calls.threads import TimedOut, call
+from swarmcache.engine.client.threads import TimedOut, call
 from swarmcache.system import open_files
 
 STEP_BYTES = 1 << 20  # read or written per call

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.client.answers import Progress
 from swarmcache.engine.client.batches import opened_sources
-from swarmcache.engine.client.calls.names import is_hub_name
-from swarmcache.engine.client.connection import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.source import Source
+from swarmcache.engine.client.names import is_hub_name
 from swarmcache.engine.commands.head_advice import referring_to_nodes
 from swarmcache.engine.commands.options import (
     BundleOption,

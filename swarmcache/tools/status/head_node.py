@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from swarmcache.engine.client.connection.local_socket import standing_sockets
+from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.engine.config import Config, load
 from swarmcache.engine.net.direct import is_this_host, tracker_status
 from swarmcache.engine.wire.status import Cluster

@@ -36,7 +36,7 @@ from itertools import compress
 from pathlib import Path
 from threading import Thread
 
-from swarmcache.engine.client.calls.threads import call, side_by_side
+from swarmcache.engine.client.threads import call, side_by_side
 from swarmcache.run.logic.changed_variables import callers_variables
 from swarmcache.tools.submit.job_script import (
     OPTIONS_WITH_VALUE,

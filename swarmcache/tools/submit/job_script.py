@@ -19,7 +19,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from swarmcache.engine.client.calls.names import has_bucket_scheme, is_hub_name
+from swarmcache.engine.client.names import has_bucket_scheme, is_hub_name
 from swarmcache.engine.commands.fast_parser import RUN
 from swarmcache.errors import LocalError
 

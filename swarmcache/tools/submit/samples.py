@@ -16,8 +16,8 @@ from functools import cache
 from itertools import chain, islice, zip_longest
 
 from swarmcache.engine.client.bundles import read_if_bundle
-from swarmcache.engine.client.calls.threads import side_by_side
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.errors import SourceUnreadable
 from swarmcache.run.exclusions import Exclusions
 from swarmcache.run.logic.protocol import Options

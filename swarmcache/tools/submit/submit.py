@@ -15,8 +15,8 @@ from dataclasses import replace
 from itertools import chain, compress
 from pathlib import Path
 
-from swarmcache.engine.client.calls.threads import call, side_by_side
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.threads import call, side_by_side
 from swarmcache.engine.terminal.output import printing
 from swarmcache.errors import SwarmcacheError, UsageError
 from swarmcache.locating.client import (

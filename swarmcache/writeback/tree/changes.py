@@ -12,9 +12,9 @@ import stat
 from collections.abc import Callable, Generator, Iterator, Mapping, Set
 from contextlib import suppress
 
-from swarmcache.engine.client.calls.threads import side_by_side
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import lexists
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import side_by_side
 from swarmcache.system.clock import now_s
 from swarmcache.values.paths import with_ancestors
 from swarmcache.writeback.logic import late_entries

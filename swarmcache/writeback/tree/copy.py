@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
-from swarmcache.engine.client.calls.threads import check_cancelled
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.system.clock import now_s
 from swarmcache.writeback.deferred_signals import deferred_signals
 from swarmcache.writeback.logic.copy_passes import Fate, Passes

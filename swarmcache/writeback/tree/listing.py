@@ -13,9 +13,9 @@ from functools import partial
 from itertools import chain, filterfalse
 from types import MappingProxyType
 
-from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import check_cancelled, side_by_side
 from swarmcache.system.copies import is_user_directory
 from swarmcache.values.locations import OWN_DIRECTORY
 from swarmcache.writeback.captures import can_capture, capture

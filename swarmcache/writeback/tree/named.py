@@ -10,8 +10,8 @@ import os
 import stat
 from functools import partial
 
-from swarmcache.engine.client.calls.threads import check_cancelled
 from swarmcache.engine.client.files.source import is_directory, lexists, real_path_of
+from swarmcache.engine.client.threads import check_cancelled
 from swarmcache.values.paths import is_within, with_ancestors
 from swarmcache.writeback.link_targets import (
     LINKED,

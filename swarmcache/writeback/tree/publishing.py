@@ -17,10 +17,10 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from swarmcache.engine.client.calls.names import Names
-from swarmcache.engine.client.calls.threads import check_cancelled, current_names, side_by_side
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import real_path_of
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.names import Names
+from swarmcache.engine.client.threads import check_cancelled, current_names, side_by_side
 from swarmcache.values.locations import COPY_PREFIX
 from swarmcache.writeback.pipeline import for_each
 from swarmcache.writeback.session import CopyOutcome

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
-from swarmcache.engine.client.calls.threads import check_cancelled, side_by_side
+from swarmcache.engine.client.threads import check_cancelled, side_by_side
 from swarmcache.writeback.logic.checkpoint_names import Contents
 from swarmcache.writeback.source_changes import has_changed, is_fresh
 from swarmcache.writeback.tree.entries import Paths

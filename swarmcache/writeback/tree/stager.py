@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import closing, suppress
 from functools import partial
 
-from swarmcache.engine.client.calls.threads import Cancelled, check_cancelled, current_names
-from swarmcache.engine.client.connection.local_socket import reason_of
 from swarmcache.engine.client.files.source import is_directory, lexists
+from swarmcache.engine.client.local_socket import reason_of
+from swarmcache.engine.client.threads import Cancelled, check_cancelled, current_names
 from swarmcache.errors import CopyFailed
 from swarmcache.writeback.captures import Capture, capture
 from swarmcache.writeback.file import FileCopy

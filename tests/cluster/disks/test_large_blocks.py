@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.connection.cache_client import space_at
+from swarmcache.engine.client.cache_client import space_at
 from swarmcache.engine.client.daemon_client import Client
 from tests.support.engine.store.real_disks import MIB, setting
 from tests.support.inputs.unpacked_trees import unpack

@@ -8,7 +8,7 @@ import pytest
 
 from swarmcache.directories.client.root import FileSystemTypes, Root
 from swarmcache.directories.client.scan import scan_directory, scan_selection
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import Kind, Snapshot
 from swarmcache.system.files import stale_names

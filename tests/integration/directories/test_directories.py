@@ -21,8 +21,8 @@ from swarmcache.directories.client import scan, scan_entries, session, trees
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.logic.grants import GRANT_S
 from swarmcache.directories.workers import operations
-from swarmcache.engine.client.calls.workers import Workers
-from swarmcache.engine.client.connection.local_socket import Connection, Connections
+from swarmcache.engine.client.local_socket import Connection, Connections
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.local import Failed, encode_answer
 from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES, Kind, Snapshot
@@ -394,7 +394,7 @@ def test_a_client_at_its_process_limit_caches_a_directory_as_a_whole(
 
     monkeypatch.setattr(operations, "_read_source", read_slowly)
     monkeypatch.setattr(threading.Thread, "start", start_few)
-    monkeypatch.setattr("swarmcache.engine.client.calls.workers.start_thread", start_few_workers)
+    monkeypatch.setattr("swarmcache.engine.client.workers.start_thread", start_few_workers)
     refuse_call_threads(monkeypatch)
     answer = cluster.a.get(tree, strict=True)
     monkeypatch.undo()

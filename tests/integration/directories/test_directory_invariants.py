@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from swarmcache import Client
-from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Rm
 from tests.support import job_processes as jobs

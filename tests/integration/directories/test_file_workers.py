@@ -14,7 +14,7 @@ from swarmcache.directories.client import agent, scan, trees
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.workers import operations
 from swarmcache.directories.workers.pool import START_FILES
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.system.service.buffers import shared_place
 from tests.support.directories.file_workers import kill_workers_once_in_each_operation

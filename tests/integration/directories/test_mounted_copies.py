@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache import Client
-from swarmcache.engine.client.connection.cache_client import remove_denied
+from swarmcache.engine.client.cache_client import remove_denied
 from swarmcache.tools.cache.stored import POSTPONED
 from testbed.box import wait_until
 from tests.support.local_daemons import LocalDaemons

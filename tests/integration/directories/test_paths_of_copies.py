@@ -11,7 +11,7 @@ import pytest
 from swarmcache import Client
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.session import Session
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.directory_options import DirectoryOptions
 from swarmcache.engine.wire.directories import Done, Fallback, GetFiles
 from swarmcache.engine.wire.local import Rm

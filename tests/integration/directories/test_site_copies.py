@@ -12,7 +12,7 @@ import pytest
 
 from swarmcache.directories.client.root import Root
 from swarmcache.directories.client.scan import scan_directory
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.wire.directories import Scan
 from testbed.box import wait_until
 from tests.support.directories.site_copies import CLIENT, LIES, get

@@ -13,7 +13,7 @@ import pytest
 
 from swarmcache.engine.client import route
 from swarmcache.engine.client.answers import Answer, DirectoryAnswer
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.request import Request, get_files
 from swarmcache.engine.client.route import get_answers

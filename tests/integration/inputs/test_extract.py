@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 
 import swarmcache
-from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, Connection
 from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import OpenExtraction, decode_extraction_answer, encode_request
 from swarmcache.inputs.archives.compression import zstd

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from swarmcache.engine.client.connection import local_socket
+from swarmcache.engine.client import local_socket
 from swarmcache.errors import DaemonUnavailable, LocalError
 from swarmcache.run.workspace import directories, kept_cache, owners, places
 from swarmcache.tools.status.command import View

@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.local_socket import Connection
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.link_names import replace_link
 from swarmcache.engine.commands.app import run

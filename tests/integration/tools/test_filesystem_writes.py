@@ -19,7 +19,7 @@ import fsspec
 import pytest
 
 from swarmcache import CopyFailed
-from swarmcache.engine.client.calls import threads as calls
+from swarmcache.engine.client import threads as calls
 from swarmcache.tools.fsspec import SwarmcacheFileSystem, source_files
 from tests.support.local_daemons import PACKAGE_PARENT
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.commands.app import run
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES

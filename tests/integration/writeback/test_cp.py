@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from swarmcache.engine.client.connection import slot as write_slot
+from swarmcache.engine.client import slot as write_slot
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.layout.user_tree import acl_for
@@ -535,7 +535,7 @@ def test_without_a_daemon_errors_stand_out_from_warnings(tmp_path: Path) -> None
 def test_a_daemon_that_hangs_is_waited_for_once_and_not_for_each_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarmcache.engine.client.connection.slot.SILENCE_MAX_S", 0.05)
+    monkeypatch.setattr("swarmcache.engine.client.slot.SILENCE_MAX_S", 0.05)
     sources = [make(tmp_path / name) for name in "abc"]
     (tmp_path / "server").mkdir()
     tmp_path.chmod(0o700)
@@ -933,7 +933,7 @@ STOPPING = [
 import os, signal, sys, time
 sys.path.insert(0, {str(PACKAGE_PARENT)!r})
 from swarmcache.cli import main
-from swarmcache.engine.client.calls import threads as calls
+from swarmcache.engine.client import threads as calls
 from swarmcache.writeback import main as cp_command
 for number in (signal.SIGHUP, signal.SIGTERM):  # the test runner may ignore them
     signal.signal(number, signal.SIG_DFL)

@@ -10,7 +10,7 @@ import shutil
 
 import pytest
 
-from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.engine.client.slot import Slot
 from swarmcache.writeback.logic.copy_passes import PAUSES_MAX
 from swarmcache.writeback.tree import listing
 from tests.support.writeback.copies import (

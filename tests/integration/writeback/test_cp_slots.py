@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.engine.client.connection.slot import Slot
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.slot import Slot
 from swarmcache.writeback.session import Run
 from tests.support.local_daemons import LocalDaemons
 

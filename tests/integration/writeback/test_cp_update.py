@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.engine.client.slot import Slot
 from swarmcache.engine.commands import fast_parser
 from swarmcache.writeback.file import FileCopy
 from swarmcache.writeback.target import TAKEN

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import standing_sockets
+from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.values.locations import job_of, sockets_meant_by, swarm_owner, swarm_sockets
 
 UID, SESSION = 7, 500

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from swarmcache.engine.client.calls import threads
+from swarmcache.engine.client import threads
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.exchanges import TINY_FILE_MAX_BYTES
 from swarmcache.engine.wire.local import Slot, WriteSlot

@@ -22,8 +22,6 @@ import os
 import time
 
 from swarmcache.engine.client.answers import Answer, NewCopy, Progress
-from swarmcache.engine.client.calls.threads import current_names, is_in_branch, side_by_side
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.files.messages import Exchange, Found, InFlight, LookUp
 from swarmcache.engine.client.files.source import (
     OpenSources,
@@ -34,6 +32,8 @@ from swarmcache.engine.client.files.source import (
     is_same,
     keep_requested_name,
 )
+from swarmcache.engine.client.local_socket import Connections
+from swarmcache.engine.client.threads import current_names, is_in_branch, side_by_side
 from swarmcache.errors import (
     BadMessage,
     DaemonBusy,

@@ -9,14 +9,8 @@ import select
 import time
 
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.calls.threads import (
-    GRACE_S,
-    AwakeClock,
-    await_daemon,
-    deadline_s,
-    time_left_s,
-)
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.files.source import Source, fallback_path
+from swarmcache.engine.client.local_socket import (
     SILENCE_MAX_S,
     Connection,
     Connections,
@@ -24,7 +18,13 @@ from swarmcache.engine.client.connection.local_socket import (
     path_of,
     request_line,
 )
-from swarmcache.engine.client.files.source import Source, fallback_path
+from swarmcache.engine.client.threads import (
+    GRACE_S,
+    AwakeClock,
+    await_daemon,
+    deadline_s,
+    time_left_s,
+)
 from swarmcache.errors import BadMessage, DaemonBusy, DaemonRefused, DaemonUnavailable, ReasonCode
 
 TYPE_CHECKING = False  # avoids importing typing

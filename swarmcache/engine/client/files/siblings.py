@@ -22,11 +22,11 @@ from contextlib import suppress
 from itertools import islice
 
 from swarmcache.engine.client.answers import Answer, NewCopy
-from swarmcache.engine.client.calls.threads import GRACE_S, side_by_side, time_left_s
-from swarmcache.engine.client.connection.local_socket import SILENCE_MAX_S, Connections, reason_of
 from swarmcache.engine.client.files.exchanges import Exchanges
 from swarmcache.engine.client.files.link_names import is_our_link, replace_link
 from swarmcache.engine.client.files.source import lacks_descriptor, open_source, requested_path
+from swarmcache.engine.client.local_socket import SILENCE_MAX_S, Connections, reason_of
+from swarmcache.engine.client.threads import GRACE_S, side_by_side, time_left_s
 from swarmcache.errors import SourceUnreadable, SwarmcacheError
 from swarmcache.system.copies import is_alike
 from swarmcache.system.files.attributes import own_account, rights_of, set_attributes
@@ -96,7 +96,7 @@ class Siblings:
 
     def _copies_starting_with(self, prefix: bytes) -> list[bytes]:
         with IMPORTING:
-            from swarmcache.engine.client.connection.cache_client import ask
+            from swarmcache.engine.client.cache_client import ask
             from swarmcache.engine.wire.local import Ls
 
         request = Ls([prefix], prefixes=True)
@@ -242,7 +242,7 @@ class Siblings:
         replicas, paths = set(differing), iter(differing)
         while batch := list(islice(paths, REMOVALS_MAX)):
             with IMPORTING:
-                from swarmcache.engine.client.connection.cache_client import ask
+                from swarmcache.engine.client.cache_client import ask
                 from swarmcache.engine.wire.local import Rm
 
             request = Rm(batch, inodes=[differing[path][0] for path in batch])

@@ -10,20 +10,20 @@ import os
 import stat
 
 from swarmcache.engine.client.answers import Answer, NoCopy
-from swarmcache.engine.client.calls.names import (
+from swarmcache.engine.client.local_socket import Connections, reason_of
+from swarmcache.engine.client.names import (
     Names,
     has_bucket_scheme,
     is_hub_name,
     is_too_long,
     is_url,
 )
-from swarmcache.engine.client.calls.threads import (
+from swarmcache.engine.client.threads import (
     check_cancelled,
     current_names,
     enter_directories_of,
     side_by_side,
 )
-from swarmcache.engine.client.connection.local_socket import Connections, reason_of
 from swarmcache.errors import DaemonUnavailable, ReasonCode, SourceUnreadable
 from swarmcache.system import open_files
 from swarmcache.system.lazy_imports import IMPORTING
@@ -273,7 +273,7 @@ def give_up_copies(
     Returns the error if the daemon is unavailable.
     """
     with IMPORTING:
-        from swarmcache.engine.client.connection.cache_client import remove_denied
+        from swarmcache.engine.client.cache_client import remove_denied
 
     return remove_denied(connections, side_by_side(real_path_of, denied), timeout_s)
 

@@ -1,7 +1,7 @@
 """The implementation of ``swarmcache get``. ``fast_parser`` and ``command`` parse for it.
 
 Every cache hit imports this module, so keep its imports light (see
-``client/connection/local_socket.py``).
+``client/local_socket.py``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import sys
 
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_answers
 from swarmcache.errors import NotCached, SourceUnreadable

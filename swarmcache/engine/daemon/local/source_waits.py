@@ -23,7 +23,7 @@ from swarmcache.system.clock import now_s
 SWEEP_S = 0.25
 KEEP_ALIVE_S = 1.0
 # How long after its timeout a request is answered, so that a timeout of 0 still finds a copy. The
-# client gives up after 2 s (``GRACE_S`` in ``client/calls/threads.py``).
+# client gives up after 2 s (``GRACE_S`` in ``client/threads.py``).
 LATE_S = 1.5
 
 

@@ -31,7 +31,7 @@ from random import Random
 import pytest
 
 from swarmcache import Client
-from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until

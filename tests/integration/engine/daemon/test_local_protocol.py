@@ -11,7 +11,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.connection import slot
+from swarmcache.engine.client import slot
 from swarmcache.errors import LocalProtocolMismatch
 from swarmcache.system.version import software_version
 from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL

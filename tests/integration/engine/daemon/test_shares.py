@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from swarmcache import Client
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.daemon.handlers.read_access import DENIED
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import Pin

@@ -14,7 +14,7 @@ from swarmcache import Client
 from swarmcache.directories.client.agent import Agent
 from swarmcache.directories.daemon.driver import BUILDS_PER_CLASS_MAX
 from swarmcache.directories.logic.scan_limits import SNAPSHOTS_RECEIVED_PER_USER_MAX
-from swarmcache.engine.client.connection.local_socket import REPLY_MAX_BYTES, parse_answer
+from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, parse_answer
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.local import OpenExtraction, encode_request
 from testbed.box import wait_until

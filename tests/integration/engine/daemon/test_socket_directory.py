@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import Connection
+from swarmcache.engine.client.local_socket import Connection
 from swarmcache.engine.daemon.local.ipc import LocalServer
 from swarmcache.engine.daemon.local.listener import check_socket_directory
 from swarmcache.errors import DaemonUnavailable, DirectoryUnusable

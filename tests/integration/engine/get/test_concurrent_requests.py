@@ -15,9 +15,9 @@ from random import Random
 
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import Connection, request_line
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.local_socket import Connection, request_line
 from testbed.box import wait_until
 from tests.support.descriptors import has_open
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons, LocalNode

@@ -11,8 +11,8 @@ import pytest
 
 from swarmcache import aio
 from swarmcache.api import Client
-from swarmcache.engine.client.connection.local_socket import Connections
 from swarmcache.engine.client.files import messages
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.errors import REASON_CODES, NotCached
 from testbed.box import wait_until
 from tests.support.engine.daemon.metrics import SMALL_CACHE_WITH_METRICS, figures, too_large
@@ -144,7 +144,7 @@ def test_a_suspended_daemon_learns_of_the_timeouts_later(node, client, tmp_path,
 
 
 def test_a_report_does_not_wait_for_a_daemon_with_a_full_backlog(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr("swarmcache.engine.client.connection.local_socket.SEND_MAX_S", 3600)
+    monkeypatch.setattr("swarmcache.engine.client.local_socket.SEND_MAX_S", 3600)
     path = os.fsencode(tmp_path_factory.mktemp("run") / "daemon.sock")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)

@@ -24,9 +24,9 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
+from swarmcache.engine.client import names
 from swarmcache.engine.client import request as requests
-from swarmcache.engine.client.calls import names
-from swarmcache.engine.client.calls import threads as calls
+from swarmcache.engine.client import threads as calls
 from swarmcache.engine.client.lanes import Lane, get_by_mount
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import get_answers
@@ -271,7 +271,7 @@ def test_no_thread_of_a_finished_call_is_left_at_a_fork(node, mount):
 import os, sys, swarmcache
 counts = set()
 os.register_at_fork(before=lambda: counts.add(len(os.listdir("/proc/self/task"))))  # runs last
-from swarmcache.engine.client.calls import threads as calls
+from swarmcache.engine.client import threads as calls
 calls.POLL_S = 10
 for _ in range(100):
     swarmcache.Client(sys.argv[1]).get(sys.argv[2])

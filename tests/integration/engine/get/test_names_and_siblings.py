@@ -11,7 +11,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import link_names, siblings
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request

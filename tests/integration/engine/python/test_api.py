@@ -25,7 +25,7 @@ import pytest
 
 import swarmcache
 from swarmcache import aio
-from swarmcache.engine.client.connection.cache_client import ask
+from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import source as source_module
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.directories import Done, Tick

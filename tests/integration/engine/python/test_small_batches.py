@@ -13,9 +13,9 @@ import pytest
 import swarmcache
 from swarmcache import aio
 from swarmcache.engine.client import gathering, small_batches, stream_batches, streaming
-from swarmcache.engine.client.calls.threads import POLL_S
-from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
+from swarmcache.engine.client.local_socket import Connection
+from swarmcache.engine.client.threads import POLL_S
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.tools.fsspec import SwarmcacheFileSystem, recent
 from testbed.box import wait_until

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmcache.engine.client import threads
 from swarmcache.engine.client.branches import Branches
-from swarmcache.engine.client.calls import threads
 from swarmcache.engine.client.request import Request
 from tests.support.local_daemons import PATIENCE_S
 from tests.support.no_threads import refuse_call_threads

@@ -23,13 +23,13 @@ import pytest
 
 from swarmcache.engine.client import daemon_client as client_module
 from swarmcache.engine.client import holds as held
+from swarmcache.engine.client import local_socket
 from swarmcache.engine.client.answers import Answer, Progress
-from swarmcache.engine.client.connection import local_socket
-from swarmcache.engine.client.connection.local_socket import Connection, Connections
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.files import exchanges, messages
 from swarmcache.engine.client.files.exchanges import REQUESTS_MAX, Exchanges
 from swarmcache.engine.client.files.source import open_source
+from swarmcache.engine.client.local_socket import Connection, Connections
 from swarmcache.engine.logic.node import batches
 from swarmcache.engine.wire.directories import Fallback
 from swarmcache.engine.wire.local import Answer as DaemonAnswer

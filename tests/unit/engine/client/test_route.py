@@ -7,7 +7,7 @@ import pytest
 from swarmcache.directories.client import get, selections
 from swarmcache.engine.client import route
 from swarmcache.engine.client.answers import Answer
-from swarmcache.engine.client.connection.local_socket import Connections
+from swarmcache.engine.client.local_socket import Connections
 from swarmcache.engine.client.request import Request
 
 LONG = ["f"] * route.SELECTION_FILES_MIN

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmcache.engine.client import directory_options as options
-from swarmcache.engine.client.connection.local_socket import plain_socket_setting
+from swarmcache.engine.client.local_socket import plain_socket_setting
 from swarmcache.engine.commands import app
 from swarmcache.engine.commands.app import build_app
 from swarmcache.engine.commands.fast_parser import COMMANDS, parse

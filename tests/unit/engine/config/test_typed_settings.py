@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from swarmcache.engine.client.connection.local_socket import standing_sockets
+from swarmcache.engine.client.local_socket import standing_sockets
 from swarmcache.engine.commands.app import run
 from swarmcache.engine.config import load
 from swarmcache.engine.config.keys import SETTINGS, toml_value

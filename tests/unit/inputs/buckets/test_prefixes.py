@@ -8,7 +8,7 @@ import pytest
 
 from swarmcache.directories.client.packs import Pack
 from swarmcache.directories.client.trees import Work
-from swarmcache.engine.client.calls.workers import Workers
+from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX
 from swarmcache.engine.wire.directories import Scan
 from swarmcache.engine.wire.snapshot import Kind, Snapshot, encode_snapshot

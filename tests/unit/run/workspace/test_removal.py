@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from swarmcache.engine.client.calls.threads import await_exiting_threads
+from swarmcache.engine.client.threads import await_exiting_threads
 from swarmcache.run.workspace import removal
 from swarmcache.run.workspace.removal import remove_tree
 from tests.support.no_threads import refuse_call_threads

@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES
 from swarmcache.disk import Cache
-from swarmcache.engine.client.connection import cache_client
+from swarmcache.engine.client import cache_client
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.logic.node.batches import TINY_FILE_MAX_BYTES
 from swarmcache.engine.store.space import UserLimits

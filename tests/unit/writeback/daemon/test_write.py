@@ -20,10 +20,10 @@ from blake3 import blake3
 
 from swarmcache.chunks import CHUNK_SIZE_MIN_BYTES, FileVersion
 from swarmcache.disk import Cache
-from swarmcache.engine.client.connection import slot as write_slot
-from swarmcache.engine.client.connection.local_socket import Connection, parse_answer
-from swarmcache.engine.client.connection.slot import Slot
+from swarmcache.engine.client import slot as write_slot
 from swarmcache.engine.client.daemon_client import Client
+from swarmcache.engine.client.local_socket import Connection, parse_answer
+from swarmcache.engine.client.slot import Slot
 from swarmcache.engine.config import load
 from swarmcache.engine.daemon.credentials import ClientFile
 from swarmcache.engine.daemon.local.dispatch import Dispatcher

@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from swarmcache.engine.client.connection.local_socket import Connection
 from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.local_socket import Connection
 from swarmcache.engine.daemon.local.dispatch import Dispatcher
 from swarmcache.engine.daemon.local.ipc import LocalServer
 from swarmcache.engine.wire.local import Get, Working

@@ -18,7 +18,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from swarmcache.engine.client.calls.names import _unescaped
+from swarmcache.engine.client.names import _unescaped
 from swarmcache.engine.config import load
 from swarmcache.engine.daemon.sources import examiner as examiner_module
 from swarmcache.engine.daemon.sources.examiner import SourceExaminer, SourceFile

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, Queue
 
-from swarmcache.engine.client.calls.threads import Wakeup, note_exit, start_thread
+from swarmcache.engine.client.threads import Wakeup, note_exit, start_thread
 
 TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:

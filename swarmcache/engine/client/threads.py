@@ -19,7 +19,7 @@ import os
 import sys
 import time
 
-from swarmcache.engine.client.calls.names import Mounts, Names, mount_points_of
+from swarmcache.engine.client.names import Mounts, Names, mount_points_of
 from swarmcache.errors import ReasonCode, SwarmcacheError
 from swarmcache.system.lazy_imports import IMPORTING
 

@@ -35,7 +35,7 @@ from binascii import a2b_base64, b2a_base64
 from collections import Counter
 from functools import cache
 
-from swarmcache.engine.client.calls.threads import listen_for_daemon
+from swarmcache.engine.client.threads import listen_for_daemon
 from swarmcache.errors import (
     BadMessage,
     ConfigError,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.engine.client.calls import names as module
-from swarmcache.engine.client.calls.names import Names
+from swarmcache.engine.client import names as module
 from swarmcache.engine.client.files.transient import is_transient
+from swarmcache.engine.client.names import Names
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from swarmcache.engine.client.calls.workers import TaskGroup, Workers
+from swarmcache.engine.client.workers import TaskGroup, Workers
 from tests.support.local_daemons import PATIENCE_S
 from tests.support.no_threads import refuse_call_threads
 

@@ -20,14 +20,14 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from swarmcache.engine.client.calls.threads import listen_for_daemon
-from swarmcache.engine.client.connection.local_socket import (
+from swarmcache.engine.client.local_socket import (
     SILENCE_MAX_S,
     Connection,
     Connections,
     parse_answer,
     request_line,
 )
+from swarmcache.engine.client.threads import listen_for_daemon
 from swarmcache.errors import BadMessage, DaemonUnavailable, LocalProtocolMismatch
 from swarmcache.system.clock import now_s
 

@@ -6,12 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmcache.engine.client.connection.local_socket import (
-    configured_socket,
-    parse_answer,
-    path_of,
-)
 from swarmcache.engine.client.files.messages import get_line
+from swarmcache.engine.client.local_socket import configured_socket, parse_answer, path_of
 from swarmcache.engine.wire.local import Cached, Get, decode_request, encode_answer
 from swarmcache.errors import BadMessage, DaemonUnavailable
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
-from swarmcache.engine.client.connection.local_socket import SILENCE_MAX_S, Connections
+from swarmcache.engine.client.local_socket import SILENCE_MAX_S, Connections
 from swarmcache.engine.wire.local import (
     LINE_MAX_BYTES,
     AboutCache,

@@ -1,1 +1,0 @@
-"""Calls to a file server that may hang."""

@@ -1,1 +1,0 @@
-"""The connection to the node's daemon."""
