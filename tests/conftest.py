@@ -25,7 +25,7 @@ from tests.support.disk_helpers import open_cache
 pytest_plugins = ["tests.support.nfs"]
 # So that a failed assertion in a bench shows its values, as one in a test does.
 pytest.register_assert_rewrite(
-    *(f"tests.support.{name}" for name in ("cp", "directories", "engine", "inputs", "run"))
+    *(f"tests.support.{name}" for name in ("directories", "engine", "inputs", "run", "writeback"))
 )
 collect_ignore = ["large"]  # unless it is named, as by "make test-large"
 
