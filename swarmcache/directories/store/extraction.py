@@ -238,10 +238,15 @@ class ExtractionBuild:
 
 
 def outdate_extractions(disks: Iterable[Registry], is_outdated: Callable[[Record], bool]) -> None:
-    """Mark those of the extractions with a known source that ``is_outdated``. Does not block."""
+    """Mark those of the extractions with a known source that ``is_outdated``. Does not block.
+
+    One that a migration has retired is left to the ordinary eviction, since the jobs that got it
+    from the earlier release have no claims.
+    """
     for disk in disks:
         for cached in disk.all():
-            if cached.record.source and is_outdated(cached.record):
+            record = cached.record
+            if record.source and not record.passes_pins_on and is_outdated(record):
                 _set_outdated(disk, cached, is_outdated=True)
 
 

@@ -86,6 +86,21 @@ def test_only_the_pins_of_0_3_0_on_the_same_source_move_and_they_survive_a_crash
     assert pins == {b"old0": [], b"old1": [0, 7], b"recent": [9], b"new": [0, 7]}
 
 
+def test_an_earlier_releases_extraction_outlasts_its_successor_while_there_is_room(own):
+    """The jobs that got it before the upgrade have no claims."""
+    with reopening(own.parent) as reopen:
+        _, old = extract(reopen(), b"old", b"/a")
+    for mark in own.glob("form-*"):
+        mark.unlink()
+
+    with reopening(own.parent) as reopen:
+        cache = reopen()
+        Extractions(cache.trees).begin(ME, b"new", 4096, 3, b"/a", changed_ns=1).commit()
+        cache.keep_limits()
+
+        assert (old / "sub/a").exists()
+
+
 @pytest.mark.parametrize("fault", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full"])
 @pytest.mark.parametrize("renames", range(3))  # two records and the mark
 def test_a_migration_that_is_cut_short_ends_at_the_next_start(own, monkeypatch, fault, renames):
