@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from swarmcache.engine.client.names import SELECTION_ADVICE
@@ -367,14 +368,15 @@ class NameOwner:
     def qualifier(self) -> str:
         """What the path needs besides the name: nothing, or the identity.
 
-        Without a record it is the plain path, where ``ls`` and ``rm`` find any earlier copies.
+        Without a record it is what ``claim`` would give, so that ``ls`` and ``rm`` find the copies:
+        the plain path, unless the home is read-only.
         """
         if self._settled is not None:
             return self._settled
         try:
             return self._read()
         except FileNotFoundError:
-            return ""
+            return "" if self._can_record() else self._identity
         except OSError:
             return self._identity
 
@@ -392,6 +394,10 @@ class NameOwner:
 
     def _read(self) -> str:
         return "" if os.readlink(self._record) == self._identity else self._identity
+
+    def _can_record(self) -> bool:
+        existing = filter(os.path.exists, Path(self._record).parents)
+        return os.access(next(existing, "/"), os.W_OK)
 
 
 def _state_dir() -> str:

@@ -50,6 +50,14 @@ def test_without_a_place_for_the_record_nobody_gets_the_plain_path(path_with, mo
     assert len({b"data/set", path_with("first"), path_with("second")}) == 3
 
 
+def test_with_a_read_only_home_a_url_names_the_copy_that_get_has_made(path_with, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", "/proc/sys/state")  # not even root may write there
+
+    named = path_with("first", looks_up=False)
+
+    assert named == path_with("first") != b"data/set"
+
+
 @pytest.mark.parametrize(("token", "count"), [("", 3), ("aws_session_token = made-up", 2)])
 def test_a_profile_keeps_its_identity_only_if_its_keys_are_temporary(
     server, monkeypatch, tmp_path, token, count
