@@ -375,9 +375,10 @@ class Guard:
 
     def __init__(self, disk: Registry, asker: Asker | None = None) -> None:
         self._disk = disk
-        self._asker = asker
+        self.asker = asker
         self._has_process: Callable[[Job], bool] = cache(disk.replicas.hooks.has_process)
         self.keepers: set[Job] = set()  # the jobs with a claim on a copy that it was asked about
+        self.kept_count = 0  # how often it has said that a copy must stay
 
     def keeps_directory(self, directory_id: DirectoryId) -> bool:
         cached = self._disk.get(directory_id)
@@ -399,6 +400,8 @@ class Guard:
     def _keeps(self, user: User, path: bytes) -> bool:
         jobs = self._disk.claims.keepers_of(user, path)
         self.keepers |= jobs
-        if self._asker and (self._asker.has_no_fallback or has_original(path)):
-            jobs.discard(self._asker.job)
-        return any(map(self._has_process, jobs))
+        if self.asker and (self.asker.has_no_fallback or has_original(path)):
+            jobs.discard(self.asker.job)
+        is_kept = any(map(self._has_process, jobs))
+        self.kept_count += is_kept
+        return is_kept

@@ -28,6 +28,7 @@ from swarmcache.directories.store.additions import Additions
 from swarmcache.directories.store.eviction import Guard
 from swarmcache.directories.store.registry import Registry
 from swarmcache.engine.logic.eviction import Candidate
+from swarmcache.engine.logic.refusals import Refusal, Refusals
 from swarmcache.engine.store.eviction.remover import Goal, Remover
 from swarmcache.engine.store.eviction.victims import IdlePartials, OutdatedCopies, Search
 from swarmcache.engine.store.pinned_room import listed_bytes
@@ -52,6 +53,7 @@ class Evictor:
         self._partials = IdlePartials(store)
         self._outdated = OutdatedCopies(registry)
         self._additions = Additions(registry)
+        self._refusals = Refusals()
 
     def recount(self, *, even_quiet: bool = True) -> None:
         """Update the charges of the directories, before they decide on an eviction.
@@ -358,6 +360,24 @@ class Evictor:
         return self._choose_guarded(search, wanted, goal, skip)
 
     def _choose_guarded(
+        self, search: Search, wanted: int, goal: Goal, skip: Collection[CopyId]
+    ) -> list[Candidate]:
+        """``_search``, unless the same search has just failed at a high cost."""
+        guard, demand = search.guard, goal.demand
+        requester = demand and (demand.user, demand.is_awaited)
+        question = (goal.measure, goal.limited, requester, guard.asker, frozenset(skip))
+        if refusal := self._refusals.find(question, wanted, time.monotonic()):
+            guard.keepers |= refusal.keepers
+            raise NoSpace(refusal.reason)
+
+        try:
+            return self._search(search, wanted, goal, skip)
+        except NoSpace as error:
+            refusal = Refusal(wanted, str(error), frozenset(guard.keepers), time.monotonic())
+            self._refusals.add(question, refusal, guard.kept_count)
+            raise
+
+    def _search(
         self, search: Search, wanted: int, goal: Goal, skip: Collection[CopyId]
     ) -> list[Candidate]:
         if goal.demand is not None:

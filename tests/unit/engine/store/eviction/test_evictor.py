@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import logging
+import math
 import os
 import threading
 import time
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import FileVersion
+from swarmcache.engine.logic import refusals
 from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.engine.store import partial_store
 from swarmcache.engine.store.cache_dir import CacheDir
@@ -104,6 +106,49 @@ def test_a_refusal_looks_at_another_jobs_objects_once_and_at_held_ones_never(
             begin(cache)
 
     assert sorted(asked) == ([] if is_held else [version.path for version in versions])
+
+
+@pytest.fixture
+def kept_objects(root, monkeypatch):
+    """A cache full of the old objects of the job "theirs", and the paths that searches examine."""
+    monkeypatch.setattr(refusals, "KEPT_MIN", 3)
+    monkeypatch.setattr(refusals, "REUSE_S", math.inf)
+    objects = [a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/%d" % n, n) for n in range(3)]
+    with closing(small_cache(root, 3)) as cache:
+        for version, data in objects:
+            publish(cache, version, data)
+            cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [version.path])
+        make_old(root, *(version for version, _ in objects))
+        keepers_of, examined = cache.registry.claims.keepers_of, []
+        monkeypatch.setattr(
+            cache.registry.claims,
+            "keepers_of",
+            lambda user, path: examined.append(path) or keepers_of(user, path),
+        )
+        yield cache, examined
+
+
+def test_the_files_of_a_list_share_one_search_among_many_kept_objects(kept_objects):
+    cache, examined = kept_objects
+    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
+
+    for _ in range(4):
+        with pytest.raises(NoSpace, match="in use"):
+            begin(cache)
+
+    assert len(examined) == 3
+
+
+def test_a_job_gives_up_its_own_objects_although_another_was_just_refused(kept_objects):
+    cache, _ = kept_objects
+    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
+    with pytest.raises(NoSpace, match="in use"):
+        begin(cache)
+
+    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "theirs"), has_no_fallback=True)
+    begin(cache)
+
+    assert cache.status().file_count == 2
 
 
 def test_a_full_cache_does_not_fill_the_log(
