@@ -8,8 +8,8 @@ import shutil
 import stat
 import subprocess
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import IO
@@ -187,7 +187,7 @@ def _temporary_file(environ: Mapping[str, str]) -> IO[bytes]:
 
 def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
     *sources, target = map(os.fsencode, arguments.operands)
-    tops = list(dict.fromkeys(_split(source, arguments)[0] for source in sources))
+    tops = _Tops([_split(source, arguments) for source in sources])
     is_one_file = len(sources) == 1 and not os.path.isdir(sources[0])
     is_renamed = is_one_file and not (target.endswith(b"/") or os.path.isdir(target))
     real_directory = cache(os.path.realpath)
@@ -197,10 +197,53 @@ def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
         return os.path.normpath(os.path.join(real_directory(directory), last))
 
     for items, escaped in _CHANGE.findall(output):
-        name = _ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped).rstrip(b"/")
-        candidates = [real(top, name) for top in tops]
-        source = next(filter(os.path.lexists, candidates), candidates[0])
+        # With -R, rsync prints the leading slash of an absolute source.
+        name = _ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped).strip(b"/") or b"."
+        source = real(tops.of(name), name)
         yield Change(items, name, source, real_name(target) if is_renamed else real(target, name))
+
+
+class _Tops:
+    """Finds the source of each name that rsync prints. ``sources``: the results of ``_split``.
+
+    A file that merely lies beside a source is none. Of several sources, rsync takes the first.
+    """
+
+    def __init__(self, sources: Sequence[tuple[bytes, bytes]]) -> None:
+        self._tops = [top for top, _ in sources]
+        self._is_one = len(set(self._tops)) == 1
+        # These three have the indexes of sources.
+        self._named: dict[bytes, list[int]] = {}  # by their own name
+        self._implied: dict[bytes, int] = {}  # by the parents that -R adds
+        self._entries: dict[bytes, dict[bytes, list[int]]] = {}  # by directory, and then by name
+        for index, (_, name) in enumerate(sources):
+            self._named.setdefault(os.path.normpath(name), []).append(index)
+            for parent in stand_ins.parents_of(os.path.normpath(name)):
+                self._implied.setdefault(parent, index)
+
+    def of(self, name: bytes) -> bytes:
+        """The directory from which a name counts. For a removal, that of the nearest parent."""
+        for each in () if self._is_one else (name, *stand_ins.parents_of(name), b"."):
+            if indexes := self._having(each):
+                return self._tops[min(indexes)]
+            if each in self._implied:
+                return self._tops[self._implied[each]]
+        return self._tops[0]
+
+    def _having(self, name: bytes) -> list[int]:
+        directory, last = os.path.split(name)
+        below_named = [] if name == b"." else self._entries_of(directory or b".").get(last, [])
+        return self._named.get(name, []) + below_named
+
+    def _entries_of(self, directory: bytes) -> dict[bytes, list[int]]:
+        """List a directory once in each source, instead of looking for each name in all."""
+        if directory not in self._entries:
+            entries = self._entries[directory] = {}
+            for index in self._having(directory):
+                with suppress(OSError):
+                    for name in os.listdir(os.path.join(self._tops[index], directory)):
+                        entries.setdefault(name, []).append(index)
+        return self._entries[directory]
 
 
 def _split(source: bytes, arguments: Arguments) -> tuple[bytes, bytes]:

@@ -66,7 +66,7 @@ def spare_originals(changes: Sequence[Change], modes: Modes) -> Spared:
     spared = Spared([], [], [])
     for_links: dict[bytes, list[Change]] = {}  # each directory for a link, with its entries
     for change in changes:
-        above = next((name for name in _parents(change.name) if name in for_links), None)
+        above = next((name for name in parents_of(change.name) if name in for_links), None)
         if above is not None:
             for_links[above].append(change)
         elif not _goes_to_original(change, modes):
@@ -154,8 +154,9 @@ def _is_of_job(path: bytes, modes: Modes) -> bool:
     return True
 
 
-def _parents(name: bytes) -> Iterable[bytes]:
-    while name := os.path.dirname(name):
+def parents_of(name: bytes) -> Iterable[bytes]:
+    """The directories above a relative name, nearest first."""
+    while name := os.path.dirname(name).rstrip(b"/"):
         yield name
 
 
@@ -166,7 +167,7 @@ def filter_rules(spared: Spared, end: bytes) -> bytes:
     the rules name extensions where they can, and else the shorter of the two lists.
     """
     shown = {change.name for change in (*spared.wanted, *spared.directories)}
-    shown |= {parent for name in shown for parent in _parents(name)}
+    shown |= {parent for name in shown for parent in parents_of(name)}
     hidden = _patterns([change.name for change in spared.hidden], shown)
     if len(hidden) <= len(shown):
         rules = [kind + pattern for kind in (b"H ", b"P ") for pattern in hidden]
@@ -209,7 +210,7 @@ def make_skeleton(directories: Sequence[Change], parent: str | None) -> bytes:
     for change in directories:
         os.makedirs(os.path.join(top, change.name), exist_ok=True)
         source = change.source
-        for name in _parents(b"./" + change.name) if change.name != b"." else ():
+        for name in parents_of(b"./" + change.name) if change.name != b"." else ():
             source = os.path.dirname(source)
             models.setdefault(os.path.normpath(name), (source, source))
         models[change.name] = change.destination, change.source

@@ -142,6 +142,7 @@ swarmcache_rsync_needs_dry_run() {
     local word examined= is_later=
     for word; do
         [[ $word == -* ]] && continue
+        [[ $word != / ]] || word=/.
         if [[ $swarmcache_records ]]; then
             [[ $is_later ]] && swarmcache_may_be_covered "${word%/}" yes && return
             # rsync -a cannot pass on a group that the namespace lacks.
