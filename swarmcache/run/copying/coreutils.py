@@ -86,12 +86,19 @@ def _add_move(source: bytes, destination: bytes, rules: Rules, writes: Writes) -
         return
 
     is_directory = os.path.isdir(source) and not os.path.islink(source)
-    if is_directory and has_mounts_below(real_name(destination)):
+    if is_directory and has_mounts_below(real_name(destination)) and _has_entries(destination):
         if rules.backup_suffix:  # the directory gives way, and its mounts go with it
             return
         # The job may have tried to remove the directory first.
         rules = replace(rules, manner=Manner.WITH_DIRECTORY)
     writes.add_copy(source, destination, rules)
+
+
+def _has_entries(directory: bytes) -> bool:
+    """The record of the mounts stays when a job renames their directory, or empties it."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        return any(entries)
+    return False
 
 
 def _add_kept(source: bytes, destination: bytes, writes: Writes) -> bool:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from swarmcache.engine.client.threads import side_by_side
-from swarmcache.engine.wire.deliveries import Call, Write
+from swarmcache.engine.wire.deliveries import Call, Manner, Write
 from swarmcache.run.logic import protocol as messages
 from swarmcache.run.logic import watch
 from swarmcache.run.logic.deliveries import Original, Refusal, Verdict, judge
@@ -49,18 +49,23 @@ class _Refused(NamedTuple):
 
 
 class _SavedNames:
-    """Names the saved files. A result replaces an earlier one only if its source has the same name.
+    """Names the saved files. A result replaces an earlier one only if it has the same source.
 
-    Results with other names may be meant for a directory that the job has failed to create.
+    Results from other sources may be meant for a directory that the job has failed to create.
     """
 
     def __init__(self) -> None:
-        self._first_sources: dict[bytes, bytes] = {}  # by destination
+        self._first_names: dict[bytes, bytes] = {}  # of the sources, by destination
+        self._numbers: dict[bytes, dict[bytes, int]] = {}  # by saved path, and then by source
 
     def of(self, write: Write) -> bytes:
         name = os.path.basename(write.source)
-        is_like_first = self._first_sources.setdefault(write.destination, name) == name
-        return BY_PATH + write.destination + (b"" if is_like_first else b"~" + name)
+        is_like_first = self._first_names.setdefault(write.destination, name) == name
+        path = BY_PATH + write.destination + (b"" if is_like_first else b"~" + name)
+
+        numbers = self._numbers.setdefault(path, {})
+        number = numbers.setdefault(write.source, len(numbers) + 1)
+        return path if number == 1 else path + b".~%d~" % number
 
 
 def _save_results(refused: Sequence[_Refused], inside: bytes, save: Save) -> None:
@@ -178,7 +183,7 @@ class Deliveries:
         self._kept |= newly_kept
 
         points = []
-        writes = [write for write in call.writes if write.destination not in self._state.released]
+        writes = list(filter(self._is_hindered, call.writes))
         for write, verdict in zip(writes, side_by_side(self._judge, writes), strict=True):
             if isinstance(verdict, Refusal):
                 caller.refused.append(_Refused(write, verdict, self._saved_names.of(write)))
@@ -195,6 +200,11 @@ class Deliveries:
         self._waiting[wish.key] = caller
         for part in parts_of(msgspec.msgpack.encode(wish)):
             send(messages.ReleaseWanted(part))
+
+    def _is_hindered(self, write: Write) -> bool:
+        """A released file is writable, but the other mounts still keep its directory in place."""
+        is_released = write.destination in self._state.released
+        return not is_released or write.manner is Manner.WITH_DIRECTORY
 
     def _judge(self, write: Write) -> Verdict | Refusal:
         path = write.destination

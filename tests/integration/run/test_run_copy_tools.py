@@ -178,6 +178,27 @@ def test_rsync_out_of_a_copy_obeys_its_options_for_modes(nfs):
     assert (nfs / "a").stat().st_mode & 0o777 == 0o664
 
 
+@needs_rsync
+def test_rsync_takes_full_paths_out_of_a_mount_and_back(nfs):
+    # The limit on CPU time ends an endless loop.
+    script = "ulimit -St 20; rsync -rR $N/a $N/sub w && cp new w$N/a && cd w && rsync -rR .$N/a /"
+
+    done = job(nfs, script)
+
+    assert (done.returncode, (nfs / "a").read_text()) == (0, "new\n"), done.stderr
+    assert (nfs.parent / f"home/w{nfs}/sub/c").exists()
+
+
+@needs_rsync
+def test_rsync_delivers_a_result_whose_name_is_also_beside_another_source(nfs):
+    (nfs / "new").symlink_to(nfs.parent / "earlier")
+    (nfs.parent / "earlier").write_text("earlier\n")
+
+    done = job(nfs, 'rsync -a "$D/a" new $N', f"--data=D={nfs}")
+
+    assert (done.returncode, (nfs / "new").read_text()) == (0, "new\n"), done.stderr
+
+
 def test_an_original_keeps_its_acl(nfs):
     (nfs / "a").write_bytes(bytes(100_000))
     entries = [(1, 6, -1), (2, 6, 61002), (4, 0, -1), (16, 6, -1), (32, 0, -1)]
@@ -216,6 +237,31 @@ def test_results_that_have_one_destination_by_a_refused_step_are_all_saved(nfs):
     job(nfs, "mkdir $N/many/out; echo 2 >more; for f in new more; do cp $f $N/many/out; done")
 
     assert saved(nfs) == {"out": "new\n", "out~more": "2\n"}
+
+
+def test_directories_that_have_one_destination_by_a_refused_step_are_all_saved(nfs):
+    crowd(nfs / "many")
+    each = "mkdir $d; echo $d >$d/result; cp -r $d $N/many/out"
+
+    job(nfs, f"mkdir $N/many/out; for d in x y z x; do {each}; done")
+
+    assert saved(nfs) == {"result": "x\n", "result.~2~": "y\n", "result.~3~": "z\n"}
+
+
+def test_a_released_file_is_saved_if_its_directory_cannot_be_replaced(nfs):
+    (nfs / "sub/d").write_text("stays mounted\n")
+    script = "cp -r $N/sub .; cp new $N/sub/c; echo last >sub/c; rm -r $N/sub; mv sub $N; rm -r sub"
+
+    done = job(nfs, script)
+
+    assert (done.returncode, saved(nfs)) == (4, {"c": "last\n"}), done.stderr
+
+
+def test_a_directory_can_take_the_name_that_one_with_mounts_has_left(nfs):
+    done = job(nfs, "mkdir sub; mv new sub/c; cp sub/c a; mv $N/sub $N/earlier; mv a sub $N")
+
+    assert (done.returncode, saved(nfs)) == (0, {}), done.stderr
+    assert (nfs / "sub/c").read_text() == "new\n"
 
 
 @pytest.mark.parametrize(
