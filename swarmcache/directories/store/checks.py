@@ -163,7 +163,7 @@ class CopyCheck:
         attributes_of = self.attributes.by_rights
 
         statuses = self._files.statuses(record.root, entries)
-        if not self._are_sealed(statuses):
+        if not are_sealed(statuses, record.user, is_editable=self._files.modes.editable):
             self._unsealed.add(index)
 
         untouched: list[Entry] = []
@@ -186,15 +186,6 @@ class CopyCheck:
             else:
                 rest.append((entry, status))
         return untouched, rest
-
-    def _are_sealed(self, statuses: Iterable[os.stat_result | None]) -> bool:
-        """Whether only root can change these entries, unless that changes a directory's stamp.
-
-        A read-only file or a link can be changed by its owner alone, through any of its names.
-        """
-        if self._record.user.uid == 0 or self._files.modes.editable:
-            return False
-        return all(each and (each.st_uid == 0 or is_directory(each)) for each in statuses)
 
     def _is_unchanged(self, index: int) -> bool:
         """Whether a segment still has its checksum, although a file in it has a new ctime."""
@@ -310,6 +301,16 @@ class CopyCheck:
     def changed_files(self, index: int) -> list[Entry]:
         """Read the small files of a written segment, and return those that have changed."""
         return changed_files(self._record, self._listing, index, self._files)
+
+
+def are_sealed(statuses: Iterable[os.stat_result | None], user: User, *, is_editable: bool) -> bool:
+    """Whether only root can change these entries, unless that changes a directory's stamp.
+
+    A read-only file or a link can be changed by its owner alone, through any of its names.
+    """
+    if user.uid == 0 or is_editable:
+        return False
+    return all(each and (each.st_uid == 0 or is_directory(each)) for each in statuses)
 
 
 def missing_large_files(

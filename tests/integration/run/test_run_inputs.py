@@ -326,12 +326,17 @@ def test_a_job_does_not_find_the_index_that_another_made_of_an_older_version(tmp
         assert done.stdout == content, done.stderr
 
 
-def test_get_of_an_edited_copy_keeps_the_edits(tmp_path):
+@pytest.mark.parametrize("is_input", [True, False])
+def test_get_of_an_edited_copy_keeps_the_edits(tmp_path, is_input):
     """``verify`` takes the edit for damage, so the copy counts as unfinished."""
     (tmp_path / "set").mkdir()
     (tmp_path / "set/labels").write_text("original")
     job = f"echo edited >$D/labels; {SWARMCACHE} verify >&2; cat $({SWARMCACHE} get $D)/labels"
 
-    done = run(tmp_path, "--data=D=set", "sh", "-c", job)
+    if is_input:
+        done = run(tmp_path, "--data=D=set", "sh", "-c", job)
+    else:
+        (tmp_path / "other").mkdir()  # any input makes the copies of a job's cache editable
+        done = run(tmp_path, "--data=O=other", "sh", "-c", f"D=$({SWARMCACHE} get set); {job}")
 
     assert done.stdout == "edited\n"

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import origin_with_identity
-from swarmcache.directories.store.extraction import Extractions
+from swarmcache.directories.store.extraction import Extractions, outdate_extractions
 from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.eviction import victims
 from swarmcache.system.files.process_scan import Mount
 from swarmcache.values.locations import VIEW_PREFIX
 from tests.support import disk_helpers
-from tests.support.directories.cached_trees import open_cache, user_of
+from tests.support.directories.cached_trees import open_cache, reopening, user_of
 from tests.support.disk_helpers import CHUNK_BYTES, ME, User, a_file, fill, make_old, publish
 from tests.support.engine.store.eviction import SIZE_BYTES, begin, here, numbered, small_cache
 
@@ -171,6 +171,18 @@ def test_only_the_extractions_of_earlier_states_of_an_archive_are_removed(open_c
 
     assert not earlier.exists()
     assert all(path.exists() for path in staying)
+
+
+def test_each_extraction_with_a_source_is_marked_on_each_disk(open_cache, tmp_path):
+    cache = open_cache()
+    for variant, source in [(b"a", PATH), (b"b", b""), (b"c", PATH)]:
+        unpacked(cache, 1, variant, source)
+
+    with reopening(tmp_path / "empty") as open_empty:
+        outdate_extractions([*open_empty().trees.disks(), *cache.trees.disks()], lambda _: True)
+
+    records = [cached.record for cached in cache.trees.disks()[0].all()]
+    assert sorted(each.archive for each in records if each.outdated) == [b"set-1a", b"set-1c"]
 
 
 def test_an_extraction_goes_with_its_superseded_archive(open_cache):
