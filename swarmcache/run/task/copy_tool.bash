@@ -76,6 +76,7 @@ swarmcache_may_be_covered() {
 # For cp, mv and ln. An option that takes a value or changes the destination is left to Python.
 swarmcache_coreutils_may_meet_mount() {
     local word target= operands=() names_target= has_options=yes renames= links= sets_group=
+    local keeps_parents=
     [[ $swarmcache_tool == cp ]] || renames=yes
     for word; do
         if [[ $names_target ]]; then
@@ -88,7 +89,8 @@ swarmcache_coreutils_may_meet_mount() {
                 --sy*) return 1 ;;
                 --l*) links=yes ;;
                 --a* | --b* | --pr* | --rem*) sets_group=yes ;;
-                --pa* | --no-t*) return 0 ;;
+                --pa*) keeps_parents=yes ;;
+                --no-t*) return 0 ;;
                 --*=*) ;;
                 --no-p* | --s[up]*) return 0 ;;
                 --*) ;;
@@ -132,7 +134,8 @@ swarmcache_coreutils_may_meet_mount() {
     }
     for word in "${operands[@]}"; do
         while [[ $word == ?*/ ]]; do word=${word%/}; done
-        swarmcache_may_be_covered "$target/${word##*/}" $sets_group && return
+        [[ $keeps_parents ]] || word=${word##*/}
+        swarmcache_may_be_covered "$target/$word" $sets_group && return
     done
     return 1
 }
