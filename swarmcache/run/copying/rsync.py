@@ -71,8 +71,8 @@ def plan(real: str, words: list[str], environ: Mapping[str, str], writes: Writes
         spared = stand_ins.spare_originals(changes, modes)
     for change in spared.wanted:
         _add(change, arguments, writes)
-        if leaves_groups and not change.is_removal:
-            writes.pass_group_on(change.source, change.destination)
+    if leaves_groups:
+        _pass_groups_on(spared.wanted, writes)
 
     deletes = any(name.startswith("--del") for name, _ in arguments.options)
     added = [_PROTECT_SAVED] if deletes else []
@@ -98,6 +98,24 @@ def _cannot_set_groups(arguments: Arguments) -> bool:
         return False
     has_other_groups = not {os.getegid()}.issuperset(os.getgroups())
     return has_other_groups and os.geteuid() != 0 and bool(own_directory())
+
+
+def _pass_groups_on(changes: Sequence[Change], writes: Writes) -> None:
+    """Have the watcher set each group that a destination does not get without ``--group``."""
+
+    @cache
+    def gives_other_group(directory: bytes) -> bool:
+        try:
+            status = os.stat(directory)
+        except OSError:  # rsync is to create it
+            return directory != b"/" and gives_other_group(os.path.dirname(directory))
+        return bool(status.st_mode & stat.S_ISGID) and status.st_gid != os.getegid()
+
+    for change in (each for each in changes if not each.is_removal):
+        if gives_other_group(os.path.dirname(change.destination)):
+            writes.call.taking_groups.append((change.source, change.destination))
+        else:
+            writes.pass_group_on(change.source, change.destination)
 
 
 def _sources_in(skeleton: bytes, arguments: Arguments) -> Iterator[str]:

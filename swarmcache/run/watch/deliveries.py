@@ -311,7 +311,7 @@ class _HiddenAttributes:
 
 def _group_of(source: bytes, destination: bytes) -> _Before | None:
     with suppress(OSError):
-        if (group := os.lstat(source).st_gid) in os.getgroups():
+        if (group := os.lstat(source).st_gid) in (os.getegid(), *os.getgroups()):
             return _Before(destination, group)
     return None
 
@@ -335,7 +335,9 @@ def _restore(before: _Before) -> None:
     """The group comes first, so that the primary group never has the original's rights."""
     with suppress(OSError):
         status = os.lstat(before.path)
-        if status.st_gid == os.getegid() != before.group:
+        # Only root's job can choose another group than its primary one.
+        is_chosen = os.geteuid() == 0 and status.st_gid != os.getegid()
+        if status.st_gid != before.group and not is_chosen:
             os.chown(before.path, -1, before.group, follow_symlinks=False)
 
         if stat.S_ISLNK(status.st_mode) or stat.S_IMODE(status.st_mode) != before.shown_mode:

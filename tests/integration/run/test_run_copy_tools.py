@@ -3,6 +3,7 @@
 import os
 import struct
 import subprocess
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from tests.support.local_daemons import LocalDaemons
 from tests.support.run.jobs import SWARMCACHE
 from tests.support.run.mounts import crowd, put
 from tests.support.tools import installed
+from tests.support.users import ANN
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("user_namespaces")]
 needs_rsync = pytest.mark.usefixtures("rsync")
@@ -42,13 +44,15 @@ def permanent(tmp_path_factory):
         yield local.start_daemon().socket
 
 
-def job(nfs, script, *options, socket="/no/daemon", run=True):
+def job(nfs, script, *options, socket="/no/daemon", run=True, **identity):
     home = nfs.parent / "home"
     environ = {"PATH": f"{SWARMCACHE.parent}:{os.defpath}", "N": str(nfs), "HOME": str(home)}
     environ |= {"SWARMCACHE_SOCKET": str(socket), "SWARMCACHE_RUN__CACHE_DIR": f"{nfs.parent}"}
     words = [SWARMCACHE, "run", *(options or [f"--mount={nfs}"])] if run else []
     words += ["bash", "-c", f"{IS_MOUNTED}\n{script}"]
-    return subprocess.run(words, env=environ, cwd=home, capture_output=True, text=True, check=False)
+    return subprocess.run(
+        words, env=environ, cwd=home, capture_output=True, text=True, check=False, **identity
+    )
 
 
 def saved(nfs):
@@ -68,6 +72,17 @@ def test_only_the_overwritten_file_loses_its_mount(nfs):
     assert (done.returncode, done.stdout) == (0, "new\n"), done.stderr
     assert (nfs / "a").read_text() == "new\n"
     assert "original" not in done.stderr and "changed" not in done.stderr
+
+
+def test_cp_with_parents_starts_python_only_if_it_may_meet_a_mount(nfs):
+    script = """
+        mkdir -p sub w/sub; cp new sub/c; cd $N
+        _SWARMCACHE_PYTHON=/bin/false cp --parents sub/c ~/w && cd && cp --parents sub/c $N
+    """
+
+    done = job(nfs, script)
+
+    assert (done.returncode, (nfs / "sub/c").read_text()) == (0, "new\n"), done.stderr
 
 
 def test_nothing_is_released_for_a_call_that_writes_no_data(nfs):
@@ -197,6 +212,23 @@ def test_rsync_delivers_a_result_whose_name_is_also_beside_another_source(nfs):
     done = job(nfs, 'rsync -a "$D/a" new $N', f"--data=D={nfs}")
 
     assert (done.returncode, (nfs / "new").read_text()) == (0, "new\n"), done.stderr
+
+
+@needs_rsync
+@pytest.mark.as_root
+def test_rsync_does_not_open_a_private_result_to_the_group_of_its_directory():
+    team = 54400
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as name:
+        nfs, home = Path(name, "nfs"), Path(name, "home")
+        put(nfs, "input")
+        put(home, "result")
+        for path in (nfs.parent, nfs, home, home / "result"):
+            os.chown(path, ANN, team if path == nfs else ANN)
+        nfs.chmod(0o2775)
+
+        done = job(nfs, "rsync -a result $N", user=ANN, group=ANN, extra_groups=[team])
+
+        assert (done.returncode, (nfs / "result").stat().st_gid) == (0, ANN), done.stderr
 
 
 def test_an_original_keeps_its_acl(nfs):
