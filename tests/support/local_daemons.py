@@ -34,6 +34,12 @@ COMMAND = [
     f"import sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main; sys.exit(main())",
 ]
+# A daemon that takes the tests' own files for read-only ones, and so leaves links for them.
+FOR_READERS = [
+    *COMMAND[:-1],
+    "from swarmcache.engine.daemon.local import jobs; jobs.read_only_among = lambda v, _: list(v)\n"
+    + COMMAND[-1],
+]
 # Runs a command as another user, who may be unable to read this checkout or this Python. So it
 # imports the commands first, by rendering help texts and discarding them.
 COMMAND_AS = [

@@ -41,11 +41,16 @@ class Root:
             return os.path.samestat(os.stat(asked), self.status)
         return False
 
-    def is_read_only(self) -> bool:
-        """Whether the user cannot write to it. Its owner can, as ``rsync`` does after a chmod."""
-        if self.status.st_uid == os.geteuid():
-            return False
-        return not os.access(b".", os.W_OK, dir_fd=self.fd, effective_ids=True)
+    def is_read_only(self, name: bytes = b".") -> bool:
+        """Whether the user cannot write to it, or to a directory below it.
+
+        The owner can, as ``rsync`` does after a chmod.
+        """
+        with suppress(OSError):
+            status = self.status if name == b"." else os.stat(name, dir_fd=self.fd)
+            if status.st_uid != os.geteuid():
+                return not os.access(name, os.W_OK, dir_fd=self.fd, effective_ids=True)
+        return False
 
 
 class FileSystemTypes:

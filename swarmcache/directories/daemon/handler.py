@@ -156,7 +156,11 @@ class DirectoryHandler:
 
         Links may replace a directory only if the user cannot write its original. Otherwise
         ``rsync -a`` back to that would destroy it, and an edit of a ``cp -r`` would change it.
+        Any other directory is kept instead. Any other list gets no claim, like its single files.
         """
+        if opened.selection and not opened.is_read_only:
+            return
+
         found = self._context.cache.trees.cached_at(path, connection.user)
         is_read_only = opened.is_read_only and found and found[1].record.has_read_only_entries
         wants_links = is_read_only and not connection.is_for_run
@@ -184,8 +188,10 @@ class DirectoryHandler:
             return redirect
 
         found = cache.trees.around(path, user)
-        if found is None:  # it may have the links that stand for an evicted copy
-            await self._context.give_directory(connection, path)
+        if found is None:  # without remains it has single files, whose own claims decide
+            sources = ((each.registry, each.listing.source_path(path)) for each in cache.disks.all)
+            if any(disk.claims.has_remains_at(user, source) for disk, source in sources):
+                await self._context.give_directory(connection, path)
         else:
             if call is not None:
                 call.add([found[1].record.directory_id])

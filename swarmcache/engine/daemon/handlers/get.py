@@ -272,7 +272,7 @@ def _copy_for(
         version, connection.user, seen_s, streamed=get.stream, for_directory=get.tree is not None
     )
     if path is not None and get.is_for_job:
-        context.jobs.give(connection, [os.fsencode(path)])
+        context.jobs.give_files(connection, {os.fsencode(path): version})
     return path
 
 

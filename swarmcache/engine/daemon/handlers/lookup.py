@@ -202,7 +202,8 @@ class Lookup:
         found = zip(versions, paths, strict=True)
         copies = {index: os.fsencode(path) for index, path in found if path is not None}
         if not (for_directory or streamed):
-            self._context.jobs.give(self._connection, copies.values())
+            given = {path: versions[index] for index, path in copies.items()}
+            self._context.jobs.give_files(self._connection, given)
         return copies
 
     def _examined(self, batches: Batches) -> None:

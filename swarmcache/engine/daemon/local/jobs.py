@@ -8,16 +8,23 @@ pause it keeps its links, but no copy, since the next job may need the room at o
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator
+import stat
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import compress
 
+from swarmcache.chunks import FileVersion
 from swarmcache.disk import Cache
+from swarmcache.engine.daemon.credentials import Credentials, side_by_side_as
 from swarmcache.engine.daemon.local.ipc import LocalConnection
 from swarmcache.engine.logic.claims import Asker, Job
 from swarmcache.engine.wire.local import Get, GrowExtraction, LookUp, OpenExtraction
+from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.system import procfs
 from swarmcache.system.clock import now_s
+from swarmcache.system.files.attributes import read_acl
 from swarmcache.system.files.disk_calls import disk_errors
+from swarmcache.system.logic.copy_modes import Rights
 from swarmcache.values.locations import jobs_of
 
 _NEED_ROOM = (Get, GrowExtraction, LookUp, OpenExtraction)
@@ -58,6 +65,18 @@ class Jobs:
         ):
             self._seen_s[job] = now_s()
             self._paused.discard(job)
+
+    def give_files(self, connection: LocalConnection, copies: Mapping[bytes, FileVersion]) -> None:
+        """``give`` for the copies of single files. May block on a slow file server.
+
+        A file whose original the user can change gets no claim, and so goes without a link.
+        Otherwise ``rsync -a`` back to its directory would replace it with a link to itself.
+        """
+        if self._cache.hooks.job_start_s is not None:  # a job's own cache needs no claims
+            return
+        objects = [path for path, version in copies.items() if is_bucket_path(version.path)]
+        files = {path: each for path, each in copies.items() if not is_bucket_path(each.path)}
+        self.give(connection, [*objects, *read_only_among(files, connection.credentials)])
 
     @contextmanager
     def requesting_directory(self, connection: LocalConnection) -> Iterator[None]:
@@ -107,6 +126,37 @@ class Jobs:
     def _is_overdue(self, job: Job, absent_s: float) -> bool:
         pause_max_s = self._pause_max_s if job.scheduler_id else 0.0
         return absent_s - self._seen_s[job] >= pause_max_s
+
+
+def read_only_among(copies: Mapping[bytes, FileVersion], user: Credentials) -> list[bytes]:
+    """The paths of the copies whose originals a user can neither write nor replace."""
+    groups = (user.gid, *user.groups)
+    directories = {
+        path: os.path.dirname(version.path)
+        for path, version in copies.items()
+        if user.uid not in (0, version.owner_uid)
+        if not Rights(version.mode, version.group).may_let_write(groups)
+    }
+
+    distinct = list(set(directories.values()))
+    verdicts = side_by_side_as(user, lambda each: _is_closed(each, user.uid, groups), distinct)
+    closed = set(compress(distinct, verdicts))
+    return [path for path, directory in directories.items() if directory in closed]
+
+
+def _is_closed(directory: bytes, uid: int, groups: Collection[int]) -> bool:
+    """Whether a user cannot replace the entries of a directory. In doubt they can.
+
+    ``os.access`` would answer for the daemon on older systems.
+    """
+    with suppress(OSError):
+        status = os.stat(directory)
+        if status.st_uid == uid or status.st_mode & stat.S_IWOTH:
+            return False
+        if status.st_mode & stat.S_IWGRP:  # which may be the mask of an ACL that names the user
+            return status.st_gid not in groups and read_acl(directory) is None
+        return True
+    return False
 
 
 def _is_in(pid: int, job: Job) -> bool:

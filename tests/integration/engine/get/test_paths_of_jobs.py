@@ -11,14 +11,17 @@ import fsspec
 import pytest
 
 from swarmcache import Client
+from swarmcache.chunks import FileVersion, origin_of
 from swarmcache.directories.client.root import Root
+from swarmcache.engine.daemon.credentials import Credentials
+from swarmcache.engine.daemon.local import jobs
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.errors import NotCached
 from swarmcache.writeback.target import WRITE_PROTECTED
 from testbed.box import wait_until
 from tests.support.disk_helpers import as_stranger
 from tests.support.inputs.mock_bucket import MockBucket
-from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons
+from tests.support.local_daemons import COMMAND, FOR_READERS, PATIENCE_S, LocalDaemons
 from tests.support.writeback.copies import cp, errors
 
 pytestmark = pytest.mark.slow
@@ -31,7 +34,7 @@ min_age = "0s"
 # The tests own their originals. This command takes them for another user's.
 AS_READER = [
     *COMMAND[:-1],
-    "from swarmcache.directories.client.root import Root; Root.is_read_only = lambda _: True\n"
+    "from swarmcache.directories.client.root import Root; Root.is_read_only = lambda *_: True\n"
     + COMMAND[-1],
 ]
 
@@ -45,7 +48,7 @@ def local(tmp_path):
 
 @pytest.fixture
 def node(local):
-    return local.start_daemon(settings=SETTINGS)
+    return local.start_daemon(settings=SETTINGS, command=FOR_READERS, forked=True)
 
 
 @pytest.fixture
@@ -139,10 +142,72 @@ def test_a_directory_is_read_only_for_a_user_who_cannot_write_or_open_it_up(
 ):
     os.chown(data, owner, -1)
     data.chmod(mode)
-    root = Root(bytes(data))
+    data.parent.chmod(0o755)
+    root, parent = Root(bytes(data)), Root(bytes(data.parent))
 
     with as_stranger():
-        assert root.is_read_only() == is_read_only
+        assert root.is_read_only() == parent.is_read_only(b"data") == is_read_only
+
+
+@pytest.mark.parametrize("form", ["one", "several", "long list", "directory of the copy"])
+def test_no_link_replaces_a_file_that_the_user_can_change(local, data, form):
+    """``rsync -a`` of its directory would replace the original with a link to itself."""
+    node = local.start_daemon(settings=SETTINGS)
+    count = {"several": 8, "long list": 1000}.get(form, 1)
+    files = [data / "sub" / str(number) for number in range(count)]
+    for file in files:
+        file.write_bytes(os.urandom(8 * MIB // count))
+
+    with Client(node.socket) as client:
+        path, *_ = map(Path, client.get_many(files, strict=True))
+        if form == "directory of the copy":
+            client.get(path.parent)
+    path.with_name("result").write_text("result")
+    assert fill(node)
+
+    assert [each.name for each in path.parent.glob("*") if each.is_symlink()] == []
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "directory_mode", "is_member", "is_read_only"),
+    [
+        ("other", 0o644, 0o755, True, True),
+        ("other", 0o664, 0o775, False, True),
+        ("other", 0o664, 0o755, True, False),
+        ("other", 0o644, 0o775, True, False),
+        ("other", 0o644, 0o757, False, False),
+        ("of the file", 0o444, 0o555, False, False),
+        ("of the directory", 0o444, 0o555, False, False),
+        ("root", 0o444, 0o555, False, False),
+    ],
+)
+def test_a_file_is_read_only_for_a_user_who_can_neither_write_nor_replace_it(
+    tmp_path, monkeypatch, owner, mode, directory_mode, is_member, is_read_only
+):
+    (directory := tmp_path / "directory").mkdir()
+    directory.chmod(directory_mode)
+    monkeypatch.setattr(jobs, "side_by_side_as", lambda _, function, items: map(function, items))
+    if os.getuid() == 0:
+        os.chown(directory, 65534, -1)
+    owner_uid, group = directory.stat().st_uid, directory.stat().st_gid
+    uid = {"root": 0, "of the directory": owner_uid}.get(owner, owner_uid + 1)
+    user = Credentials(uid, group if is_member else group + 1)
+    origin = origin_of("", uid if owner == "of the file" else owner_uid + 2)
+    version = FileVersion(bytes(directory / "file"), 1, 1, origin, mode=mode, group=group)
+
+    assert jobs.read_only_among({b"copy": version}, user) == [b"copy"] * is_read_only
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_a_user_with_an_acl_or_in_doubt_can_replace_it(tmp_path, monkeypatch, is_missing):
+    (directory := tmp_path / "directory").mkdir()
+    directory.chmod(0o775)
+    status = directory.stat()
+    monkeypatch.setattr(jobs, "read_acl", lambda _: b"names the user")
+    if is_missing:
+        directory.rmdir()
+
+    assert not jobs._is_closed(bytes(directory), status.st_uid + 1, [status.st_gid + 1])
 
 
 def test_a_job_gives_up_a_directory_that_it_can_write_last_and_without_links(node, data):
@@ -176,6 +241,20 @@ def test_a_long_list_leads_to_its_originals(node, data):
 
         assert all(path.with_name(file.name).readlink() == file for file in files)
     wait_until_gone(path.parent)
+
+
+def test_a_long_list_gets_no_links_if_one_of_its_directories_is_writable(node, data, monkeypatch):
+    monkeypatch.setattr(Root, "is_read_only", lambda _, name=b".": name != b"sub")
+    files = [data / "sub" / str(number) for number in range(1000)]
+    for file in files:
+        file.write_text(file.name.ljust(8000))
+    (other := data / "other").write_text("makes its directory the top")
+
+    with Client(node.socket) as client:
+        path, *_ = client.get_many([*files, other], strict=True)
+    assert fill(node, 8)
+
+    assert not os.path.lexists(path)
 
 
 def test_a_job_keeps_its_file_when_the_directory_of_an_ended_job_is_evicted(node, data):
