@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+import time
 from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
@@ -10,13 +11,17 @@ from unittest import mock
 import msgspec
 
 from swarmcache.chunks import chunk_digests
+from swarmcache.directories.logic.orders import Orders
 from swarmcache.directories.logic.pack_groups import pack_group
 from swarmcache.directories.logic.site import encode_permit, permit_key
+from swarmcache.directories.records.given import read_given
 from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.commands.app import build_app
 from swarmcache.engine.daemon.sources import relayed
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.logic.groups import MEMBER_CHUNK_BYTES, Group, digests_of_files, groupable
+from swarmcache.engine.net import lifecycle
 from swarmcache.engine.net.chunk_connections import Connection
 from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest, FilesRequest
 from swarmcache.engine.net.encrypted_data import send_encrypted
@@ -67,6 +72,8 @@ from swarmcache.membership.logic.sharing import VACANT, Term
 from swarmcache.membership.meeting_place import MeetingPlace
 from swarmcache.membership.rejection_file import RejectionFile
 from swarmcache.run.logic import protocol as run
+from swarmcache.values.locations import jobs_of, private_secret_dir
+from swarmcache.values.path_expansion import user_name
 from swarmcache.values.protocol_numbers import LOCAL_PROTOCOL, NETWORK_PROTOCOL
 
 
@@ -111,6 +118,56 @@ def typer_app():
 
 def user(uid, name):
     return User(uid, name)
+
+
+def own_user():
+    return User(os.geteuid(), user_name(os.geteuid()))
+
+
+def claim(cache, variables, session, user, path, keeps):
+    """Give a source's copy to the job with these variables, or else to a session."""
+    job = Job(user.uid, jobs_of(variables)[0]) if variables else Job(user.uid, session=session)
+    cache.disks.all[0].registry.claims.claim(job, user, [path], keeps=keeps)
+
+
+def claimants(cache, user, path):
+    """Whether a link would replace the copy of a path, and the jobs that keep the copy."""
+    claims = cache.disks.all[0].registry.claims
+    keepers = [job.scheduler_id or job.session for job in claims.keepers_of(user, path)]
+    return {"links": claims.covers(user, path), "keepers": keepers}
+
+
+def job_id(variables):
+    return jobs_of(variables)[0]
+
+
+def evict_all(cache):
+    cache.disks.all[0].retention.drop_older(time.time() + 60, time.time(), 100)
+
+
+def tidy(cache):
+    """What a daemon does every few seconds, if it finds no process of any job."""
+    cache.end_jobs(cache.claiming_jobs())
+    cache.disks.all[0].flush()
+
+
+def given_entries(view):
+    """The fields of each entry that the daemon has put into a job's tree, by path."""
+    fd = os.open(view, os.O_RDONLY)
+    try:
+        return {path: list(given) for path, given in read_given(fd).items()}
+    finally:
+        os.close(fd)
+
+
+def private_key_tag(directory, config):
+    """The tag of the key that servers without a secret file take from this directory."""
+    with mock.patch.object(lifecycle, "private_secret_dir", lambda _: str(directory)):
+        return lifecycle.cluster_keys(config)[0].tag
+
+
+def private_directory(uid):
+    return private_secret_dir(uid)
 
 
 def open_journal(directory):
@@ -255,9 +312,19 @@ def permit_of(source):
     return {"content": permit, "id": source.permit_version(bytes(32), len(permit)).version_id}
 
 
-def snapshot_of(rows, sparse=None):
-    """Encode entries that are given as their fields in order."""
-    return encode_snapshot((Entry(name, Kind(kind), *rest) for name, kind, *rest in rows), sparse)
+def snapshot_of(rows, sparse=None, listings=None):
+    """Encode entries that are given as their fields in order, and the listings of directories."""
+    orders = Orders()
+    for directory, names in (listings or {}).items():
+        orders.add(directory, names)
+    entries = (Entry(name, Kind(kind), *rest) for name, kind, *rest in rows)
+    return encode_snapshot(entries, sparse, orders.encode())
+
+
+def listed_order(snapshot, directory, names):
+    """The names of a directory as the file server has listed them; None if that is unknown."""
+    names = sorted(names)
+    return names if Orders.decode(snapshot.orders).arrange(directory, names) else None
 
 
 def open_snapshot(data):
@@ -285,6 +352,13 @@ def source_path_of_url(endpoint, bucket, rest):
     url.bucket = SimpleNamespace(
         endpoint=endpoint, name=bucket, owner=SimpleNamespace(qualifier="")
     )
+    return url.source_path
+
+
+def source_path_after_reading(url):
+    """The path of a URL once the keys in the environment have read its bucket. Sends nothing."""
+    url = urls.BucketUrl(url.encode())
+    url.bucket.owner.claim()
     return url.source_path
 
 

@@ -1,6 +1,12 @@
 """Samples of a relay's bytes, and of the names under which a bucket's copies are stored."""
 
+import os
+from contextlib import chdir
+from unittest import mock
+
+from testbed import no_cloud
 from tests.compat import adapter, wire
+from tests.compat.frozen import listing
 
 UID = 1000
 ENDPOINT, BUCKET, PREFIX = "store.example:9000", b"corpora", "speech/"
@@ -16,6 +22,23 @@ URLS = [
     ("corpora", "?exclude=%C3%BC*"),
     ("tenant:corpora", "speech/index"),
 ]
+# The ways to give keys, as changes to the variables of ``no_cloud``.
+KEYS = {
+    "first": {},
+    "second": {"AWS_ACCESS_KEY_ID": "made-up-second"},
+    "none": {"AWS_SKIP_SIGNATURE": "true"},
+    "profile": {"AWS_ACCESS_KEY_ID": "", "AWS_PROFILE": "lasting"},
+    "temporary": {"AWS_ACCESS_KEY_ID": "", "AWS_PROFILE": "temporary"},
+}
+_PROFILES = """
+[lasting]
+aws_access_key_id = made-up-lasting
+aws_secret_access_key = made-up
+[temporary]
+aws_access_key_id = made-up-temporary
+aws_secret_access_key = made-up
+aws_session_token = made-up
+"""
 
 
 def claims():
@@ -48,6 +71,24 @@ def stored():
         "source_paths": wire.plain([adapter.source_path_of_url(ENDPOINT, *url) for url in URLS]),
         "entries": wire.plain(adapter.entries_of_prefix(PREFIX, OBJECTS)),
     }
+
+
+def paths_by_keys(home, order):
+    """The path of one selection for each of the ``KEYS``, which read its bucket in this order."""
+    home.mkdir(exist_ok=True)
+    (home / "keys").write_text(_PROFILES)
+    common = no_cloud.variables("http://127.0.0.1:9") | {"XDG_STATE_HOME": str(home / "state")}
+    common["AWS_SHARED_CREDENTIALS_FILE"] = "keys"  # the identity of temporary keys has this path
+    paths = {}
+    for name in order:
+        with chdir(home), mock.patch.dict(os.environ, common | KEYS[name], clear=True):
+            paths[name] = adapter.source_path_after_reading("s3://corpora/speech/?include=*.tar")
+    return wire.plain(paths)
+
+
+def write_owners(home):
+    """The paths for several keys, and the record of the keys that came first."""
+    return {"paths": paths_by_keys(home, KEYS), "state": listing(home / "state")}
 
 
 def relay():

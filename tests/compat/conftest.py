@@ -2,7 +2,7 @@ import pytest
 
 from testbed.fork_server import forking_in
 from tests.compat import processes
-from tests.compat.releases import since
+from tests.compat.releases import after, since, until
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -11,15 +11,19 @@ def _forked_processes():
         yield
 
 
-def _each_release_since(version):
-    """A fixture that gives the directory of each release's fixtures, from that release on."""
-    directories = [release.fixtures for release in since(version)]
+def _each_release(releases):
+    """A fixture that gives the directory of each release's fixtures."""
+    directories = [release.fixtures for release in releases]
 
     @pytest.fixture(scope="session", params=directories, ids=lambda path: path.name)
     def directory(request):
         return request.param
 
     return directory
+
+
+def _each_release_since(version):
+    return _each_release(since(version))
 
 
 release = _each_release_since("0.2.0")
@@ -29,3 +33,5 @@ release_since_0_6 = _each_release_since("0.6.0")  # site copies and the roster
 release_since_0_7 = _each_release_since("0.7.0")  # the site list
 release_since_0_13 = _each_release_since("0.13.0")  # buckets
 release_since_0_14 = _each_release_since("0.14.0")  # selections of a prefix, and tenants
+release_until_0_14 = _each_release(until("0.14.0")[1:])  # their archives are unpacked again
+release_since_0_15 = _each_release(after("0.14.0"))  # modes, orders, digests, claims and owners

@@ -15,6 +15,15 @@ SOURCES = {
     "base Python": (b"/nfs/python", 1000, "", "name:12", b"", (b"lib/site-packages",)),
 }
 SPARSE = {b"a/large": 4096}  # the bytes of data
+# Entries with their mode, their group and whether only the owner can run them.
+ROWS_WITH_RIGHTS = [
+    (b"a", DIRECTORY, 0, TIME_NS, 0, 0, False, b"", b"", 0o2750, 100, False),
+    (b"a/large", FILE, 2 << 20, TIME_NS, TIME_NS + 1, 20, False, b"", b"", 0o600, 100, False),
+    (b"a/program", FILE, 30, TIME_NS, TIME_NS + 2, 21, True, b"", b"", 0o744, 0, True),
+    (b"a/small", FILE, 9, TIME_NS, TIME_NS + 3, 22, False, b"", b"", 0o640, 2**32 - 2, False),
+    (b"b\xff", FILE, 1, TIME_NS, TIME_NS + 4, 23, False, b"", b"", 0o444, -1, False),
+]
+LISTINGS = {b"": [b"b\xff", b"a"], b"a": [b"small", b"large", b"program"]}
 
 
 def content(name, size_bytes):
@@ -77,4 +86,11 @@ def write_snapshot(target):
     packs = b"".join(content(each.name, each.size_bytes) for each in entries if each.packed)
     (target / "snapshot").write_bytes(data)
     (target / "packs.xz").write_bytes(lzma.compress(packs))
+    return describe(data)
+
+
+def write_ordered_snapshot(target):
+    """Write a snapshot with rights, and with the order of its listings."""
+    data = adapter.snapshot_of(ROWS_WITH_RIGHTS, listings=LISTINGS)
+    (target / "ordered_snapshot").write_bytes(data)
     return describe(data)

@@ -30,6 +30,8 @@ IMAGE_BYTES = 64 << 20
 LISTED = [SOURCES / f"list/{number:04d}" for number in range(1000)]
 SITE = SOURCES / "site"  # has the paths of a site list, in the images from 0.7.0 on
 SITE_PATHS = [SITE / "dataset", SITE / "model"]
+# In the images from 0.15.0 on: files that only BORROWER may read or run, and one in two versions.
+PRIVATE, CHANGED = SOURCES / "private", SOURCES / "changed"
 
 
 def write(packed):
@@ -67,12 +69,25 @@ def _write_sources():
     (data / "tool\udcff").chmod(0o755)
     (data / "link").symlink_to("part1/1")
     os.link(data / "part2/2", data / "second name")
+    os.link(data / "large", data / "second name of large")
+    _write_private_sources()
+    CHANGED.write_bytes(b"first")
     with tarfile.open(ARCHIVE, "w:gz") as tar:
         tar.add(data, "data")
     (data / "link out").symlink_to("../outside")
     subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", SOURCES / "env"], check=True)
     (packages,) = SOURCES.glob("env/lib/*/site-packages")
     (packages / "module.py").write_text("VALUE = 1\n")
+
+
+def _write_private_sources():
+    PRIVATE.mkdir(0o700)
+    files = {"small": (1, 0o600), "large": (300_000, 0o600), "program": (300_000, 0o744)}
+    for name, (lines, mode) in files.items():
+        (PRIVATE / name).write_bytes(b"private\n" * lines)
+        (PRIVATE / name).chmod(mode)
+    for path in (PRIVATE, *PRIVATE.iterdir()):
+        os.chown(path, BORROWER, BORROWER)
 
 
 def _contents(top):
@@ -118,12 +133,12 @@ def _request(daemon):
     return {name: {"path": os.fspath(each), "hit": each.hit} for name, each in answers.items()}
 
 
-def _borrow(cluster, daemon):
-    """Get root's directory as another user. Returns the path of that user's copy."""
+def _borrow(cluster, daemon, source=SOURCES / "data"):
+    """Get a path as another user. Returns the path of that user's copy."""
     from testbed import fork_server
 
     cluster.directory.chmod(0o755)
-    command = [sys.executable, "-c", fork_server.MAIN, "get", "--strict", SOURCES / "data"]
+    command = [sys.executable, "-c", fork_server.MAIN, "get", "--strict", source]
     done = fork_server.run(command, user=BORROWER, env=daemon.env, cwd="/", capture_output=True)
     assert done.returncode == 0, done.stderr
     return os.fsdecode(done.stdout.strip())
@@ -178,6 +193,8 @@ def _use(cluster, fill):
         daemon.run("get", "--extract", ARCHIVE).check_returncode()
         daemon.run("pin", SOURCES / "data").check_returncode()
         _borrow(cluster, daemon)
+        _borrow(cluster, daemon, PRIVATE)
+        _outdate(cluster, daemon)
 
     def listing():
         rows = json.loads(daemon.run("ls", "--directories", "--json").stdout)
@@ -190,6 +207,9 @@ def _use(cluster, fill):
             row["path"] = row["copies"][0].removeprefix(str(CACHE / "root"))
     keys = ("path", "size_bytes", "pinned_by")
     observed = {"ls": sorted(([row[key] for key in keys] for row in rows), key=str)}
+    if PRIVATE.exists():
+        observed["outdated"] = [row["path"] for row in rows if row.get("outdated")]
+        observed["private"] = _contents(_borrow(cluster, daemon, PRIVATE))
     if has_site_list:
         files = json.loads(daemon.run("ls", "--json").stdout)
         observed["site_pins"] = {
@@ -213,9 +233,28 @@ def _use(cluster, fill):
     if not fill:
         observed["originals"] = _contents(SOURCES / "data")
         observed["pins"] = _pins_after_unpacking(daemon)
+    if PRIVATE.exists() and not fill:
+        observed["corrupt"] = _corrupt_after_damage(daemon, observed["answers"]["list"]["path"])
     daemon.process.terminate()
     assert daemon.process.wait() == 0
     return observed
+
+
+def _outdate(cluster, daemon):
+    """Get the new version of a file, while another user still has the old one."""
+    _borrow(cluster, daemon, CHANGED)
+    CHANGED.write_bytes(b"second version")
+    daemon.run("get", "--strict", CHANGED).check_returncode()
+
+
+def _corrupt_after_damage(daemon, copy):
+    """The files that ``verify`` reports after a change to this small one."""
+    status = os.stat(copy)
+    with open(copy, "r+b") as file:
+        file.write(b"?")
+    os.utime(copy, ns=(status.st_atime_ns, status.st_mtime_ns))
+    lines = daemon.run("verify", LISTED[0].parent).stdout.splitlines()
+    return [line.removesuffix(": rotten") for line in lines if line.endswith(": rotten")]
 
 
 def _pins_after_unpacking(daemon):

@@ -42,6 +42,7 @@ def main():
         "encodings": wire.stored_ids(),
         "buckets": buckets.stored(),
         "snapshots": directories.write_snapshot(target),
+        "ordered_snapshots": directories.write_ordered_snapshot(target),
         "disk_image": disk_image.write(target / "disk.img.xz"),
         "commands": interfaces.commands(),
         "entry_points": interfaces.entry_points(),
@@ -60,6 +61,10 @@ def main():
         (target / "leases").write_text(stored.write_journal(cluster.directory / "journal"))
         (target / "roster").write_text(stored.write_roster(cluster.directory / "roster"))
         documents["rejection"] = stored.write_rejection_file(cluster.directory / "rejection")
+        documents["claims"] = stored.write_claims(cluster.directory / "claimed")
+        documents["private_secret"] = stored.write_private_secret(cluster.directory / "private")
+        documents["bucket_owners"] = buckets.write_owners(cluster.directory / "home")
+        documents["view"] = jobs.write_view(cluster.directory / "view", target / "view.tar.gz")
         documents["meeting_place"] = jobs.meet(cluster.directory / "job")
         documents["job_directories"] = jobs.directories(cluster.directory / "node")
         documents["hub_cache"] = jobs.write_hub_cache(cluster.directory / "hub")

@@ -4,9 +4,11 @@ import json
 import os
 import subprocess
 import sys
+import tarfile
+from contextlib import contextmanager
 from pathlib import Path
 
-from tests.compat import adapter, processes
+from tests.compat import adapter, processes, wire
 from tests.compat.frozen import listing, restore
 from tests.support.inputs import mock_hub
 
@@ -58,7 +60,9 @@ def directories(top):
     }
 
 
-def _records(base, *options):
+@contextmanager
+def _running_job(base, *options):
+    """A job with an input of ``--data``. Yields the directory of its socket."""
     base.mkdir(parents=True)
     (base / "input").touch()
     command = [*processes.COMMAND, "run", *options, "--interface", "lo", "--cache-dir", base]
@@ -72,7 +76,11 @@ def _records(base, *options):
     ]
     env, pipe = environment(base) | slurm_job(KILLED_JOB), subprocess.PIPE
     with subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True) as job:
-        own = Path(job.stdout.readline()).parent
+        yield Path(job.stdout.readline()).parent
+
+
+def _records(base, *options):
+    with _running_job(base, *options) as own:
         found = {
             f"{place}/{path.relative_to(parent)}": {"link": os.readlink(path)}
             for place, parent in {"sockets": own.parent, "base": base}.items()
@@ -84,6 +92,19 @@ def _records(base, *options):
         found |= {f"base/{it.relative_to(base)}": {"text": ""} for it in base.glob("*/.member-*")}
     text = json.dumps(found).replace(str(base), "@BASE@")
     return json.loads(text.replace(f"swarmcache-{os.geteuid()}-", "swarmcache-@UID@-"))
+
+
+def write_view(base, archive):
+    """Pack the tree of a running job with its lock file. Returns what the daemon has put there."""
+    with _running_job(base, "--keep-cache"), tarfile.open(archive, "w:gz") as tar:
+        (lock,) = base.glob("*-kept/files/*/*-view-*.lock")
+        for path in (lock, lock.with_suffix("")):
+            tar.add(path, path.name)
+        return given_entries(lock.with_suffix(""))
+
+
+def given_entries(view):
+    return wire.plain(sorted(adapter.given_entries(view).items()))
 
 
 def restore_directories(records, top):

@@ -34,3 +34,13 @@ def since(version):
     """That release and all later ones."""
     versions = [release.version for release in LISTED]
     return LISTED[versions.index(version) :]
+
+
+def after(version):
+    """The later releases. There are none until the next one is frozen."""
+    return since(version)[1:]
+
+
+def until(version):
+    """That release and all earlier ones."""
+    return LISTED[: len(LISTED) - len(after(version))]

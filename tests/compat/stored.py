@@ -1,4 +1,4 @@
-"""Writes and unpacks the stored cache directory, the lease journal and the rejection file."""
+"""Writes and unpacks the stored cache directory, the lease journal and the daemon's small files."""
 
 import os
 import sqlite3
@@ -12,7 +12,7 @@ from swarmcache.chunks import FileVersion, SmallFile
 from swarmcache.disk import Cache
 from swarmcache.engine import config
 from tests.compat import adapter, processes
-from tests.compat.frozen import listing
+from tests.compat.frozen import listing, restore
 
 CHUNK_BYTES = 256 * 1024
 SOURCES = "/nfs/corpus"
@@ -22,6 +22,8 @@ COMPLETE = {"large": 2 * CHUNK_BYTES + 1000, "pinned": 5000, "empty": 0, **SMALL
 SIZES = {**COMPLETE, "partial": 3 * CHUNK_BYTES + 1000}
 PARTIAL_CHUNKS = [0, 2]
 USER = "alice"
+JOB, SESSION = {"SLURM_JOB_ID": "11", "SLURM_CLUSTER_NAME": "north"}, 4321
+KEPT_FOR_JOB, KEPT_FOR_SESSION = b"/nfs/own\xff", b"/swarmcache-s3/store.example/corpora/index"
 
 
 def content(name):
@@ -69,17 +71,22 @@ def write_cache(root, archive):
         tar.add(root, ".")
 
 
+def unpack(archive, top):
+    """Unpack an archive for the current user."""
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = lambda member, _: member
+        for member in tar:
+            member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
+        tar.extractall(top)
+
+
 def unpack_cache(archive, root):
     """Recreate the directory as the release would have left it here, for the current user.
 
     Unpacking changes inodes, ctimes and the owner, and rounds mtimes. The index rows get the new
     values; without that the cache would treat every copy as modified.
     """
-    with tarfile.open(archive) as tar:
-        tar.extraction_filter = lambda member, _: member
-        for member in tar:
-            member.uid, member.gid, member.uname, member.gname = os.getuid(), os.getgid(), "", ""
-        tar.extractall(root)
+    unpack(archive, root)
     own = root / ".swarmcache"
     with closing(sqlite3.connect(own / "index.sqlite")) as index, index:
         rows = index.execute("SELECT version_id, mtime_ns FROM replica").fetchall()
@@ -95,6 +102,56 @@ def unpack_cache(archive, root):
             index.execute(f"UPDATE {table} SET uid = ?", (os.getuid(),))
     for path in (own / "partial").iterdir():
         os.utime(path)  # Old partial files expire.
+
+
+def write_claims(root):
+    """The journal of claims, and the link that has taken the place of a job's evicted copy."""
+    owner, evicted = adapter.own_user(), version("pinned")
+    with open_cache(root) as cache:
+        partial = cache.begin(evicted, CHUNK_BYTES)
+        write_chunks(partial, "pinned", [0])
+        (link,) = partial.publish([owner]).values()
+        adapter.claim(cache, JOB, 0, owner, evicted.path, keeps=False)
+        adapter.claim(cache, JOB, 0, owner, KEPT_FOR_JOB, keeps=True)
+        adapter.claim(cache, {}, SESSION, owner, KEPT_FOR_SESSION, keeps=True)
+        adapter.evict_all(cache)
+    return {
+        "journal": (root / ".swarmcache/claims").read_text().replace(boot_id(), "@BOOT_ID@"),
+        "user": [owner.uid, owner.name],
+        "link": {"text": os.readlink(link), "mtime_ns": os.lstat(link).st_mtime_ns},
+    }
+
+
+def restore_claims(claims, root):
+    """Put them into a new cache, for the current user. Returns the link."""
+    owner, (uid, name), text = adapter.own_user(), claims["user"], claims["link"]["text"]
+    journal = claims["journal"].replace("@BOOT_ID@", boot_id())
+    for old, new in (f"[{uid},", f"[{owner.uid},"), (f'"{name}"', f'"{owner.name}"'):
+        journal = journal.replace(old, new)
+    journal = journal.replace(f'"uid":{uid},', f'"uid":{owner.uid},')
+
+    top = make_users_directory(root)
+    (root / ".swarmcache/claims").write_text(journal)
+    restore({text.lstrip("/"): {"link": text}}, top)
+    link, mtime_ns = top / text.lstrip("/"), claims["link"]["mtime_ns"]
+    os.utime(link, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
+    return link
+
+
+def make_users_directory(root):
+    """Make a cache in which the current user has an empty file. Returns that user's directory."""
+    with open_cache(root) as cache:
+        cache.begin(version("empty"), CHUNK_BYTES).publish([adapter.own_user()])
+    return root / adapter.own_user().name
+
+
+def write_private_secret(directory):
+    """What the first server without a secret file stores, and where."""
+    return {
+        "key_tag": adapter.private_key_tag(directory, config.load({}, {}, Path(os.devnull))),
+        "files": {path.name: path.read_bytes().hex() for path in directory.iterdir()},
+        "directories": {str(uid): adapter.private_directory(uid) for uid in (0, 1000)},
+    }
 
 
 def open_rejection_file(directory):

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.compat import buckets
-from tests.compat.frozen import differences, load
+from tests.compat.frozen import differences, load, restore
 
 
 @pytest.fixture
@@ -20,3 +20,12 @@ def test_selections_and_tenants_name_the_same_copies(release_since_0_14):
     old_paths = load(release_since_0_14, "buckets")["source_paths"]
 
     assert differences(old_paths, buckets.stored()["source_paths"]) == []
+
+
+@pytest.mark.slow
+def test_all_keys_keep_their_copies_whichever_come_first_now(release_since_0_15, tmp_path):
+    old = load(release_since_0_15, "bucket_owners")
+    restore(old["state"], tmp_path / "state")
+
+    assert buckets.paths_by_keys(tmp_path, reversed(buckets.KEYS)) == old["paths"]
+    assert len(set(old["paths"].values())) == len(buckets.KEYS)

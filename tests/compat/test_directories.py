@@ -55,3 +55,15 @@ def test_old_packs_yield_every_small_file(release):
         for row in directories.rows()
         if row[1] == directories.FILE and row[0] != b"a/large"
     }
+
+
+def test_an_old_snapshot_keeps_its_rights_and_the_order_of_its_listings(release_since_0_15):
+    data = (release_since_0_15 / "ordered_snapshot").read_bytes()
+    snapshot = adapter.open_snapshot(data)
+
+    for row, entry in zip(directories.ROWS_WITH_RIGHTS, snapshot.entries(), strict=True):
+        assert msgspec.structs.astuple(entry)[: len(row)] == row
+    for directory, names in directories.LISTINGS.items():
+        assert adapter.listed_order(snapshot, directory, names) == names
+    old = load(release_since_0_15, "ordered_snapshots")
+    assert differences(old, directories.describe(data)) == []

@@ -90,8 +90,28 @@ def test_a_peer_gets_the_stored_directory_without_reading_the_source(observed):
     assert observed[1]["read_by_a_peer_bytes"] == 0
 
 
-def test_the_pin_moves_when_the_archive_is_unpacked_again(observed):
-    assert observed[1]["pins"] == {"stored": [], "writable": [], "shared": ["root"]}
+def test_the_pin_moves_when_the_archive_is_unpacked_again(release_until_0_14):
+    _, new = observations(release_until_0_14)
+
+    assert new["pins"] == {"stored": [], "writable": [], "shared": ["root"]}
+
+
+def test_a_users_private_files_are_not_written_again(release_since_0_15):
+    old, new = observations(release_since_0_15)
+
+    assert new["private"] == old["private"] != {}
+
+
+def test_an_outdated_copy_keeps_its_mark(release_since_0_15):
+    old, new = observations(release_since_0_15)
+
+    assert new["outdated"] == old["outdated"] == [str(disk_image.CHANGED)]
+
+
+def test_the_stored_digests_tell_which_small_file_is_corrupt(release_since_0_15):
+    _, new = observations(release_since_0_15)
+
+    assert new["corrupt"] == [str(disk_image.LISTED[0])]
 
 
 def test_a_user_keeps_the_files_of_a_site_copy_and_they_count_once(release_since_0_6):

@@ -1,5 +1,6 @@
 """What a killed job of a release has left on a node stays while it is needed, and no longer."""
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -53,3 +54,19 @@ def test_a_kept_cache_is_reserved_for_its_job_and_then_opens_whole(release_since
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=jobs.slurm_job(jobs.KILLED_JOB)):
         assert verified_by_a_job() == set()
     assert verified_by_a_job() == {f"{stored.SOURCES}/{name}: ok" for name in stored.COMPLETE}
+
+
+def test_a_jobs_tree_stays_until_the_job_has_released_its_lock(release_since_0_15, root):
+    top = stored.make_users_directory(root)
+    stored.unpack(release_since_0_15 / "view.tar.gz", top)
+    (lock,) = top.glob("*.lock")
+    os.utime(lock, (1, 1))
+    tree = lock.with_suffix("")
+
+    with stored.open_cache(root) as cache:
+        with open(lock) as held:
+            fcntl.flock(held, fcntl.LOCK_SH)
+            adapter.tidy(cache)
+            assert jobs.given_entries(tree) == load(release_since_0_15, "view") != []
+        adapter.tidy(cache)
+        assert not tree.exists()

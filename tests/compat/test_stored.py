@@ -1,4 +1,4 @@
-"""The current code opens the cache directory, lease journal and rejection file of each release."""
+"""The current code opens the cache directory, lease journal and small files of each release."""
 
 import json
 import os
@@ -72,6 +72,38 @@ def test_a_rejected_daemon_stays_rejected(release_since_0_4, tmp_path):
 
     with stored.open_rejection_file(tmp_path) as file:
         assert file.rejected
+
+
+def test_running_jobs_keep_their_claims(release_since_0_15, root):
+    link = stored.restore_claims(load(release_since_0_15, "claims"), root)
+    paths = stored.version("pinned").path, stored.KEPT_FOR_JOB, stored.KEPT_FOR_SESSION
+
+    with stored.open_cache(root) as cache:
+        assert [adapter.claimants(cache, adapter.own_user(), path) for path in paths] == [
+            {"links": True, "keepers": []},
+            {"links": False, "keepers": [adapter.job_id(stored.JOB)]},
+            {"links": False, "keepers": [stored.SESSION]},
+        ]
+    assert link.is_symlink()
+
+
+def test_the_link_in_place_of_an_evicted_copy_goes_with_its_job(release_since_0_15, root):
+    link = stored.restore_claims(load(release_since_0_15, "claims"), root)
+
+    with stored.open_cache(root) as cache:
+        adapter.tidy(cache)
+
+    assert not link.is_symlink()
+
+
+def test_a_private_secret_gives_the_same_key(release_since_0_15, tmp_path):
+    old = load(release_since_0_15, "private_secret")
+    (directory := tmp_path / "private").mkdir(0o700)
+    for name, content in old["files"].items():
+        (directory / name).touch(0o600)
+        (directory / name).write_bytes(bytes.fromhex(content))
+
+    assert stored.write_private_secret(directory) == old
 
 
 def test_the_old_journal_yields_its_open_leases(release, tmp_path):
