@@ -89,6 +89,8 @@ def save_added_files(
 
 def save_undelivered(plan: Plan, environ: Mapping[str, str], files: Sequence[AddedFile]) -> None:
     """Save the results that a copy tool cannot deliver, while the job runs."""
+    # A periodic copy of the working directory also meets those that were saved before.
+    files = [file for file in files if _saved_name(plan) not in file.path.split(b"/")]
     if not save_added_files(plan, files, environ, lambda _: None, lambda _: None, lambda: None):
         _report_unsaved(files, "they are only where the job has copied them from")
 
@@ -96,6 +98,10 @@ def save_undelivered(plan: Plan, environ: Mapping[str, str], files: Sequence[Add
 def run_name(plan: Plan) -> str:
     """What tells the directories of this run's saved files from those of others."""
     return plan.name.removeprefix(swarm_prefix(os.geteuid()))
+
+
+def _saved_name(plan: Plan) -> bytes:
+    return os.fsencode(f"swarmcache-saved-{run_name(plan)}")
 
 
 def _wait_for_exit(progress: int, meanwhile: Callable[[], None]) -> bool:
@@ -139,7 +145,7 @@ class _Saver:
             if not unsaved:
                 break
 
-            top = os.path.join(place, os.fsencode(f"swarmcache-saved-{run_name(self._plan)}"))
+            top = os.path.join(place, _saved_name(self._plan))
             former_error = self._error
             saved_paths: set[bytes] = set()
             try:

@@ -280,6 +280,15 @@ def test_directories_that_have_one_destination_by_a_refused_step_are_all_saved(n
     assert saved(nfs) == {"result": "x\n", "result.~2~": "y\n", "result.~3~": "z\n"}
 
 
+def test_a_repeated_copy_of_the_working_directory_does_not_save_the_saved_files(nfs):
+    crowd(nfs / "many")
+
+    job(nfs, "cp -r . $N/many; echo last >new; cp -r . $N/many")
+
+    files = nfs.parent.glob("home/swarmcache-saved-*/**/new")
+    assert [file.read_text() for file in files] == ["last\n"]
+
+
 def test_a_released_file_is_saved_if_its_directory_cannot_be_replaced(nfs):
     (nfs / "sub/d").write_text("stays mounted\n")
     script = "cp -r $N/sub .; cp new $N/sub/c; echo last >sub/c; rm -r $N/sub; mv sub $N; rm -r sub"
