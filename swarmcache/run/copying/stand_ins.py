@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from swarmcache.system.copies import is_alike
+from swarmcache.system.files.attributes import rights_of
 from swarmcache.system.logic.copy_modes import modes_of_copies
 from swarmcache.values.views import view_of
 from swarmcache.writeback.modes import Modes
@@ -113,7 +114,7 @@ def _stands_in(change: Change, modes: Modes) -> bool:
     has_other_rights = (copy.st_mode, copy.st_gid) != (original.st_mode, original.st_gid)
     has_other_rights |= not set(b"ax").isdisjoint(change.items)  # a copy has no ACL
     if stat.S_ISDIR(copy.st_mode):
-        return has_other_rights and _has_given_rights(change.source, copy, original)
+        return has_other_rights and _has_given_rights(change, copy, original)
     if modes.is_of_job(change.source, copy):
         return False
     if stat.S_ISLNK(original.st_mode):
@@ -121,7 +122,7 @@ def _stands_in(change: Change, modes: Modes) -> bool:
     has_other_content = change.items[2:3] == b"c" or not is_alike(copy, original)
     if has_other_content or not has_other_rights:
         return False
-    return _has_given_rights(change.source, copy, original)
+    return _has_given_rights(change, copy, original)
 
 
 def _leads_to_copies_only(missing: bytes) -> bool:
@@ -132,20 +133,35 @@ def _leads_to_copies_only(missing: bytes) -> bool:
     return bool(os.lstat(directory).st_mode & stat.S_ISVTX)
 
 
-def _has_given_rights(path: bytes, copy: os.stat_result, original: os.stat_result) -> bool:
+def _has_given_rights(change: Change, copy: os.stat_result, original: os.stat_result) -> bool:
     """Whether an entry's mode and group are from swarmcache, and not from the job."""
     if stat.S_IFMT(copy.st_mode) != stat.S_IFMT(original.st_mode):
         return False
     if stat.S_ISDIR(copy.st_mode) and copy.st_mode & ~original.st_mode & stat.S_ISVTX:
         return True  # it only leads to copies
 
-    is_jobs_own = stat.S_ISDIR(copy.st_mode) or (copy.st_nlink == 1 and bool(view_of(path)))
+    if _is_closed_by_job(change, copy, original):
+        return False
+
+    is_real_copy = copy.st_nlink == 1 and bool(view_of(change.source))
+    is_jobs_own = stat.S_ISDIR(copy.st_mode) or is_real_copy
     if stat.S_ISREG(copy.st_mode) and is_jobs_own and not copy.st_mode & _WRITE_BY_ANY:
         return False
     can_set_group = original.st_gid in (os.getegid(), *os.getgroups())
     if is_jobs_own and can_set_group and copy.st_gid != original.st_gid:
         return False
     return stat.S_IMODE(copy.st_mode) in modes_of_copies(original.st_mode)
+
+
+def _is_closed_by_job(change: Change, copy: os.stat_result, original: os.stat_result) -> bool:
+    """Whether the group or others lack a right that a copy in the original's group is given."""
+    with suppress(OSError):
+        given = rights_of(original.st_mode, original.st_gid, change.destination)
+        lacking = given.mode & ~copy.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+        if not copy.st_mode & _WRITE_BY_ANY:  # jobs share it
+            lacking &= ~_WRITE_BY_ANY
+        return copy.st_gid == given.group and bool(lacking)
+    return False
 
 
 def _is_of_job(path: bytes, modes: Modes) -> bool:

@@ -194,6 +194,17 @@ def test_rsync_out_of_a_copy_obeys_its_options_for_modes(nfs):
 
 
 @needs_rsync
+def test_rsync_out_of_a_copy_closes_what_the_job_has_closed_to_its_group(nfs):
+    for name, mode in {"a": 0o640, "b": 0o664, "sub": 0o750}.items():
+        (nfs / name).chmod(mode)
+
+    job(nfs, 'cd "$D"; chmod g= a sub; chmod g-w b; rsync -a ./ $N', f"--data=D={nfs}")
+
+    modes = [(nfs / name).stat().st_mode & 0o777 for name in ("a", "b", "sub")]
+    assert modes == [0o600, 0o644, 0o700]
+
+
+@needs_rsync
 def test_rsync_takes_full_paths_out_of_a_mount_and_back(nfs):
     # The limit on CPU time ends an endless loop.
     script = "ulimit -St 20; rsync -rR $N/a $N/sub w && cp new w$N/a && cd w && rsync -rR .$N/a /"
