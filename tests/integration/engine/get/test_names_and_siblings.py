@@ -465,6 +465,20 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
     assert (others[8].name, copies[10].is_symlink()) == ("s10.bai", True)
 
 
+@pytest.mark.parametrize("is_alias", [False, True])
+def test_only_the_namesakes_of_an_alias_need_a_listing(client, tmp_path, monkeypatch, is_alias):
+    monkeypatch.setattr(siblings, "BYTES_PER_QUESTION", 0)
+    listed, starting_with = [], siblings.Namesakes._starting_with
+    monkeypatch.setattr(
+        siblings.Namesakes, "_starting_with", lambda *it: listed.append(it) or starting_with(*it)
+    )
+    path = write(tmp_path / "s1.bam", "reads")
+
+    get(client, link_to(path, tmp_path / "named/s2.bam") if is_alias else path)
+
+    assert len(listed) == is_alias
+
+
 def test_a_small_file_does_not_wait_for_a_large_namesake_but_for_its_own_index(client, tmp_path):
     others = [write(tmp_path / name, "old") for name in ("s1.bam", "s1.json.idx")]
     copies = [Path(get(client, path)) for path in others]

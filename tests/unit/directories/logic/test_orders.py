@@ -54,6 +54,10 @@ def test_an_order_that_is_missing_or_does_not_suit_the_names_is_unknown(data):
     assert not Orders.decode(data).arrange(b"", [b"a", b"b"])
 
 
+def test_a_directory_with_one_entry_stores_no_order():
+    assert encoded({b"": [b"only"]}) == b""
+
+
 def test_a_removed_tree_leaves_no_orders():
     orders = Orders()
     for directory in (b"a", b"a/b", b"ab"):

@@ -453,6 +453,15 @@ def test_an_outage_lasts_until_data_arrives_or_nobody_has_asked_for_long():
     assert outage.note_failure(208 + OUTAGE_MAX_S) == 0
 
 
+def test_the_data_of_one_read_ends_the_outage_for_all(server, library):
+    bucket, outage = bucket_named("data"), Outage()
+    outage.note_failure(5)
+
+    list(bucket.read("set/a", bucket.head("set/a", ignore), 0, SIZE, ignore, outage))
+
+    assert outage.note_failure(6) == 0
+
+
 def test_all_that_botocore_repeats_is_repeated():
     codes = ThrottledRetryableChecker._THROTTLED_ERROR_CODES
     replies = [(400, code) for code in (*codes, *TransientRetryableChecker._TRANSIENT_ERROR_CODES)]

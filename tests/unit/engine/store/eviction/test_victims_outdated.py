@@ -243,3 +243,35 @@ def test_an_outdated_extraction_with_a_jobs_file_stays_until_room_is_needed(open
     cache.keep_limits()
 
     assert (old / "result").exists()
+
+
+def test_each_replica_of_a_page_is_judged_by_its_own_names_and_mounts(cache, monkeypatch):
+    files = [numbered(number) for number in range(5)]
+    copies = [publish(cache, *file)[ME.uid] for file in files]
+    keys = [version.version_id for version, _ in files]
+    for copy in copies[1:]:
+        os.unlink(copy)
+    mounts = [Mount(1, b"/mnt", copy.encode() + b"//deleted") for copy in copies[1:3]]
+    monkeypatch.setattr(victims, "scan_mounts", lambda _: mounts)
+
+    found = victims.OutdatedCopies(cache.registry).unreachable_replicas([*keys, bytes(32)])
+
+    assert sorted(found) == sorted(keys[3:])
+
+
+def test_each_outdated_extraction_is_judged_by_its_own_state(open_cache):
+    cache = open_cache(min_age_s=3600)
+    (disk,) = cache.trees.disks()
+    states = [b"current", b"young", b"pinned", b"edited", b"idle"]
+    paths = {state: unpacked(cache, 1, state) for state in states}
+    records = {it.record.archive.removeprefix(b"set-1"): it.record for it in disk.all()}
+    for state, record in records.items():
+        record.outdated = state != b"current"
+        record.used_s -= 0 if state == b"young" else 7200
+    records[b"pinned"].pinned_by = [ME.uid]
+    (paths[b"edited"] / "result").write_bytes(b"x")
+    edited, idle = records[b"edited"].directory_id, records[b"idle"].directory_id
+    outdated = victims.OutdatedCopies(disk)
+
+    assert sorted(outdated.unreachable_extractions()) == sorted([edited, idle])
+    assert outdated.without_additions([edited, idle]) == [idle]
