@@ -210,3 +210,10 @@ def test_a_large_file_has_other_names_only_on_one_volume(open_cache, first, seco
 
     assert found == (old.version_id if is_found else None)
     assert not cache.other_name(replace(old, path=b"/v2/a", origin=" 0 -:8 123456789"), volumes.get)
+
+
+def test_a_large_file_without_a_real_inode_is_not_found_under_another_name(open_cache):
+    cache, old = open_cache(), FileVersion(b"/v1/a", 1, 10**9, " 0 -:0 123456789")
+    store(cache, old.path, b"x", version=old)
+
+    assert cache.other_name(replace(old, path=b"/v2/a"), lambda _: "volume") is None

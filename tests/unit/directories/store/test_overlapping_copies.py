@@ -11,7 +11,7 @@ import pytest
 
 from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.errors import CacheDirUnusable, SourceChanged
-from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store
+from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.local_files import FILES
 
@@ -171,6 +171,17 @@ def test_a_list_is_removed_with_what_has_taken_its_names(open_cache, tmp_path, o
     remove(only_disk(cache), b"/data/set")
 
     assert left_behind(tmp_path) == []
+
+
+@pytest.mark.parametrize("shared", ["a", "b", "sub/c"])
+def test_a_list_is_removed_without_the_file_that_another_list_has_too(open_cache, shared):
+    cache = open_cache()
+    copy = listed("/data", dict.fromkeys(["a", "b", "sub/c"], b"x")).get(cache)
+    listed("/data", {shared: b"x"}).get(cache)
+
+    remove(only_disk(cache), b"/data")
+
+    assert content(copy) == {shared: b"x"}
 
 
 @pytest.mark.parametrize("why", ["", "pinned", "used since"])

@@ -4,9 +4,11 @@ import math
 import os
 from concurrent.futures import Future
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
+from swarmcache.chunks import FileVersion
 from swarmcache.directories.records.reader import RecordReader
 from swarmcache.disk import Cache
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -60,3 +62,15 @@ def test_eviction_withdraws_no_file_that_stays_on_another_disk(cache):
 
     assert elsewhere.exists()
     assert version_of(b"/data/a", FILES["a"]).version_id not in withdrawn
+
+
+def test_the_other_name_of_a_file_is_found_among_its_likes_on_every_disk(cache):
+    versions = [FileVersion(b"/v1/%d" % n, 1, 10**9, f" 0 -:{n + 1} 123456789") for n in range(4)]
+    for version, disk in zip(versions, 2 * list(cache.disks.all), strict=True):
+        store(disk, version.path, b"x", version=version)
+
+    found = [
+        cache.other_name(replace(each, path=b"/v2/a"), lambda _: "volume") for each in versions
+    ]
+
+    assert found == [version.version_id for version in versions]
