@@ -41,6 +41,10 @@ class Root:
             return os.path.samestat(os.stat(asked), self.status)
         return False
 
+    def is_own(self, owner_uid: int) -> bool:
+        """Whether an entry with this owner is the user's."""
+        return owner_uid == os.geteuid()
+
     def is_read_only(self, name: bytes = b".") -> bool:
         """Whether the user cannot write to it, or to a directory below it.
 
@@ -48,7 +52,7 @@ class Root:
         """
         with suppress(OSError):
             status = self.status if name == b"." else os.stat(name, dir_fd=self.fd)
-            if status.st_uid != os.geteuid():
+            if not self.is_own(status.st_uid):
                 return not os.access(name, os.W_OK, dir_fd=self.fd, effective_ids=True)
         return False
 

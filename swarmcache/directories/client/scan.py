@@ -224,7 +224,8 @@ class _Scanner:
             if name:
                 mode, group, _ = rights_of(status.st_mode, status.st_gid, fd)
                 entry = Entry(name, Kind.DIRECTORY, mtime_ns=_mtime_ns(status), source=source)
-                self.records.add(replace(entry, mode=mode, group=group))
+                is_own = self._root.is_own(status.st_uid)
+                self.records.add(replace(entry, mode=mode, group=group, is_own_directory=is_own))
             self._directories.append((path, _marks(status)))
             stale, current = self._read(region, name + b"/" if name else b"", fd, status.st_dev)
         finally:

@@ -82,7 +82,8 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     An ORIGINAL that a portion leaves out has the latest mtime at or below it.
     ``source`` is the real path of a FILE or DIRECTORY that was reached through a symbolic link out
     of the tree, and is empty otherwise. ``inode`` is 0 where nodes may number inodes differently.
-    The last three fields are the ``Rights`` of a FILE or DIRECTORY. Older snapshots lack them.
+    The three fields from ``mode`` on are the ``Rights`` of a FILE or DIRECTORY. Older snapshots
+    lack them. ``is_own_directory``: the user of the scan owns this DIRECTORY.
     """
 
     name: _Path
@@ -97,6 +98,7 @@ class Entry(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False):
     mode: Annotated[int, Meta(ge=0, le=0o3777)] = 0
     group: Annotated[int, Meta(ge=NO_ID, lt=2**32 - 1)] = NO_ID
     own_program: bool = False
+    is_own_directory: bool = False
 
     @property
     def rights(self) -> Rights:
@@ -137,7 +139,7 @@ def packed_among(entries: Iterable[Entry]) -> list[Entry]:
 
 
 # What identifies the state of an entry. New rights show in the ctime, and not all scans have any.
-state_of = attrgetter(*(name for name in Entry.__struct_fields__ if name not in Rights._fields))
+state_of = attrgetter(*Entry.__struct_fields__[: Entry.__struct_fields__.index("mode")])
 _size_of = attrgetter("size_bytes")
 _group_of = attrgetter("group")
 _rights_of = attrgetter(*Rights._fields)
@@ -203,6 +205,7 @@ class Snapshot:
         self.rights: set[Rights] = set()
         self.other_rights: set[Rights] = set()
         self.groups: set[int] = set()
+        self._has_own_directory = False
         self.entry_count = self.files = self.size_bytes = 0
         names = _NameCheck()
         for compressed in split_segments(data):
@@ -234,6 +237,7 @@ class Snapshot:
         self.other_rights.update(
             entry.rights for entry in others if entry.kind is _DIRECTORY or entry.large
         )
+        self._has_own_directory |= any(entry.is_own_directory for entry in others)
         self.groups.update(map(_group_of, files))
         self.files += len(files)
         self.size_bytes += sum(map(_size_of, files))
@@ -248,7 +252,9 @@ class Snapshot:
         return group in self.groups or NO_ID in self.groups
 
     def is_read_only_for(self, groups: tuple[int, ...]) -> bool:
-        """Whether no entry's rights suggest that a user in these groups can write it."""
+        """Whether nothing suggests that its user, who is in these groups, can write an entry."""
+        if self._has_own_directory:
+            return False
         return not any(rights.may_let_write(groups) for rights in self.rights | self.other_rights)
 
     def entries(self) -> Iterator[Entry]:

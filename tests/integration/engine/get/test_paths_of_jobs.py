@@ -32,11 +32,10 @@ max_usage = {UNCOUNTED_MAX_BYTES + 14 * MIB}
 min_age = "0s"
 """
 # The tests own their originals. This command takes them for another user's.
-AS_READER = [
-    *COMMAND[:-1],
-    "from swarmcache.directories.client.root import Root; Root.is_read_only = lambda *_: True\n"
-    + COMMAND[-1],
-]
+_READ_ONLY_TOP = """from swarmcache.directories.client.root import Root
+Root.is_read_only = lambda *_: True
+"""
+AS_READER = [*COMMAND[:-1], f"{_READ_ONLY_TOP}Root.is_own = lambda *_: False\n{COMMAND[-1]}"]
 
 
 @pytest.fixture
@@ -131,6 +130,13 @@ def test_a_directory_that_the_user_can_write_is_not_evicted_for_another_job(node
         assert not (path / "large").is_symlink()
         assert content(path) == content(data)
     assert fill(node)
+
+
+def test_a_directory_with_one_of_the_users_own_is_not_evicted_for_another_job(node, data):
+    with job(node, data, command=[*COMMAND[:-1], _READ_ONLY_TOP + COMMAND[-1]]) as path:
+        assert not fill(node)
+
+        assert not (path / "sub/small").is_symlink()
 
 
 @pytest.mark.as_root
