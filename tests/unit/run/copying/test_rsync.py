@@ -12,6 +12,7 @@ from tests.support.tools import installed
 
 NAMES = ("a", "b", "d/a", "d/e/b")
 CALLS = [
+    "x/",
     "x/a y/b",
     "x/a y/d z/b",
     "x/a y/",
