@@ -117,7 +117,7 @@ def ls(
     shows whether a process has it open; an "unverified" copy is hashed again before its next use.
 
     Root sees all files and, under "cached by", the users who asked for them. Other users see only
-    their own. A copy is marked "outdated" once a request has found its original changed or deleted.
+    their own. A copy is marked "outdated" once a request has found its original changed.
     It is removed when a later version is on the node, and no job, pin or other user has it.
 
     Where no daemon runs, it lists the cache that "run --keep-cache" has left on this node.
