@@ -212,6 +212,26 @@ def test_a_silent_saver_is_killed_but_not_awaited(job, monkeypatch):
     assert os.waitpid(children[0], 0)[1] == signal.SIGKILL
 
 
+def test_a_saver_that_has_closed_its_pipe_is_awaited_for_its_status(job, monkeypatch):
+    """The kernel closes the files of a process a moment before its status is there."""
+    waitpid, (held, release) = os.waitpid, os.pipe()
+
+    def end_saver_if_awaited(child, options):
+        if not options & os.WNOHANG:
+            os.write(release, b"x")
+        return waitpid(child, options)
+
+    monkeypatch.setattr(os, "waitpid", end_saver_if_awaited)
+    monkeypatch.setattr(saving, "_wait_for_exit", lambda *_: True)
+    monkeypatch.setattr(saving._Saver, "run", lambda *_: not os.read(held, 1))
+
+    try:
+        assert not job.save()
+    finally:
+        os.write(release, b"x")
+        os.close(held), os.close(release)
+
+
 def test_comparing_files_counts_as_progress(job):
     job.write("a").unlink()
     job.write("b").unlink()
@@ -249,12 +269,15 @@ def test_the_kernel_would_kill_the_saver_with_its_agent(job, monkeypatch):
     assert job.save()
 
 
+@pytest.mark.parametrize(("original_s", "written_s"), [(1000, 1000.5), (1000.5, 1000)])
 @pytest.mark.parametrize(("content", "is_saved"), [("result", False), ("edited", True)])
-def test_a_file_is_compared_with_an_original_that_has_whole_seconds(job, content, is_saved):
+def test_a_file_is_compared_with_its_original_if_either_has_whole_seconds(
+    job, content, is_saved, original_s, written_s
+):
     original = job.directory / "original"
     original.write_text(content)
-    os.utime(original, (1000, 1000))
-    os.utime(job.write("result", original=bytes(original)), (1000.5, 1000.5))
+    os.utime(original, (original_s, original_s))
+    os.utime(job.write("result", original=bytes(original)), (written_s, written_s))
 
     assert job.save()
 

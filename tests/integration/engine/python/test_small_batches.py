@@ -4,7 +4,7 @@ import asyncio
 import os
 import threading
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -14,6 +14,7 @@ import swarmcache
 from swarmcache import aio
 from swarmcache.engine.client import gathering, small_batches, stream_batches, streaming
 from swarmcache.engine.client.files.exchanges import CLOCK_TICK_MAX_NS
+from swarmcache.engine.client.files.source import open_source
 from swarmcache.engine.client.local_socket import Connection
 from swarmcache.engine.client.threads import POLL_S
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
@@ -400,6 +401,90 @@ def test_a_file_of_a_batch_is_checked_when_it_is_reached(client, tmp_path, patie
         copy.unlink() if change == "removal" else rewrite(copy if change == "copy" else files[1])
 
         assert contents(copies) == contents(files[1:])
+
+
+@pytest.mark.parametrize("change", [None, "ctime", "mtime", "size", "link", "removal"])
+def test_a_copy_is_untouched_only_as_the_file_that_the_daemon_has_found(tmp_path, change):
+    original, copy = make_files(tmp_path, 2, size_bytes=8)
+    if change == "size":
+        copy.write_bytes(b"short")
+    elif change == "link":
+        copy.unlink(), copy.symlink_to("8 bytes.")
+    os.utime(original, (1000, 1000))
+    os.utime(copy, (1000, 1000 + (change == "mtime")), follow_symlinks=False)
+    replied_ns = copy.lstat().st_ctime_ns - (change == "ctime")
+    if change == "removal":
+        copy.unlink()
+
+    with closing(open_source(bytes(original))) as source:
+        assert stream_batches._is_untouched(bytes(copy), source, replied_ns) == (change is None)
+
+
+@pytest.fixture
+def batch_of(client, patient):
+    """Gives a function that requests files, and returns the batch and a getter of its answers."""
+    with ExitStack() as stack:
+
+        def request(files):
+            sources = [stack.enter_context(closing(open_source(bytes(file)))) for file in files]
+            batch = stream_batches.StreamBatch(client.connections, sources)
+            for place in range(len(files)):
+                stack.callback(batch.release, place)
+            return batch, lambda: [
+                batch.answer(n, each.real_path, each) for n, each in enumerate(sources)
+            ]
+
+        yield request
+
+
+def test_a_batch_answers_only_between_its_reply_and_its_release(client, tmp_path, batch_of):
+    files = make_files(tmp_path, 2)
+    copies = client.get_many(files, strict=True)
+    batch, answers = batch_of(files)
+    assert answers() == [None, None]
+
+    batch.wait(lambda: False)
+    assert answers() == copies
+    assert all(answer.cached and answer.hit for answer in answers())
+
+    batch.release(0), batch.release(1)
+    assert answers() == [None, None]
+
+
+@pytest.mark.parametrize("why", ["disconnected", "forked"])
+def test_a_batch_gives_no_copy_that_this_process_does_not_hold(
+    tmp_path, batch_of, monkeypatch, why
+):
+    batch, answers = batch_of(make_files(tmp_path, 2))
+    batch.wait(lambda: False)
+    assert all(answers())
+
+    with monkeypatch.context() as patch:
+        if why == "forked":
+            patch.setattr(batch, "_pid", os.getppid())
+        else:
+            batch._connection.hang_up()  # it then reads as if the daemon had ended
+
+        assert answers() == [None, None]
+
+
+@pytest.mark.parametrize("place", range(3))
+@pytest.mark.parametrize("why", ["not brought", "unreadable"])
+def test_a_batch_answers_for_all_but_an_unusable_copy(
+    client, tmp_path, batch_of, monkeypatch, why, place
+):
+    files = make_files(tmp_path, 3)
+    expected = client.get_many(files, strict=True)
+    copy, expected[place] = os.fsencode(expected[place]), None
+    if why == "not brought":
+        rewrite(files[place])
+    batch, answers = batch_of(files)
+    batch.wait(lambda: False)
+
+    if why == "unreadable":  # root can read any mode
+        monkeypatch.setattr(os, "access", lambda path, _: path != copy)
+
+    assert answers() == expected
 
 
 def test_small_files_of_several_times_the_cache_are_all_cached(tmp_path):
