@@ -15,10 +15,10 @@ from swarmcache.run.mounts.mixture import would_mix_versions
 from swarmcache.run.mounts.tree import Job, Tree
 from swarmcache.values.globs import Globs
 
-LEFT_OUT = Globs([b"*.log"])
+LEFT_OUT = Globs([b"*.log", b"few/left-out"])
 SET = """mkdir few many empty; for n in 1 2 3 4 5 6; do echo $n >many/$n; done
     for n in 1 2; do echo $n >../far$n; touch -d 2020-01-01 ../far$n; done; ln -s ../../far1 few/out
-    echo a >few/a; ln few/a few/b; ln -s a few/link; echo >job.log
+    echo a >few/a; ln few/a few/b; ln -s a few/link; echo >job.log; echo >few/uncopied
     find . -exec touch -h -d 2020-01-01 {} +"""
 
 
@@ -30,6 +30,8 @@ def entry_of(root, path):
     name, status = bytes(path.relative_to(root)), path.lstat()
     if name == b"few/out":
         return Entry(name, Kind.FILE, 2, path.stat().st_mtime_ns, source=bytes(path.resolve()))
+    if name == b"few/uncopied":
+        return Entry(name, Kind.ORIGINAL, target=b"unreadable")
     if path.is_symlink():
         target = os.readlink(bytes(path))
         return Entry(name, Kind.SYMLINK, mtime_ns=status.st_mtime_ns, target=target)
@@ -60,6 +62,10 @@ def scanned(tmp_path, budget=6):
         ("true", False),
         ("echo >>job.log; echo >few/other.log", False),
         ("rm job.log", False),
+        ("echo >few/left-out", False),
+        ("echo >left-out", True),
+        ("echo >few/.nfs000000000000000100000001", False),
+        ("echo >>few/uncopied", False),
         ("echo >few/brief; rm few/brief", False),
         ("echo >many/new; rm many/1; echo >>many/2", False),
         ("mv few/a many/", True),
@@ -94,12 +100,16 @@ def test_without_a_whole_mount_the_job_sees_the_current_state(tmp_path):
     assert not would_mix_versions(tree, LEFT_OUT, is_portion=True)
 
 
-@pytest.mark.parametrize(("change", "is_mixture"), [("true", False), ("echo >>large", True)])
+@pytest.mark.parametrize(
+    ("change", "is_mixture"), [("true", False), ("echo >>a", True), ("echo >>b", True)]
+)
 def test_a_file_that_a_whole_mount_links_to_counts(tmp_path, change, is_mixture):
     tree = scanned(tmp_path)
-    tree.outside_files = lambda: [(bytes(tmp_path / "large"), bytes(tmp_path / "its-copy"))]
+    tree.outside_files = lambda: [
+        (bytes(tmp_path / n), bytes(tmp_path / f"{n}-copy")) for n in "ab"
+    ]
 
-    shell(tmp_path, f"echo >large; cp -p large its-copy; {change}")
+    shell(tmp_path, f"for n in a b; do echo >$n; cp -p $n $n-copy; done; {change}")
 
     assert would_mix_versions(tree, LEFT_OUT) == is_mixture
 

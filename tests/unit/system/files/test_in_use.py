@@ -206,18 +206,33 @@ def test_files_open_or_mapped_in_other_processes_are_listed(
 
 @pytest.mark.parametrize(
     ("device", "fs_type", "is_used"),
-    [((0, 7), b"ext4", False), ((0, 8), b"btrfs", True), ((0, 7), b"overlay", True)],
-    ids=["another file system", "a subvolume", "a hidden layer"],
+    [
+        ((0, 7), b"ext4", False),
+        ((0, 8), b"btrfs", True),
+        ((0, 9), b"btrfs", True),
+        ((0, 7), b"overlay", True),
+    ],
+    ids=["another file system", "a subvolume", "the device in stat", "a hidden layer"],
 )
+@pytest.mark.parametrize("position", range(3))
 def test_a_mapping_with_the_same_inode_counts_only_if_it_may_be_of_that_file(
-    monkeypatch: pytest.MonkeyPatch, device: tuple[int, int], fs_type: bytes, is_used: bool
+    monkeypatch: pytest.MonkeyPatch,
+    device: tuple[int, int],
+    fs_type: bytes,
+    is_used: bool,
+    position: int,
 ) -> None:
-    file, scan = (os.makedev(0, 9), 42), in_use.Scan(mapped={(os.makedev(*device), 42)})
-    mount = MountInfo(1, 0, b"0:8", b"/", b"/cache", fs_type, b"", b"")
+    files = {(os.makedev(0, 9), inode): 0.0 for inode in (42, 43)}
+    scan = in_use.Scan(mapped={(os.makedev(*device), inode) for _, inode in files})
+    mounts = [
+        MountInfo(2, 0, b"0:5", b"/", b"/container", b"overlay", b"", b""),
+        MountInfo(3, 0, b"0:6", b"/", b"/second-cache", b"xfs", b"", b""),
+    ]
+    mounts.insert(position, MountInfo(1, 0, b"0:8", b"/", b"/cache", fs_type, b"", b""))
     monkeypatch.setattr(in_use, "scan_processes", lambda *_, **__: scan)
-    monkeypatch.setattr(in_use, "read_mountinfo", lambda: [mount])
+    monkeypatch.setattr(in_use, "read_mountinfo", lambda: mounts)
 
-    assert bool(OpenFiles([b"0:8"]).among({file: 0.0})) == is_used
+    assert OpenFiles([b"0:6", b"0:8"]).among(files) == (set(files) if is_used else set())
 
 
 @pytest.mark.box

@@ -29,7 +29,7 @@ from swarmcache.writeback.copy import copy_files
 from swarmcache.writeback.daemon import replica_batch
 from swarmcache.writeback.daemon.replica_batch import ReplicaBatches, _File
 from swarmcache.writeback.replica import WaitingOffers
-from tests.support.disk_helpers import ME, a_file
+from tests.support.disk_helpers import ME, a_file, write
 from tests.support.local_daemons import LocalDaemons
 from tests.support.overlap import Overlap
 
@@ -244,3 +244,75 @@ def test_a_batch_beyond_a_limit_is_not_stored(root, monkeypatch, limit):
         batches._store(files[:2], ME, stored)
 
     assert stored == {file.version.version_id for file in files[:2]}
+
+
+@pytest.fixture
+def cache(root):
+    with closing(Cache.open([root], min_free=lambda _: 0, max_usage=lambda _: 64 << 20)) as cache:
+        yield cache
+
+
+def batches_on(cache):
+    context = SimpleNamespace(cache=cache, chunk_size_bytes=lambda _: CHUNK_SIZE_MIN_BYTES)
+    return ReplicaBatches(context, None)
+
+
+def results(seed):
+    """Three files. Each seed gives other versions at the same paths."""
+    return [_File(n, *a_file(100, b"/nfs/%d" % n, 10 * seed + n)) for n in range(3)]
+
+
+def store(cache, files):
+    """Returns those that count as stored."""
+    stored = set()
+    batches_on(cache)._store(files, ME, stored)
+    return [file for file in files if file.version.version_id in stored]
+
+
+def first_arguments(monkeypatch, method):
+    """A list of what a method of the cache gets from now on."""
+    seen, call = [], getattr(Cache, method)
+
+    def record(cache, first, *args, **options):
+        seen.append(first)
+        return call(cache, first, *args, **options)
+
+    monkeypatch.setattr(Cache, method, record)
+    return seen
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_looking_up_a_batch_asks_only_for_known_paths(cache, monkeypatch, position):
+    files = results(1)
+    store(cache, [results(0)[position]])
+    asked = first_arguments(monkeypatch, "lookup_many")
+
+    present, missing = batches_on(cache)._look_up(files, ME)
+
+    assert (present, set(missing)) == ([], set(files))
+    assert asked == [[files[position].version]]
+
+
+@pytest.mark.parametrize("older", [[0], [1], [2], [0, 1, 2]])
+def test_storing_a_batch_takes_singly_only_what_has_an_older_copy(cache, monkeypatch, older):
+    files = results(1)
+    store(cache, [results(0)[n] for n in older])
+    singly, together = (first_arguments(monkeypatch, name) for name in ("begin", "begin_batch"))
+
+    assert store(cache, files) == files
+
+    copies = cache.lookup_many([file.version for file in files], ME)
+    assert [Path(os.fsdecode(copy)).read_bytes() for copy in copies] == [f.data for f in files]
+    assert singly == [files[n].version for n in older]
+    new = [file.version for file in files if file.index not in older]
+    assert together == ([new] if new else [])
+
+
+@pytest.mark.parametrize("position", range(3))
+def test_storing_a_batch_leaves_out_what_a_download_has_begun(cache, position):
+    files = results(0)
+    begun = files[position]
+    with closing(cache.begin(begun.version, CHUNK_SIZE_MIN_BYTES)) as partial:
+        write(partial, begun.data, 0)
+
+    assert store(cache, files) == [file for file in files if file is not begun]
