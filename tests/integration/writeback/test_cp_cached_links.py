@@ -190,8 +190,9 @@ def test_an_unedited_file_that_is_stored_as_a_link_leaves_its_original(get, work
     assert (twins / "second").read_bytes() == b"user"
 
 
-def test_a_replaced_file_does_not_reach_the_name_that_is_stored_as_a_link(get, twins):
-    replace((copy := get(twins)) / "large", b"job")
+@pytest.mark.parametrize("stored", [Path, with_second_as_link])
+def test_a_replaced_file_does_not_reach_its_second_name(get, twins, stored):
+    replace((copy := stored(get(twins))) / "large", b"job")
 
     assert errors(cp(f"{copy}/.", twins)) == {}
 

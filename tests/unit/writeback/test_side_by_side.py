@@ -193,6 +193,32 @@ def test_a_file_appears_without_waiting_for_the_sync_of_a_small_one(files, remot
     assert len(calls) == COUNT
 
 
+def test_a_marker_appears_only_after_the_sync_of_the_data_before_it(files, remote, monkeypatch):
+    files[0].write_bytes(bytes(file.MARKER_MAX_BYTES + 1))
+    events, has_marker_decided = [], threading.Event()
+
+    def note_wait(position, step):
+        if (position.index, step) == (1, pipeline.Step.DATA_SYNCED):
+            has_marker_decided.set()
+
+    def note_rename(_, name):
+        events.append(name)
+        if name == "1":
+            has_marker_decided.set()
+
+    def sync_late(_):
+        assert has_marker_decided.wait(PATIENCE_S)
+        events.append("sync")
+
+    before(monkeypatch, pipeline.Position, "wait_for", note_wait)
+    before(monkeypatch, os, "rename", note_rename)
+    before(monkeypatch, file, "sync_directory", sync_late)
+
+    assert errors(cp(files[:3], remote)) == {}
+
+    assert events[:3] == ["0", "sync", "1"]
+
+
 def test_a_list_appears_in_order_although_later_files_are_faster(files, remote, monkeypatch):
     monkeypatch.setattr(file, "MARKER_MAX_BYTES", 0)
     renamed = []

@@ -38,7 +38,10 @@ def test_a_search_among_few_kept_copies_is_repeated():
 @pytest.mark.parametrize(("later_s", "stays"), [(REUSE_S / 2, True), (REUSE_S, False)])
 def test_a_new_refusal_displaces_only_the_expired_ones(later_s, stays):
     refusals = Refusals()
-    refusals.add("ann", REFUSAL, KEPT_MIN)
+    earlier = ["ann", "cem", "dee"]
+    for question in earlier:
+        refusals.add(question, REFUSAL, KEPT_MIN)
     refusals.add("bob", Refusal(1, "", frozenset(), REFUSAL.ended_s + later_s), KEPT_MIN)
 
-    assert refusals.find("ann", 100, REFUSAL.ended_s) == (REFUSAL if stays else None)
+    for question in earlier:
+        assert refusals.find(question, 100, REFUSAL.ended_s) == (REFUSAL if stays else None)

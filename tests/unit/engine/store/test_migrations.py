@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from swarmcache.directories.store.extraction import Extractions
-from swarmcache.engine.store import migrations
+from swarmcache.engine.store import cache_root, migrations
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.engine.store.index.schema import SCHEMA_VERSION
 from swarmcache.errors import CacheDirUnusable
@@ -136,6 +136,20 @@ def test_each_migration_runs_once(own, monkeypatch):
         reopen()
 
     assert ran == list(range(1, FORM + 1))
+
+
+@pytest.mark.parametrize("ended", [1, 2, 3])
+def test_all_migrations_that_have_not_ended_are_pending(tmp_path, monkeypatch, ended):
+    monkeypatch.setattr(cache_root, "FORM", 3)
+    others = [number for number in (1, 2, 3) if number != ended]
+    (tmp_path / f"form-{ended}").touch()
+    (tmp_path / f"form-{others[0]}.begun").touch()
+
+    fd = os.open(tmp_path, os.O_RDONLY)
+    try:
+        assert cache_root.FormMarks(fd, str(tmp_path), None).pending() == others
+    finally:
+        os.close(fd)
 
 
 def raise_schema(own):
