@@ -7,12 +7,14 @@ import struct
 import tempfile
 from contextlib import chdir, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarmcache.engine.layout.user_tree import acl_for
+from swarmcache.writeback.file import FileCopy
 from swarmcache.writeback.target import WRITE_PROTECTED
 from tests.support.disk_helpers import as_stranger
 from tests.support.writeback.copies import cp, errors
@@ -147,6 +149,24 @@ def test_a_write_protected_destination_stays(without_root, source, text):
     assert (result.read_text(), os.listdir("results")) == (text, ["file"])
 
 
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_destination_that_is_protected_during_the_copy_stays(without_root, monkeypatch, exists):
+    put("out/file", "new", 0o644)
+    if exists:
+        put("results/file", "older", 0o644)
+    finish = FileCopy._finish
+
+    def publish_and_finish(*arguments):
+        put("results/file", "published", 0o444)
+        finish(*arguments)
+
+    monkeypatch.setattr(FileCopy, "_finish", publish_and_finish)
+
+    assert errors(cp("out/file", "results")) == {"file": WRITE_PROTECTED}
+
+    assert (Path("results/file").read_text(), os.listdir("results")) == ("published", ["file"])
+
+
 @each_form
 def test_an_identical_write_protected_destination_is_no_error(without_root, source):
     result = put("results/file", "same", 0o444)
@@ -164,6 +184,18 @@ def test_a_read_only_source_can_be_copied_again(without_root, source):
 
         assert errors(cp(source, "results")) == {}
         assert Path("results/file").read_text() == text
+
+
+@each_form
+def test_a_read_only_source_excuses_only_the_users_own_file(without_root, monkeypatch, source):
+    put("out/file", "new", 0o444)
+    result = put("results/file", "older", 0o444)
+    as_another = SimpleNamespace(**vars(os) | {"geteuid": lambda: os.geteuid() + 1})
+    monkeypatch.setattr("swarmcache.writeback.file.os", as_another)
+
+    assert errors(cp(source, "results")) == {"file": WRITE_PROTECTED}
+
+    assert result.read_text() == "older"
 
 
 @pytest.mark.as_root

@@ -344,4 +344,5 @@ def test_a_calm_pass_publishes_all_whatever_else_is_unchanged(files, unchanged, 
     ],
 )
 def test_which_passes_are_calm(file, directory, late, expected):
-    assert is_calm([file], {b"/d": directory}, late) == expected
+    for files in ([file], [file, data()], [data(), file]):
+        assert is_calm(files, {b"/d": directory}, late) == expected
