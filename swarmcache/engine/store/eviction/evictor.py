@@ -362,8 +362,14 @@ class Evictor:
     def _choose_guarded(
         self, search: Search, wanted: int, goal: Goal, skip: Collection[CopyId]
     ) -> list[Candidate]:
-        """``_search``, unless the same search has just failed at a high cost."""
+        """``_search``, unless the same search has just failed at a high cost.
+
+        An iterator always gets a search: after a refusal it frees room, and asks again at once.
+        """
         guard, demand = search.guard, goal.demand
+        if demand and demand.version.version_id in self._store.hooks.streamed:
+            return self._search(search, wanted, goal, skip)
+
         requester = demand and (demand.user, demand.is_awaited)
         question = (goal.measure, goal.limited, requester, guard.asker, frozenset(skip))
         if refusal := self._refusals.find(question, wanted, time.monotonic()):

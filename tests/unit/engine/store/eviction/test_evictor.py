@@ -151,6 +151,27 @@ def test_a_job_gives_up_its_own_objects_although_another_was_just_refused(kept_o
     assert cache.status().file_count == 2
 
 
+def test_an_iterator_gets_the_room_of_a_download_that_has_just_given_way(root, monkeypatch):
+    monkeypatch.setattr(refusals, "KEPT_MIN", 1)
+    monkeypatch.setattr(refusals, "REUSE_S", math.inf)
+    kept, data = a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/kept")
+    ahead, reached = numbered(1)[0], numbered(2)[0]
+    with closing(small_cache(root, 2)) as cache:
+        publish(cache, kept, data)
+        cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [kept.path])
+        make_old(root, kept)
+        cache.store.uses.hold(ahead.version_id)
+        cache.downloads.begin(ahead, CHUNK_BYTES).close()
+        cache.store.hooks.streamed[reached.version_id] = time.monotonic()
+        with pytest.raises(NoSpace, match="in use"):
+            cache.downloads.begin(reached, CHUNK_BYTES)
+
+        cache.store.uses.release(ahead.version_id)
+        cache.downloads.begin(reached, CHUNK_BYTES).discard()
+
+        assert here(cache, [kept]) == [True]
+
+
 def test_a_full_cache_does_not_fill_the_log(
     three: tuple[CacheDir, list[FileVersion]], caplog: pytest.LogCaptureFixture
 ) -> None:
