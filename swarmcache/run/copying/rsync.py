@@ -224,12 +224,15 @@ def _changes(arguments: Arguments, output: bytes) -> Iterator[Change]:
 class _Tops:
     """Finds the source of each name that rsync prints. ``sources``: the results of ``_split``.
 
-    A file that merely lies beside a source is none. Of several sources, rsync takes the first.
+    A file that merely lies beside a source is none. Of several sources, rsync takes the first
+    that exists.
     """
 
     def __init__(self, sources: Sequence[tuple[bytes, bytes]]) -> None:
+        self._is_one = len({top for top, _ in sources}) == 1
+        if not self._is_one:
+            sources = sorted(sources, key=lambda each: not os.path.lexists(os.path.join(*each)))
         self._tops = [top for top, _ in sources]
-        self._is_one = len(set(self._tops)) == 1
         # These three have the indexes of sources.
         self._named: dict[bytes, list[int]] = {}  # by their own name
         self._implied: dict[bytes, int] = {}  # by the parents that -R adds

@@ -55,6 +55,14 @@ def test_each_change_has_the_source_that_rsync_takes(top, call):
     assert sources == {bytes(path): path.read_bytes() for path in files}
 
 
+@pytest.mark.parametrize("call", ["missing/a y/a", "missing/d y/d", "-R missing/./d/a y/./d/a"])
+def test_a_missing_source_does_not_stand_for_a_later_one_of_its_name(top, call):
+    changes = changes_of(["-r", "--ignore-missing-args", *call.split(), "to"])
+
+    assert changes
+    assert [it.source for it in changes] == [bytes(top / "y") + b"/" + it.name for it in changes]
+
+
 def test_implied_directories_and_removals_belong_to_the_source_that_has_them(top):
     (top / "to/d/e").mkdir(parents=True)
     (top / "to/d/e/gone").touch()
