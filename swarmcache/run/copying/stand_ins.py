@@ -155,12 +155,15 @@ def _has_given_rights(change: Change, copy: os.stat_result, original: os.stat_re
 
 def _is_closed_by_job(change: Change, copy: os.stat_result, original: os.stat_result) -> bool:
     """Whether the group or others lack a right that a copy in the original's group is given."""
+    lacking = original.st_mode & ~copy.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    if not copy.st_mode & _WRITE_BY_ANY:  # jobs share it
+        lacking &= ~_WRITE_BY_ANY
+    if not lacking:  # an ACL only narrows the mode, and reading it may cost the file server a call
+        return False
+
     with suppress(OSError):
         given = rights_of(original.st_mode, original.st_gid, change.destination)
-        lacking = given.mode & ~copy.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
-        if not copy.st_mode & _WRITE_BY_ANY:  # jobs share it
-            lacking &= ~_WRITE_BY_ANY
-        return copy.st_gid == given.group and bool(lacking)
+        return copy.st_gid == given.group and bool(lacking & given.mode)
     return False
 
 

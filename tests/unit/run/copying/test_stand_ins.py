@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 
+from swarmcache.run.copying import stand_ins
 from swarmcache.run.copying.stand_ins import Change, Spared, filter_rules
+from swarmcache.system.files import attributes
 from tests.support.tools import installed
 
 STEMS = ("a", "b c", "*", "[x]", "back\\slash", "q?\\", "#", " ", "new\nline")
@@ -41,3 +43,18 @@ def test_inputs_and_results_with_their_own_extensions_need_few_rules():
         return [Change(b">f", b"%d%s" % (number, extension), b"", b"") for number in range(1000)]
 
     assert filter_rules(Spared(changes(b".out"), changes(b".in"), []), b"\n") == b"H *.in\nP *.in\n"
+
+
+@pytest.mark.parametrize(("mode", "is_given"), [(0o440, True), (0o400, False)])
+def test_the_acl_of_an_original_is_read_only_if_its_copy_lacks_a_right(
+    tmp_path, monkeypatch, mode, is_given
+):
+    copy, original, asked = tmp_path / "copy", tmp_path / "original", []
+    for path, its_mode in ((copy, mode), (original, 0o660)):
+        path.touch()
+        path.chmod(its_mode)
+    monkeypatch.setattr(attributes, "read_acl", asked.append)
+    change = Change(b".f...p.....", b"name", bytes(copy), bytes(original))
+
+    assert stand_ins._has_given_rights(change, copy.stat(), original.stat()) == is_given
+    assert asked == ([] if is_given else [bytes(original)])
