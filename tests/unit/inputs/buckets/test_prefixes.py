@@ -11,7 +11,7 @@ from swarmcache.directories.client.trees import Work
 from swarmcache.engine.client.workers import Workers
 from swarmcache.engine.logic.further_requests import SLOW_SMALL_MAX
 from swarmcache.engine.wire.directories import Scan
-from swarmcache.engine.wire.snapshot import Kind, Snapshot, encode_snapshot
+from swarmcache.engine.wire.snapshot import Entry, Kind, Snapshot, encode_snapshot
 from swarmcache.errors import NotCached, ReasonCode, SourceUnreadable
 from swarmcache.inputs.buckets import prefixes
 from swarmcache.inputs.buckets.prefixes import Inventory, Prefix
@@ -104,6 +104,35 @@ def test_a_later_scan_asks_only_for_what_is_not_known_to_be_empty(server, listed
 
     assert sorted(asked(server)) == ["set/new", "set/replaced", "set/segmented"]
     assert later == snapshot()
+
+
+def test_a_segmented_object_in_place_of_a_directory_is_asked_for(server, listed_as):
+    former = encode_snapshot([Entry(b"big", Kind.DIRECTORY)])
+    store(server, {"big": b"data"})
+    listed_as["set/big"] = {"Size": 0}
+
+    (entry,) = Snapshot(snapshot(former=former)).entries()
+
+    assert entry.size_bytes == 4
+
+
+def test_a_file_that_has_got_segments_is_not_taken_for_their_marker(server, listed_as):
+    store(server, {"big": b"a"})
+    former = snapshot()
+    store(server, {"big": b"ab", "big/1": b"a", "big/2": b"b"})
+    listed_as["set/big"] = {"Size": 0}
+
+    entries = Snapshot(snapshot("s3://data/set?exclude=big/", former=former)).entries()
+
+    assert [(entry.name, entry.size_bytes) for entry in entries] == [(b"big", 2)]
+
+
+def test_the_former_scan_is_not_decoded_unless_an_object_is_empty(server, monkeypatch):
+    store(server, {"a": b"a"})
+    former = snapshot()
+    monkeypatch.setattr(prefixes, "Snapshot", lambda _: pytest.fail("it is decoded"))
+
+    assert snapshot(former=former) == former
 
 
 def test_the_empty_files_of_a_scan_that_took_a_sample_are_not_trusted(server, listed_as):

@@ -60,3 +60,29 @@ def test_a_job_is_refused_if_such_a_node_has_not_mounted_it(reply, cause):
     (line,) = result.refusals
     assert line.startswith("short: --data B: ") and cause in line and "swarmcache get" in line
     assert not result.needs_namespace
+
+
+def named_in(lines):
+    """The nodes and the input that each line is about."""
+    return [tuple(line.split(": ")[:2]) for line in lines]
+
+
+def two_without_copies(**fields):
+    return [(name, NodeInputs(**fields)) for name in ("first", "second")]
+
+
+BOTH_ON_BOTH = [("first, second", "--data A"), ("first, second", "--data B")]
+
+
+@pytest.mark.parametrize(("directories", "edited"), [(["/links"], [0, 1]), ([], [])])
+def test_a_refusal_before_the_mounts_names_every_node_and_input(directories, edited):
+    short = two_without_copies(directories=directories)
+
+    assert named_in(handover.refusals_before_mounts(OPTIONS, short, [0, 1], edited)) == BOTH_ON_BOTH
+
+
+def test_the_result_of_the_mounts_names_every_node_and_input():
+    silent, mounted = two_without_copies(), two_without_copies(protection=Protected([0, 1]))
+
+    assert named_in(handover.result_of_mounts(OPTIONS, silent, [0, 1]).refusals) == BOTH_ON_BOTH
+    assert named_in(handover.result_of_mounts(OPTIONS, mounted, [0, 1]).notices) == BOTH_ON_BOTH
