@@ -443,3 +443,18 @@ def test_a_copy_of_an_open_file_is_never_up_to_date_at_any_resolution(mtime_ns, 
         assert not is_up_to_date(source, copy)
         assert copy.st_mtime_ns < (former or source).st_mtime_ns
         former = copy
+
+
+@pytest.mark.parametrize(("resolution_ns", "step_ns"), [(1, 10**6), (10**6, SECOND_NS)])
+@pytest.mark.parametrize(
+    ("former_size", "former_steps", "steps"), [(1, 5, 5), (1, 60, 60), (1, 61, 0), (2, 5, 0)]
+)
+def test_a_copy_of_an_open_file_lags_only_behind_a_recent_copy_of_its_size(
+    resolution_ns, step_ns, former_size, former_steps, steps
+):
+    mtime_ns = 1000 * SECOND_NS
+    source = SimpleNamespace(st_size=1, st_mtime_ns=mtime_ns)
+    copy = SimpleNamespace(st_mtime_ns=7 * resolution_ns, st_ctime_ns=7 * resolution_ns)
+    former = SimpleNamespace(st_size=former_size, st_mtime_ns=mtime_ns - former_steps * step_ns)
+
+    assert earlier_mtime_ns(source, copy, former) == mtime_ns - steps * step_ns - 1
