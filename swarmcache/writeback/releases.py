@@ -164,6 +164,8 @@ class Writes:
                 return
 
         is_link = stat.S_ISLNK(status.st_mode)
+        if is_link and os.path.realpath(source) == destination:  # the tool leaves that alone
+            return
         if rules.writes_through_links and not is_link and os.path.islink(destination):
             is_pinned = self.is_read_only(destination)
             destination = os.path.realpath(destination)

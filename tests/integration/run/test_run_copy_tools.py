@@ -107,6 +107,17 @@ def test_the_result_is_saved_if_the_original_has_changed(nfs):
     assert (nfs / "a").read_text() == "old a\ntheirs\n"
 
 
+@pytest.mark.parametrize("tool", ["cp", "swarmcache cp"])
+def test_a_link_to_its_destination_is_no_result(nfs, tool):
+    os.link(nfs / "a", nfs.parent / "alias")
+    script = f"mkdir w; ln -s $N/a w; echo theirs >>../alias; {tool} -r w/. $N; true"
+
+    done = job(nfs, script)
+
+    assert done.returncode == 0, done.stderr
+    assert (nfs / "a").read_text() == "old a\ntheirs\n"
+
+
 def test_a_whole_mount_takes_no_result_and_the_commands_own_code_stays(nfs):
     crowd(nfs / "many")
 
