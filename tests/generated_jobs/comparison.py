@@ -171,11 +171,17 @@ class Comparison:
         is_original = self._is_original(place.path)
         if is_original and place.way.kind not in ways.MOUNTS:
             self._history.originals.add(place.way.place)
+        if place.way.kind.startswith("data-") and not is_original and self._shows_original(place):
+            self._history.mounted_originals.add(place.way.place)
 
         if not is_original or self._has_mounts(place.path):
             self._result.copies += 1
         elif place.way.kind != "no-wait":  # Its copy may still come.
             self._result.fallbacks += 1
+
+    def _shows_original(self, place):
+        words = ["test", place.path, "-ef", self._server.path_of(place.name)]
+        return self._worlds.command.call("command", words)[0] == 0
 
     def _has_mounts(self, path):
         points = self._worlds.command.call("mount_points")
@@ -242,7 +248,8 @@ class Comparison:
             return {"": found}
         result = f"{root}/result-{self._number}"
         uses_swarmcache = step.action == "cp" and root == self._worlds.cached
-        program = ["swarmcache", "cp"] if uses_swarmcache else ["cp", "--preserve=timestamps"]
+        kept = "mode,timestamps" if step.action == "cp" else "timestamps"  # as swarmcache's does
+        program = ["swarmcache", "cp"] if uses_swarmcache else ["cp", f"--preserve={kept}"]
         code, _, _ = process.call("command", [*program, path, result])
         return {"": process.call("status", result) | {"exit code": code}}
 

@@ -46,12 +46,14 @@ def link_counts(difference, history):
 
 def modes(difference, history):
     if (difference.aspect, difference.seen) == ("group", UNMAPPED_GID):
-        return bool(history.mounts())  # Its user namespace shows only the primary group.
+        return _has_user_namespace(history)  # That shows only the primary group.
     if difference.aspect not in ("mode", "group") or not _may_be_copy(difference, history):
         return False
     if _is_on_the_way(difference, history):
         return True
     is_of_other_group = _is_of_other_group(difference.name, history)
+    if difference.aspect == "group" and _was_made_on_the_way(difference.name, history):
+        return True
     if difference.aspect == "group":
         return is_of_other_group and difference.seen == os.getegid()
 
@@ -96,6 +98,8 @@ def directories_mounted_whole(difference, history):
 
 
 def read_only_copies(difference, history):
+    if difference.place.way.place in history.mounted_originals:
+        return (difference.aspect, difference.seen) == ("error", "EROFS")
     if difference.aspect != "error" or not _is_in_cache(difference.place, history):
         return False
     if not _is_from_server(difference.name, history):
@@ -181,10 +185,14 @@ def outdated_siblings(difference, history):
 
 
 def later_changes(difference, history):
+    if difference.action == "copy-back":  # It passes on the rights of a former original.
+        since = _current_since(difference, history)
+        changes = history.changes_of(difference.name)
+        return any(it.action == "replace" and not it.place and it.step > since for it in changes)
     if difference.aspect not in ("content", "link") or not _may_be_copy(difference, history):
         return False
 
-    if _keeps_replaced_file(difference, history):
+    if _keeps_edited_file(difference, history):
         return True
 
     since = _current_since(difference, history)
@@ -295,6 +303,23 @@ def row_for(difference, history):
     return next((row for row, allows in ROWS.items() if allows(difference, history)), None)
 
 
+def _has_user_namespace(history):
+    """Whether the command has mounts, if only that of an original which --data could not cache."""
+    places = {request.way.place for request in history.inputs()}
+    return bool(history.mounts()) or not places.isdisjoint(history.mounted_originals)
+
+
+def _was_made_on_the_way(name, history):
+    """Whether the job made a file in a directory that, at the time, only led to copies."""
+    return any(
+        change.in_copy
+        and change.before == "missing"
+        and not is_within(parent_of(change.name), change.place.name)
+        and parent_of(change.name) != change.place.directory
+        for change in history.changes_of(name)
+    )
+
+
 def _is_on_the_way(difference, history):
     """Whether it is a directory that only leads to copies, or an entry that the job made there."""
     name, place = difference.name, difference.place
@@ -333,18 +358,18 @@ def _is_copy_of_target(passed, real, history):
     )
 
 
-def _keeps_replaced_file(difference, history):
-    """Whether the job sees a --data file that it has replaced, and not the newer original."""
-    place = difference.place
-    is_data_file = place.way.kind == "data-file" and difference.name == place.name
-    if difference.aspect != "content" or not is_data_file:
+def _keeps_edited_file(difference, history):
+    """Whether the job sees a file of --data that it has edited, and not the newer original."""
+    inputs = [request for request in history.inputs() if request.way.kind.startswith("data-")]
+    is_of_data = any(request.covers(difference.name) for request in inputs)
+    if difference.aspect != "content" or not is_of_data:
         return False
 
     changes = history.changes_of(difference.name)
     edits = [change for change in changes if change.in_copy]
     last_of_original = max((each.step for each in changes if not each.in_copy), default=-1)
-    is_replaced = any(edit.action == "replace" and edit.step < last_of_original for edit in edits)
-    return is_replaced and _shows(difference, edits[-1])
+    is_edited = any(edit.step < last_of_original for edit in edits)
+    return is_edited and _shows(difference, edits[-1])
 
 
 def _is_in_cache(place, history):

@@ -53,6 +53,7 @@ class History:
         self.changes = []
         self.requests = []
         self.originals = set()  # the places for which swarmcache has given the original path
+        self.mounted_originals = set()  # those of --data that show it through a mount instead
         self.started = 0  # the step that has started the current command
 
     def add_request(self, step, way, by_this_job):

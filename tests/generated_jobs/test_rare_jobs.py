@@ -161,7 +161,19 @@ WRITE_THROUGH_ABSOLUTE_LINK = Job(
         Step("read", "D", INDEX),
     ),
 )
+EDITED_FILE = Job(
+    "own",
+    FILES,
+    (
+        start(Way("data-directory", "D", (SET,))),
+        Step("append", "D", DATA),
+        Step("source-write", name=DATA),
+        request("get-directory", "G", SET),
+        Step("read", "D", DATA),
+    ),
+)
 ALLOWED = {
+    "edited file": (EDITED_FILE, "A copy misses later changes"),
     "renamed copy": (RENAMED_COPY, "Modes"),
     "shared mount": (SHARED_MOUNT, "Mounted files are read-only"),
     "replaced twin": (REPLACED_TWIN, "Outdated files become links"),

@@ -90,7 +90,18 @@ MIRROR_OF_EMPTIED_MOUNT = Job(
         Step("mirror", name=IMAGES),
     ),
 )
+REFUSED_RESULT = Job(
+    "own",
+    (Entry(SAMPLES, size=30),),
+    (
+        start(Way("mount-directory", "M", (PROJECT,))),
+        Step("append", name="work/samples.csv"),
+        Step("source-append", name=SAMPLES),
+        Step("copy-back", name=PROJECT, how=("work/*",)),
+    ),
+)
 SHRUNK_JOBS = [
+    pytest.param(REFUSED_RESULT, id="refused result"),
     pytest.param(OWN_COPY_OF_HARD_LINK, id="own copy of a hard link", marks=pytest.mark.smoke),
     pytest.param(OWN_COPY_FROM_TWO_DISKS, id="own copy from two disks"),
     pytest.param(LINK_OF_PROJECT, id="link of a project", marks=pytest.mark.smoke),

@@ -9,6 +9,8 @@ from tests.generated_jobs import trees, ways
 from tests.generated_jobs.jobs import PERMANENT_DAEMONS, SERVER, UNPACKED, Way, is_within, parent_of
 from tests.generated_jobs.node import Ended, Process, remove_tree
 
+CODE_OF_SAVED = 4  # of a `run` whose job could not deliver a result
+
 
 @dataclass(frozen=True)
 class Place:
@@ -92,11 +94,13 @@ class Worlds:
         run = self._run(inputs) if inputs or self.daemon is None else []
         self.command = self._start([*run, *self._node.interpreter])
 
-    def end_command(self):
+    def end_command(self, may_have_saved=False):
+        """``may_have_saved``: a copy was refused, so `run` may fail after saving its files."""
         command, self.command = self.command, None
         code = command.end()
         self.said += command.said()
-        if code:
+        has_saved = may_have_saved and any(self.home.glob("swarmcache-saved-*"))
+        if code and not (has_saved and code == CODE_OF_SAVED):
             raise Ended(f"the job's command has the exit code {code}")
 
     def run_other_job(self, way):

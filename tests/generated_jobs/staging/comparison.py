@@ -50,6 +50,7 @@ class Comparison:
         self._linked = []  # the names to which `work` has links
         self._staged = None  # the name of the directory of which `staged` is a copy
         self._number = 0
+        self._was_refused = False  # whether a `swarmcache cp` of the command has refused a file
         self._result = Result()
 
     def run(self):
@@ -65,7 +66,7 @@ class Comparison:
 
             self._number += 1
             if self._worlds.command is not None:
-                self._worlds.end_command()
+                self._worlds.end_command(may_have_saved=self._was_refused)
             self._check("the end of the job")
         except Faulty as faulty:
             self._result.fault = Fault(*faulty.args, self._number, self._worlds.said)
@@ -237,6 +238,7 @@ class Comparison:
         code, _, said = process.call("command", words)
         if process is self._worlds.command:
             self._worlds.said += said
+            self._was_refused |= code != 0
         if code not in CODES_OF_CP:
             raise Ended(f"{' '.join(words)}: exit code {code}\n{said}")
 
