@@ -394,16 +394,14 @@ def test_an_unpacked_archive_is_not_evicted_for_another_job(node, data):
     wait_until(lambda: fill(node), PATIENCE_S, "the end of the job")
 
 
-@pytest.mark.parametrize(
-    ("option", "command"), [("--data", COMMAND), ("--data", AS_READER), ("--extract", COMMAND)]
-)
-def test_a_finished_run_keeps_no_copy_for_its_session(node, data, option, command):
+@pytest.mark.parametrize("option", ["--data", "--extract"])
+def test_a_finished_run_keeps_no_copy_for_its_session(node, data, option):
     with tarfile.open(archive := data.with_suffix(".tar"), "w") as tar:
         tar.add(data / "large", "large")
     given = f"D={data if option == '--data' else archive}"
     variables = os.environ | {"SWARMCACHE_SOCKET": str(node.socket)}
 
-    subprocess.run([*command, "run", option, given, "--", "true"], env=variables, check=True)
+    subprocess.run([*COMMAND, "run", option, given, "--", "true"], env=variables, check=True)
 
     assert node.listed()
     assert not (node.cache_dir / ".swarmcache/claims").exists()

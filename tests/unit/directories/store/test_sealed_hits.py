@@ -92,6 +92,16 @@ def test_only_the_check_of_the_same_record_spares_a_hit_its_files(open_cache, us
     assert examined_by_hit(cache, tree) == 1
 
 
+def test_a_hit_of_a_list_takes_no_other_file_for_surplus(open_cache):
+    cache, tree = open_cache(), Tree("/d", {"file": b"1"}, selection=b"some")
+    tree.get(cache)
+    store(cache, b"/d/other", b"2")
+    [cached] = cache.trees.disks()[0].all()
+
+    assert tree.is_hit(cache, exact=True)
+    assert cached.last_exact_check.unlisted == []
+
+
 def test_every_hit_examines_the_files_that_are_not_sealed(open_cache):
     cache, tree = open_cache(), Tree("/d", {"file": b"1"})
     path = tree.get(cache) / "file"
