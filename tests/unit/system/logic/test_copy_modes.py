@@ -95,6 +95,15 @@ def test_a_replica_that_belongs_to_a_reader_is_that_of_no_other():
         assert len(sharers) == 1 or owners == {NO_ID}
 
 
+@pytest.mark.parametrize(
+    ("mode", "apart"), [(0o600, [ROOT, BEN]), (0o640, [BEN]), (0o604, [ANN]), (0o644, [])]
+)
+def test_only_readers_who_cannot_use_the_common_replica_get_their_own(mode, apart):
+    readers = [ROOT, ANN, BEN]
+
+    assert [each for each in readers if needs_own_version(rights(mode), ANN.uid, each)] == apart
+
+
 def test_an_originals_owner_gets_roots_file_just_if_they_can_read_and_execute_it_as_before():
     for mode, owner in product(range(0o400, 0o1000), (ANN, BEN)):
         needed = mode >> 6 & 0o5
