@@ -112,6 +112,19 @@ def test_a_link_that_replaces_a_look_alike_file_leaves_its_target_alone(local, r
     assert (local / "a/file").stat().st_mtime_ns == MTIME_NS
 
 
+@pytest.mark.parametrize("keeps_mtime", [False, True])
+def test_a_file_that_must_keep_its_mtime_does_so_over_a_look_alike(local, keeps_mtime):
+    staged, target = local / "a/file", local / "b/file"
+    target.write_text("new")
+    os.utime(target, ns=(0, MTIME_NS))
+
+    Publication(print, print).publish(
+        bytes(staged), bytes(target), staged.stat(), keeps_mtime=keeps_mtime
+    )
+
+    assert (target.read_text(), target.stat().st_mtime_ns == MTIME_NS) == ("old", keeps_mtime)
+
+
 def test_a_skipped_rename_counts_as_progress(tmp_path):
     (staged := tmp_path / "staged").touch()
     steps = []
