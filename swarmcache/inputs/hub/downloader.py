@@ -30,6 +30,9 @@ REPORT_S = 0.5
 # count as abandoned and are removed.
 IDLE_S = 30.0
 ABANDONED_S = 3600.0  # the age at which the temporary file of a killed download is removed
+# Users of a mirror set the library's timeout to decades. Its HTTP client passes that to ``epoll``,
+# which takes at most 24 days.
+TIMEOUT_MAX_S = 24 * 3600
 # Newer clients give each attempt a file of its own. Older ones resume ``BLOB.incomplete``.
 _NEVER_RESUMED = re.compile(r".*\.[0-9a-f]{8}\.incomplete")
 _DISK_ERRORS = (errno.EACCES, errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTDIR, errno.EROFS)
@@ -68,10 +71,17 @@ def main(parent: int) -> NoReturn:
 def perform(task: Task) -> Outcome:
     repository = Repository(os.fsdecode(task.cache), task.folder)
     try:
+        _limit_timeout()
         commit = _download(task, repository) if task.files else _look_up(task, repository)
     except Exception as error:  # the library's exceptions differ between its versions
         return _failure(error)
     return Outcome(time.time(), commit)
+
+
+def _limit_timeout() -> None:
+    from huggingface_hub import constants
+
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, TIMEOUT_MAX_S)
 
 
 def _look_up(task: Task, repository: Repository) -> str:

@@ -76,6 +76,16 @@ def test_a_listing_that_leaves_the_repository_is_refused(hub, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
+def test_the_endless_timeout_that_mirrors_recommend_works(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT", 1_500_000_000)
+    name = parse(b"hf://org/model")
+
+    task = Task(bytes(tmp_path), name.folder, name.kind, name.repository, name.revision)
+
+    assert downloader.perform(task).cause is None
+
+
 def test_a_cache_that_cannot_be_written_is_named(hub, tmp_path):
     (cache := tmp_path / "file").touch()
     assert f"cannot write to the Hub cache {cache}" in message("hf://org/model", cache)
