@@ -370,6 +370,9 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any
     ) -> Any:
         paths = self.expand_path(path, recursive, **options)
+        if recursive:
+            are_directories = map_steps(self.isdir, paths)
+            paths = [each for each, skip in zip(paths, are_directories, strict=True) if not skip]
         if bulk.is_one_path(path) and paths == [self._strip_protocol(path)]:
             return self.cat_file(paths[0], **options)
 
@@ -447,7 +450,7 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         for each in reversed(bulk.expand(self, path, False, maxdepth, removing=True)):
-            self._in_time(_remove, each, recursive)
+            self._in_time(_remove, each, recursive, maxdepth)
 
     def mv(
         self, path1: Any, path2: Any, recursive: bool = True, maxdepth: int | None = None, **_: Any
@@ -535,8 +538,8 @@ class SwarmcacheFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self._on_both(partial(os.symlink, **options), src, dst)
 
 
-def _remove(path: str, recursive: bool) -> None:
+def _remove(path: str, recursive: bool, maxdepth: int | None) -> None:
     if os.path.islink(path):  # older versions of fsspec take a link for its directory
         os.remove(path)
     else:
-        _LOCAL.rm(path, recursive)
+        _LOCAL.rm(path, recursive, maxdepth)

@@ -210,6 +210,8 @@ CALLS = {
     "create": calling("pipe_file", "new", b"new", mode="create"),
     "create again": calling("pipe_file", "a", b"new", mode="create"),
     "rm a tree": calling("rm", ["d", "b"], recursive=True),
+    "rm one level": calling("rm", "d", recursive=True, maxdepth=1),
+    "rm two levels": calling("rm", "d", recursive=True, maxdepth=2),
     "mv a tree": calling("mv", "d", "empty"),
     "chmod": calling("chmod", "a", 0o600),
     "link": calling("link", "a", "new"),
@@ -220,7 +222,7 @@ CALLS = {
     "pickle a writer": using("b", "wb", pickle.dumps),
     "update": using("a", "r+b", lambda f: (f.size, f.read(2), f.write(b"!"), f.truncate(6))),
     "read back": using("a", "w+b", lambda f: (f.write(b"new"), f.seek(1), f.read())),
-    "read and append": using("a", "a+b", lambda f: (f.size, f.write(b"!"), f.seek(9), f.read())),
+    "read and append": using("a", "a+b", lambda f: (f.write(b"!"), f.seek(9), f.read())),
     "text": using("new", "w", lambda f: f.write("é\n"), encoding="utf-16", newline="\r\n"),
     "a device": using(os.devnull, "wb", lambda file: file.write(b"new")),
     "an invalid mode": using("a", "rwb", repr),
@@ -300,6 +302,14 @@ def test_a_name_that_exists_is_no_pattern(socket, tmp_path, name):
     plain_name = "runX" if name > "run1" else "run0"  # in the same place in sorted lists
 
     assert outcomes(fs, name) == outcomes(fsspec.filesystem("file"), plain_name)
+
+
+def test_a_file_that_is_opened_for_appending_knows_its_size(socket, tmp_path):
+    """One of ``file://`` does not."""
+    (tmp_path / "a").write_bytes(b"four")
+
+    with SwarmcacheFileSystem(socket).open(tmp_path / "a", "a+b") as file:
+        assert file.size == 4
 
 
 @pytest.mark.parametrize("function", [calling("rm", "[a]"), calling("mv", "[a]", "new")])
