@@ -132,6 +132,14 @@ def test_a_directory_that_the_user_can_write_is_not_evicted_for_another_job(node
     assert fill(node)
 
 
+def test_a_flat_directory_that_the_user_can_write_is_not_evicted_for_another_job(node, data):
+    (flat := data.with_name("flat")).mkdir()
+    shutil.copy(data / "large", flat)
+
+    with job(node, flat, command=COMMAND):
+        assert not fill(node)
+
+
 def test_a_directory_with_one_of_the_users_own_is_not_evicted_for_another_job(node, data):
     with job(node, data, command=[*COMMAND[:-1], _READ_ONLY_TOP + COMMAND[-1]]) as path:
         assert not fill(node)
@@ -201,7 +209,9 @@ def test_a_file_is_read_only_for_a_user_who_can_neither_write_nor_replace_it(
     origin = origin_of("", uid if owner == "of the file" else owner_uid + 2)
     version = FileVersion(bytes(directory / "file"), 1, 1, origin, mode=mode, group=group)
 
-    assert jobs.read_only_among({b"copy": version}, user) == [b"copy"] * is_read_only
+    copies = {b"first": version, b"second": version}
+
+    assert jobs.read_only_among(copies, user) == [b"first", b"second"] * is_read_only
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
