@@ -67,10 +67,14 @@ def _stat(fd: int, flags: int) -> Attributes:
     return Attributes(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
 
 
-def birth_ns(fd: int) -> int:
-    """When an open file was created; 0 if its file system or the kernel does not tell."""
+def birth_ns(fd: int, name: bytes = b"") -> int:
+    """When an open file, or a ``name`` in an open directory, was created.
+
+    0 if its file system or the kernel does not tell.
+    """
+    flags = _AT_EMPTY_PATH | _AT_SYMLINK_NOFOLLOW
     buffer = ctypes.create_string_buffer(_STATX.size)
-    if _statx is None or _statx(fd, b"", _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+    if _statx is None or _statx(fd, name, flags, _STATX_BTIME, buffer):
         return 0
     mask, seconds, nanoseconds = _STATX_BIRTH.unpack_from(buffer.raw)
     return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else 0

@@ -19,6 +19,7 @@ from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
 from swarmcache.engine.wire.local import Pin, Rm
 from testbed.box import wait_until
+from tests.support.directories.kept_files import touch
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 LARGE_BYTES = 2 << 20  # not packed
@@ -238,6 +239,18 @@ def test_a_directory_that_lost_outdated_files_is_completed_again(client, tmp_pat
     assert [path.name for path in copy.iterdir() if path.is_symlink()] == ["latest"]
 
 
+def test_a_new_ctime_does_not_make_an_outdated_sibling_look_recent(client, tmp_path):
+    """It gets one whenever another user gains or loses a link to it."""
+    part = get(client, write(tmp_path / "part", "old"))
+    write(tmp_path / "part", "newer")
+    main = write(tmp_path / "main", "main")
+    touch(part)
+
+    get(client, main)
+
+    assert not part.exists() or part.read_text() == "newer"
+
+
 def test_a_first_copy_leaves_no_outdated_copy_in_a_small_directory(client, tmp_path):
     part = get(client, write(tmp_path / "part", "old"))
     write(tmp_path / "part", "newer")
@@ -413,6 +426,7 @@ def test_an_older_file_of_a_job_does_not_make_each_first_copy_check_all(client, 
     copy = get(client, write(tmp_path / "first", "old"))
     write(copy.with_name("own"), "by the job")
     files = [write(tmp_path / str(n), "new") for n in range(5)]
+    touch(tmp_path)  # the copies are made in a later tick of the kernel's clock
 
     for file in files:
         get(client, file)
