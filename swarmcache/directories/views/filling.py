@@ -164,13 +164,12 @@ class Filler:
             if entry.kind is Kind.DIRECTORY:
                 self._add_directory(record.path_of(entry.name))
 
-        small = small_files_of(record, entries.values())
-        with relinking_segment(self._disk, cached, record, index, small, self._shared) as statuses:
-            found = zip(small, statuses, strict=True)
-            sources = [_verified(record.root, entry, status) for entry, status in found]
+        plain = small_files_of(record, entries.values())
+        with relinking_segment(self._disk, cached, record, index, plain, self._shared) as small:
+            sources = [_verified(record.root, entry, status) for entry, status in small]
             rest = self._link_quickly(record.root, sources)
 
-        names = entries.keys() - {entry.name for entry in small}
+        names = entries.keys() - {entry.name for entry, _ in small}
         names.update(path[len(record.root) + 1 :] for path, _ in rest)
         for name in sorted(names):
             if entries[name].kind is not Kind.DIRECTORY:

@@ -347,7 +347,8 @@ class EntryMaker:
                 raise CopyChanged(source.path)
 
             if source.version_id is not None:
-                stack.enter_context(self._disk.editor.links.restamping(source.version_id))
+                if not stack.enter_context(self._disk.editor.links.restamping(source.version_id)):
+                    raise CopyChanged(source.path)
                 self._view.replicas[status.st_ino] = source.version_id
             with self._shared.new_hard_link(source.path) as scratch:
                 self._rename(scratch, place)

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from swarmcache.directories.records.record import CachedDirectory, Record
+from swarmcache.directories.store.checks import Examined
 from swarmcache.directories.store.extraction import mark_of
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
@@ -39,21 +40,36 @@ def relinking_segment(
     index: int,
     small_files: Collection[Entry],
     files: UserFiles,
-) -> Iterator[list[os.stat_result | None]]:
-    """Let the block change links to the read-only small files of a segment. Yields their statuses.
+) -> Iterator[list[Examined]]:
+    """Let the block change links to the read-only small files of a segment.
 
-    No request replaces a file during the block.
+    Yields them with their statuses, except those that a request for a single file has made
+    replicas. No request replaces a file during the block.
     """
     with cached.checking, disk.replicas.lock:
         statuses = files.statuses(record.root, small_files)
         written_ns = record.written_ns.get(index, disk.owners.started_ns)
         was_checked = all(status and status.st_ctime_ns <= written_ns for status in statuses)
-        yield statuses
+        examined = list(zip(small_files, statuses, strict=True))
+        yield _without_replicas(disk, record, examined)
 
         with disk.lock:
             if was_checked and cached.record is record:
                 record.written_ns[index] = time.time_ns()
                 cached.saved = False
+
+
+def _without_replicas(disk: Registry, record: Record, examined: list[Examined]) -> list[Examined]:
+    linked = {
+        record.path_of(entry.name): status
+        for entry, status in examined
+        if status and status.st_nlink > 1
+    }
+    candidates = disk.replicas.index.known_paths(list(linked))
+    names = {
+        record.name_of(path) for path in candidates if disk.editor.replica_at(path, linked[path])
+    }
+    return [each for each in examined if each[0].name not in names] if names else examined
 
 
 def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:

@@ -19,6 +19,8 @@ from swarmcache.directories.views.relinking import (
     small_files_of,
 )
 from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.wire.snapshot import PACKED_FILE_MAX_BYTES
+from swarmcache.system.files.disk_calls import Stamp
 from swarmcache.values.ids import DirectoryId, VersionId
 from swarmcache.values.views import behind_view, view_of
 
@@ -81,9 +83,12 @@ class View:
         for index in range(len(listing.firsts)):
             on_progress()
             entries = small_files_of(record, listing.segment(index).values())
-            with relinking_segment(self._disk, cached, record, index, entries, shared):
-                for entry in entries:
-                    files.unlink(self.top + record.path_of(entry.name))
+            with relinking_segment(self._disk, cached, record, index, entries, shared) as small:
+                own = files.statuses(self.top + record.root, [entry for entry, _ in small])
+                for (entry, status), own_status in zip(small, own, strict=True):
+                    # Any other file may be a replica that the shared copy no longer has.
+                    if status and own_status and os.path.samestat(status, own_status):
+                        files.unlink(self.top + record.path_of(entry.name))
 
     def empty_directory(
         self, files: UserFiles, top: bytes, on_progress: Callable[[], None]
@@ -116,7 +121,11 @@ class View:
         if status is None or status.st_nlink == 1:
             return None
         known = self.replicas.get(status.st_ino)
-        return known or self._disk.editor.replica_at(behind_view(path), status)
+        known = known or self._disk.editor.replica_at(behind_view(path), status)
+        if known or status.st_size <= PACKED_FILE_MAX_BYTES:
+            return known
+        # A restart has lost ``replicas``, and this may be a further name of one.
+        return self._disk.replicas.index.version_with(Stamp.of(status))
 
     # --- measuring ----------------------------------------------------------------------------
 

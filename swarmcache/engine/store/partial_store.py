@@ -20,15 +20,21 @@ from typing import TypeVar
 
 from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.single_files import link_replica
+from swarmcache.directories.store.single_files import link_download
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_header, encode_manifest
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.file_batch import FileBatch
-from swarmcache.engine.store.downloads.partial import JOURNAL_MAGIC, Partial, journal_size_bytes
+from swarmcache.engine.store.downloads.partial import (
+    HOLE_MIN_BYTES,
+    JOURNAL_MAGIC,
+    Partial,
+    journal_size_bytes,
+)
 from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
 from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
 from swarmcache.engine.store.eviction.victims import Search
 from swarmcache.engine.store.index.rows import Replica, Trust
+from swarmcache.engine.store.repairs import Repairs
 from swarmcache.engine.store.space import (
     OVERHEAD_BYTES,
     Demand,
@@ -61,7 +67,6 @@ Result = TypeVar("Result")
 FREE_POLL_S = (0.0, 0.001, 0.01, 0.05, 0.2, 0.5)
 # One retry, for space that other programs took meanwhile. The cache does not compete further.
 EVICTIONS_MAX = 2
-HOLE_MIN_BYTES = 4096
 
 
 class PartialStore:
@@ -71,6 +76,7 @@ class PartialStore:
         self._store = store = registry.replicas
         self._registry = registry
         self._evictor, self._estimates = evictor, estimates
+        self._repairs = Repairs(registry)
         self._files = store.partials
         self._fd = store.partials.fd
         self.account = store.partials.account
@@ -89,16 +95,15 @@ class PartialStore:
     ) -> Partial:
         """Reserve space for a file and open it, or resume its partial file.
 
-        An unverified replica is resumed too: ``Partial.recover`` checks its chunks. A version can
+        If the version has a replica, this opens that instead; see ``repairs``. A version can
         be open only once. ``user`` is charged for it. ``earmarks``: the room that builds have
         reserved for it. Raises NoSpace if the limits do not allow the file, and LocalError.
         """
         self._store.root.check_alive()
         if is_of_a_directory(version):
             self._registry.packs.spare.note(version.version_id)
-        taken_back = self._store.take_back(version.version_id)
-        if taken_back is not None:
-            chunk_size_bytes = taken_back.chunk_size_bytes
+        if (repair := self._repairs.begin(version)) is not None:
+            return repair
 
         layout = ChunkLayout(version.size_bytes, chunk_size_bytes)
         wanted_bytes = self._files.wanted_bytes(version, layout)
@@ -235,7 +240,7 @@ class PartialStore:
             self._reserve_all(wanted, user, may_evict=may_evict, earmarks=taken),
             self._files,
             self._store.index,
-            self._store.tree,
+            self._registry.editor.links.link_new,
             self._store.lock,
             objects=self._store.objects,
             partial_fd=self._store.root.partial_fd,
@@ -356,32 +361,11 @@ class PartialStore:
             with commit(
                 [replica], self._files, store.index, store.objects, store.drop, requester=requester
             ):
-                paths, failed = link_replica(
-                    self._registry,
-                    replica,
-                    self._with_others(partial, users),
-                    seen=None if partial.seen_s is None else (partial.version, partial.seen_s),
+                paths = link_download(
+                    self._registry, replica, partial.version, partial.seen_s, users, partial.users
                 )
             store.repaired(version_id)
-        for uid, error in failed.items():
-            log.warning("no link for uid %d: %s", uid, error)
         return paths
-
-    def _with_others(self, partial: Partial, users: Sequence[User]) -> Sequence[User]:
-        """All users who get a link to a new replica.
-
-        These are ``users``, plus those who wait for the file or had links before its quarantine,
-        unless they have been given another version since.
-        """
-        version = partial.version
-        others = [*partial.users, *self._store.users_of_damaged(version.version_id)]
-        given = self._store.index.linked_to_others(version.version_id, version.path)
-        others = [user for user in others if user not in given]
-        status = self._store.objects.status(version.version_id)
-        if status is not None and status.st_nlink > 1:
-            inode = Stamp.of(status).inode
-            others += self._store.tree.linked_users(self._store.tree.users(), version.path, inode)
-        return [*(user for user in dict.fromkeys(others) if user not in users), *users]
 
     def _new_replica(self, partial: Partial) -> Replica:
         """Set a complete file's final mtime and mode, and return its row."""
@@ -402,25 +386,6 @@ class PartialStore:
             last_used_s=now_s,
             verified_s=now_s,
         )
-
-    def rescue(self, partial: Partial) -> bool:
-        """Leave a former replica to the job that has touched it; False if none has.
-
-        For ``Partial.recover``. Raises LocalError.
-        """
-        version = partial.version
-        users = self._store.touched.get(version.version_id, [])
-        for user in users:
-            self._registry.editor.rescue_unlinked(user, version.path, partial.file.fd)
-
-        self._store.touched.pop(version.version_id, None)
-        return bool(users)
-
-    def hide(self, partial: Partial) -> list[User]:
-        """Remove the users' links to a former replica. For ``Partial.recover``. Raises
-        LocalError."""
-        with disk_errors("unlink a corrupt copy"):
-            return self._files.hide(partial.version.version_id.hex())
 
     def relieve(self, partial: Partial) -> bool:
         """Evict after an unexpected ENOSPC; returns whether to retry the write. For ``Partial``.

@@ -19,7 +19,7 @@ from swarmcache.directories.store.scrub import Verdict
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.logic.node.events import ReplicaDropped, ReplicasRecovered
+from swarmcache.engine.logic.node.events import DownloadRemoved, ReplicaDropped, ReplicasRecovered
 from swarmcache.engine.logic.pin_owners import OWNER_MIN, OWNER_NAME
 from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.engine.store.eviction.remover import postpone_removal
@@ -141,7 +141,9 @@ class StoredFile:
         return [self.entry.replica.path]
 
     def is_being_fetched(self) -> bool:
-        return self.context.state.fetching(self.version_id) is not None
+        """Whether a request waits for the check of the replica. A mere repair is no obstacle."""
+        fetching = self.context.state.fetching(self.version_id)
+        return fetching is not None and fetching.must_finish
 
     def is_held(self) -> bool:
         return self.version_id in self.context.cache.disks.held
@@ -209,6 +211,8 @@ class StoredFile:
         if goes:
             context.submit(ReplicaDropped(version_id))
         removal = await context.on_disk(cache.remove, version_id, owner, even_pinned)
+        if removal is Removal.GONE:
+            context.submit(DownloadRemoved(version_id, None))  # its repair
         if goes and removal in (Removal.UNLINKED, Removal.PINNED):  # linked or pinned meanwhile
             context.submit(ReplicasRecovered([version_id]))
         if removal is Removal.PINNED:

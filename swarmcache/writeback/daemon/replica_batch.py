@@ -170,7 +170,7 @@ class ReplicaBatches:
             for batch in batches:
                 stack.enter_context(closing(batch))
             for batch in batches:
-                stored.update(batch.install(hashed, [user]))
+                stored.update(batch.install(hashed, [user], is_current=True))
 
         for file, small in zip(files, hashed, strict=True):
             if small.version_id not in new and self._replace(file.version, small, user):

@@ -37,7 +37,8 @@ from swarmcache.engine.logic.node.events import DiskWork
 from swarmcache.engine.logic.node.fetching import Fetching
 from swarmcache.engine.net.chunk_client import Section
 from swarmcache.engine.store.chunk_sources import ChunkSource
-from swarmcache.engine.store.downloads.partial import EditedByJob, Partial
+from swarmcache.engine.store.downloads.partial import Partial
+from swarmcache.engine.store.repairs import EditedByJob
 from swarmcache.engine.store.replicas.replica_store import Damaged
 from swarmcache.engine.wire.relay import is_bucket_path
 from swarmcache.engine.wire.snapshot import is_pack
@@ -204,16 +205,13 @@ class FileTransfers:
             self._submit(events.FilesWanted(number, [version]))
 
     def repair(self, damaged: Damaged) -> None:
-        """Fetch the corrupt chunks of a copy from peers, and restore its users' links."""
+        """Check a quarantined copy, and fetch its corrupt chunks from peers."""
         version = damaged.version
         file_server = self._context.examiner.file_server(version)
         if file_server is None or is_pack(version):
             return  # the next request for the file supplies it
-        transfer = self._transfers.setdefault(version.version_id, FileTransfer())
-        for user in damaged.users:
-            transfer.users.setdefault(user.uid, user)
-        name = damaged.users[0].name if damaged.users else ""
-        self._submit(events.CopyWanted(version, file_server, name, damaged.chunk_size_bytes))
+        self._transfers.setdefault(version.version_id, FileTransfer())
+        self._submit(events.CopyWanted(version, file_server, "", damaged.chunk_size_bytes))
         self.release_if_unwanted(version.version_id)
 
     def remove(self, version_id: VersionId, user_name: str | None) -> None:
@@ -577,9 +575,7 @@ class FileTransfers:
         assert partial is not None, "publishing without a partial file"
         version_id = partial.version.version_id
         try:
-            # Users go into ``partial.users`` and not to ``publish``, which would replace their
-            # links to another, possibly newer version. Such a link is replaced when the user is
-            # handed this version, after a check of the source.
+            # These users saw the source a while ago, so they are not passed to ``publish``.
             partial.users += users
             with eviction_progress(self._context, version_id):
                 await self._context.on_disk(partial.publish, ())

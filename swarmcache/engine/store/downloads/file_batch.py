@@ -17,12 +17,13 @@ from contextlib import AbstractContextManager
 
 from swarmcache.chunks import ChunkLayout, FileVersion, Manifest, SmallFile, split_digests
 from swarmcache.engine.layout.manifest_files import SUFFIX, encode_manifest, encode_pack, is_packed
-from swarmcache.engine.layout.object_files import ObjectFiles, object_name
-from swarmcache.engine.layout.user_tree import User, UserTree
+from swarmcache.engine.layout.object_files import ObjectFiles
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.downloads.partial_files import PartialFiles, commit
 from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.space import Earmark, Reservation
+from swarmcache.errors import LocalError
 from swarmcache.system.files.attributes import set_attributes
 from swarmcache.system.files.disk_calls import Stamp, disk_errors, write_all, write_file
 from swarmcache.values.ids import VersionId
@@ -35,6 +36,8 @@ log = logging.getLogger(__name__)
 SLICE_FILES = 192
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
+LinkNew = Callable[[User, Sequence[FileVersion], bool], dict[bytes, LocalError]]  # of ``UserLinks``
+
 
 class FileBatch:
     """Reserved space for some tiny files, until ``close``. Made by ``PartialStore.begin_batch``."""
@@ -45,7 +48,7 @@ class FileBatch:
         reservation: Reservation,
         partials: PartialFiles,
         index: CacheIndex,
-        tree: UserTree,
+        link_new: LinkNew,
         lock: AbstractContextManager[object],
         *,
         objects: ObjectFiles,
@@ -62,7 +65,7 @@ class FileBatch:
         self._reservation = reservation
         self._partials = partials
         self._index = index
-        self._tree = tree
+        self._link_new = link_new
         self._lock = lock
         self._objects = objects
         self._partial_fd = partial_fd
@@ -85,8 +88,12 @@ class FileBatch:
             self._partials.return_to(earmark, self._reservation, version_id)
         self._partials.give_back(self._reservation)
 
-    def install(self, files: Sequence[SmallFile], users: Sequence[User]) -> list[VersionId]:
+    def install(
+        self, files: Sequence[SmallFile], users: Sequence[User], *, is_current: bool = False
+    ) -> list[VersionId]:
         """Store files, already verified against their digests, as replicas.
+
+        ``is_current``: the caller has just seen the sources; see ``user_links``.
 
         Ignores files that are not in ``versions``. Returns the version ids, even if a user's link
         failed; ``Cache.lookup`` for that user raises the reason. Raises NoSpace, LocalError; slices
@@ -95,10 +102,12 @@ class FileBatch:
         files = [file for file in files if file.version_id in self._wanted]
         for start in range(0, len(files), SLICE_FILES):
             with self._partials.gate.visit():
-                self._install_some(files[start : start + SLICE_FILES], users)
+                self._install_some(files[start : start + SLICE_FILES], users, is_current)
         return [file.version_id for file in files]
 
-    def _install_some(self, files: Sequence[SmallFile], users: Sequence[User]) -> None:
+    def _install_some(
+        self, files: Sequence[SmallFile], users: Sequence[User], is_current: bool
+    ) -> None:
         """Stage, commit and link one slice of files; remove the staged files on failure."""
         with disk_errors("store small files"):
             try:
@@ -119,7 +128,7 @@ class FileBatch:
                         packed=packed,
                     ):
                         for user in users:
-                            self._link(replicas, user)
+                            self._link(files, user, is_current)
                         self._index.settle_all(list(map(self._restamped, replicas)))
             except BaseException:
                 self._partials.remove_written([file.version_id for file in files])
@@ -175,8 +184,7 @@ class FileBatch:
         stamp = self._objects.restamp(replica.version_id, replica.stamp, replica.path)
         return replica.version_id, stamp
 
-    def _link(self, replicas: Sequence[Replica], user: User) -> None:
-        objects = {replica.path: object_name(replica.version_id) for replica in replicas}
-        for path, error in self._tree.link_all(user, objects, self._objects.fd).items():
-            # Mostly the user's copy of an older version, which the next lookup replaces.
+    def _link(self, files: Sequence[SmallFile], user: User, is_current: bool) -> None:
+        versions = [self._wanted[file.version_id][0] for file in files]
+        for path, error in self._link_new(user, versions, is_current).items():
             log.info("no link for uid %d to %s: %s", user.uid, os.fsdecode(path), error)

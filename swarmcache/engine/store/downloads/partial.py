@@ -36,6 +36,7 @@ JOURNAL_MAGIC = b"swcJrnl1"
 READ_SIZE_BYTES = 1 << 20  # BLAKE3 is at full speed from 128 KiB on; this stays in the L2 cache
 # How long eviction waits for a partial file's lock. Its holder may be waiting for that eviction.
 BUSY_MAX_S = 1.0
+HOLE_MIN_BYTES = 4096
 
 
 def encode_record(chunk: int, digest: Digest) -> bytes:
@@ -84,22 +85,13 @@ def digest_range(fd: int, offset_bytes: int, length_bytes: int) -> Digest:
     return Digest(hasher.digest())
 
 
-class EditedByJob(LocalError):
-    """A former replica has a job's edit, and is now that job's file. Its partial file has ended."""
-
-
 class PartialOwner(Protocol):
-    """The part of ``PartialStore`` that a partial file calls; a protocol to avoid an import
-    cycle."""
+    """What a partial file calls of ``PartialStore`` or ``Repairs``."""
 
     @property
     def gate(self) -> DiskGate: ...
 
     def install(self, partial: Partial, users: Sequence[User]) -> dict[int, str]: ...
-
-    def rescue(self, partial: Partial) -> bool: ...
-
-    def hide(self, partial: Partial) -> list[User]: ...
 
     def relieve(self, partial: Partial) -> bool: ...
 
@@ -120,19 +112,19 @@ class Partial:
         version: FileVersion,
         layout: ChunkLayout,
         file: SharedFile,
-        journal_fd: int,
+        journal_fd: int | None,
         journal_end: int,
         claims: dict[int, set[Digest]],
         sparse: SparseWriter | None = None,
     ) -> None:
-        """Takes over ``file`` and ``journal_fd``. ``sparse`` is None for a file without holes."""
+        """Takes over ``file`` and any ``journal_fd``. ``sparse``: None without holes."""
         self._sparse = sparse
         self.version = version
         # When a request saw the source as this version; None for what ``cp`` has just written.
         self.seen_s: float | None = time.monotonic()
         self.layout = layout
         self.file = file
-        # Users who get a link on ``publish``, unless theirs leads to another version by then.
+        # Users who get a link on ``publish``, if ``UserLinks.fillable`` allows that.
         self.users: list[User] = []
         self.checked_bytes = 0  # what ``recover`` has read, intact or not
         self._owner = owner
@@ -174,12 +166,10 @@ class Partial:
     def recover(self) -> Iterator[tuple[int, Digest]]:
         """Yield (chunk, digest) for each chunk of an earlier run that still matches its digest.
 
-        Reads the chunks, so call it in a worker thread. If a former replica has a corrupt chunk,
-        its users' links are removed until it is published again. Raises EditedByJob, and
-        LocalError if the disk fails.
+        Reads the chunks, so call it in a worker thread. Raises LocalError.
         """
         listed, self._listed = self._listed, {}
-        hidden = False
+        has_failed = False
         for chunk, digests in sorted(listed.items()):
             with self._visit():
                 if not self._begin_use(chunk):
@@ -189,13 +179,10 @@ class Partial:
                 finally:
                     self._end_use()
                 self.checked_bytes += self.layout.length_bytes(chunk)
-                if digest is not None and digest not in digests:
-                    self._leave_if_edited()
                 if digest is None or digest not in digests:
-                    self._may_be_intact = False
-                    if not hidden:
-                        self.users += self._owner.hide(self)
-                        hidden = True
+                    if not has_failed:
+                        self._on_corrupt_chunk(is_readable=digest is not None)
+                    self._may_be_intact, has_failed = False, True
                     continue
                 with self._lock:
                     self._digests.setdefault(chunk, digest)
@@ -232,6 +219,8 @@ class Partial:
             if self._sparse is not None or not self._begin_use(0):
                 return False
             try:
+                with self._lock:
+                    self._prepare_to_write()
                 with disk_errors("share blocks with another file"):
                     cloned = clone(self.file.fd, fd)
                     if cloned and os.fstat(self.file.fd).st_size != self.layout.size_bytes:
@@ -255,11 +244,12 @@ class Partial:
         with self._visit(), self._lock:
             self._require_open()
             new = {chunk: digests[chunk] for chunk in digests if chunk not in self._digests}
-            records = b"".join(map(_RECORD.pack, new, new.values()))
-            # An explicit offset, so that a record truncated by a full disk is overwritten.
-            with disk_errors("write the journal of a partial file"):
-                self._put(self._journal_fd, records, self._journal_end)
-            self._journal_end += len(records)
+            if self._journal_fd is not None:
+                records = b"".join(map(_RECORD.pack, new, new.values()))
+                # An explicit offset, so that a record truncated by a full disk is overwritten.
+                with disk_errors("write the journal of a partial file"):
+                    self._put(self._journal_fd, records, self._journal_end)
+                self._journal_end += len(records)
             self._digests |= new
 
     def manifest(self) -> Manifest:
@@ -270,6 +260,8 @@ class Partial:
 
     def publish(self, users: Sequence[User]) -> dict[int, str]:
         """Make the complete file a replica, linked for ``users`` and ``self.users``.
+
+        ``users`` have just seen the source, so their links replace any other version.
 
         Returns the paths by uid. A user whose link failed is omitted; ``Cache.lookup`` for that
         user raises the reason. After NoSpace or LocalError there is no replica, and the caller must
@@ -314,13 +306,11 @@ class Partial:
                 self._owner.leave(self)
                 self._end()
 
-    def _leave_if_edited(self) -> None:
-        """Raise EditedByJob if a wrong chunk is a job's edit, which a repair would overwrite."""
-        with self._lock:
-            self._require_open()
-            if self._may_be_intact and self._owner.rescue(self):
-                self.discard()
-                raise EditedByJob("the job has edited the copy")
+    def _on_corrupt_chunk(self, *, is_readable: bool) -> None:
+        """A hook for the first chunk that ``recover`` rejects."""
+
+    def _prepare_to_write(self) -> None:
+        """A hook before each write, under the lock."""
 
     def _digest(self, chunk: int) -> Digest | None:
         """BLAKE3 of a chunk as it is on the disk; None on EIO, such as a bad sector."""
@@ -339,6 +329,8 @@ class Partial:
             with self._lock:
                 self._require_open()
                 parts = self._absent_parts(offset_bytes, data)
+                if parts:
+                    self._prepare_to_write()
                 self._writers += 1
             try:
                 with disk_errors("write a chunk"):
@@ -398,6 +390,7 @@ class Partial:
     def _end(self) -> None:
         """Close the journal. The data file is released here, or by the last writer."""
         self._open = False
-        os.close(self._journal_fd)
+        if self._journal_fd is not None:
+            os.close(self._journal_fd)
         if self._writers == 0:
             self.file.release()

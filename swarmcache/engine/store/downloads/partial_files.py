@@ -6,17 +6,15 @@ evicts; ``partial_store`` does.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from swarmcache.chunks import ChunkLayout, FileVersion, Manifest
+from swarmcache.chunks import ChunkLayout, FileVersion
 from swarmcache.engine.layout.manifest_files import (
     SUFFIX,
     decode_header,
-    encode_header,
     is_packed,
     manifest_size_bytes,
 )
@@ -26,7 +24,6 @@ from swarmcache.engine.store.downloads.partial import (
     JOURNAL_MAGIC,
     Partial,
     decode_journal,
-    encode_record,
     journal_size_bytes,
 )
 from swarmcache.engine.store.index.cache_index import CacheIndex
@@ -34,12 +31,10 @@ from swarmcache.engine.store.index.rows import Replica
 from swarmcache.engine.store.space import Earmark, Reservation, SpaceAccount, allocated_bytes
 from swarmcache.errors import DiskFailed, LocalError
 from swarmcache.system.files.disk_calls import (
-    OPEN_CREATE,
     OPEN_READ,
     Stamp,
     disk_errors,
     unlink_if_there,
-    write_file,
 )
 from swarmcache.system.files.disk_gate import DiskGate
 from swarmcache.values.ids import Digest, VersionId
@@ -171,37 +166,14 @@ class PartialFiles:
         return journal if journal and size_bytes == version.size_bytes else ({}, 0)
 
     def make_writable(self, name: str) -> bool:
-        """Make a former replica writable again; False if it is being executed."""
-        # Users may have links to it, so it stays readable and executable.
-        os.chmod(name, 0o600 | self._stat(name).st_mode & 0o777, dir_fd=self.fd)
-        try:
-            os.close(os.open(name, OPEN_CREATE, 0o600, dir_fd=self.fd))
-        except OSError as error:
-            if error.errno != errno.ETXTBSY:
-                raise
-            return False
-        return True
+        """Undo the mode that an interrupted commit has set; False if the file has another name.
 
-    def adopt(self, version: FileVersion, manifest: Manifest, object_at: tuple[str, int]) -> bool:
-        """Move a complete but suspect object here, so that ``begin`` resumes it.
-
-        ``object_at``: its name and directory file descriptor. Its space counts as reserved from now
-        on. The manifest's digests become journal records, verified like those of an interrupted
-        download. False if a download of this version is already open. Raises LocalError.
+        It is then a former replica, which a job may be using.
         """
-        version_id = version.version_id
-        name = version_id.hex()
-        with self.account.lock, disk_errors(f"move {name} to the partial files"):
-            if version_id in self.open:
-                return False
-            self.remove(version_id)
-            records = [encode_record(*record) for record in enumerate(manifest.digests)]
-            journal = encode_header(JOURNAL_MAGIC, version, manifest.layout) + b"".join(records)
-            write_file(name + JOURNAL_SUFFIX, journal, self.fd)
-            os.rename(object_at[0], name, src_dir_fd=object_at[1], dst_dir_fd=self.fd)
-            self.account.partials[version_id] = self.wanted_bytes(version, manifest.layout)
-            self.account.unallocated[version_id] = 0
-            return True
+        if self._stat(name).st_nlink > 1:
+            return False
+        os.chmod(name, 0o600, dir_fd=self.fd)
+        return True
 
     @contextmanager
     def hand_over(
@@ -261,10 +233,9 @@ class PartialFiles:
                 self.remove(version_id)
 
     def remove(self, version_id: VersionId) -> None:
-        """Delete a partial file with its journal, manifest and links, and release its space."""
+        """Delete a partial file with its journal and manifest, and release its space."""
         with self.account.lock:
             self.half_removed.add(version_id)
-            self.hide(version_id.hex())
             for suffix in ("", JOURNAL_SUFFIX, SUFFIX):
                 unlink_if_there(version_id.hex() + suffix, self.fd)
             self.forget(version_id)
@@ -277,18 +248,6 @@ class PartialFiles:
             self.account.partials.pop(version_id, None)
             self.account.requesters.pop(version_id, None)
             self.account.unallocated.pop(version_id, None)
-
-    def hide(self, name: str) -> list[User]:
-        """Remove the users' links to a partial file that was a replica; return those users."""
-        try:
-            status = self._stat(name)
-        except FileNotFoundError:
-            return []
-        if status.st_nlink == 1:
-            return []  # the usual case: it has never been a replica
-
-        header = self._journal_header(name)
-        return self._tree.unlink_all(header[0].path, Stamp.of(status).inode) if header else []
 
     def _journal_header(self, name: str) -> tuple[FileVersion, ChunkLayout] | None:
         try:
@@ -321,6 +280,8 @@ class PartialFiles:
             if not VERSION_ID_NAME.fullmatch(name) or name + JOURNAL_SUFFIX not in names:
                 continue
             pair = [self._stat(name), self._stat(name + JOURNAL_SUFFIX)]
+            if pair[0].st_nlink > 1:
+                self._unlink_former_replica(name, pair[0])
             if pair[1].st_size:
                 version_id = VersionId(bytes.fromhex(name))
                 self.account.partials[version_id] = sum(map(allocated_bytes, pair))
@@ -328,6 +289,11 @@ class PartialFiles:
 
         for name in names - kept:
             unlink_if_there(name, self.fd)
+
+    def _unlink_former_replica(self, name: str, status: os.stat_result) -> None:
+        """Remove the users' links to a replica that a release up to 0.15.0 has moved here."""
+        if header := self._journal_header(name):
+            self._tree.unlink_all(header[0].path, Stamp.of(status).inode)
 
     def _stat(self, name: str) -> os.stat_result:
         return os.stat(name, dir_fd=self.fd, follow_symlinks=False)

@@ -145,16 +145,6 @@ class CacheIndex:
         rows = self._rows("SELECT uid, name FROM link WHERE version_id = ?", version_id)
         return [User(uid, name) for uid, name in rows]
 
-    def linked_to_others(self, version_id: VersionId, path: bytes) -> set[User]:
-        """The users who have a link to another version of the same source."""
-        rows = self._rows(
-            "SELECT DISTINCT uid, name FROM replica r JOIN link USING (version_id)"
-            " WHERE r.path = ? AND r.version_id != ?",
-            path,
-            version_id,
-        )
-        return {User(uid, name) for uid, name in rows}
-
     def versions_of(self, path: bytes) -> dict[VersionId, int]:
         """The versions of one source: inode by version id.
 
@@ -162,6 +152,12 @@ class CacheIndex:
         the link's row and keep the link.
         """
         return dict(self._rows("SELECT version_id, inode FROM replica WHERE path = ?", path))
+
+    def version_with(self, stamp: Stamp) -> VersionId | None:
+        """The replica at any path that has the size, mtime and inode of a stamp."""
+        query = "SELECT version_id FROM replica WHERE mtime_ns = ? AND size_bytes = ? AND inode = ?"
+        rows = self._rows(query, stamp.mtime_ns, stamp.size_bytes, stamp.inode)
+        return rows[0][0] if rows else None
 
     def alike(self, path: bytes, size_bytes: int, mtime_ns: int) -> list[tuple[VersionId, bytes]]:
         """The id and path of a few replicas with this size and mtime at other paths.

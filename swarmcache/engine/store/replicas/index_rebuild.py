@@ -107,6 +107,12 @@ class IndexRebuild:
 
     # --- pairs without a row ------------------------------------------------------------------
 
+    def enter(self, version_id: VersionId) -> None:
+        """Give one object its row ahead of its turn, if it has a manifest. Raises OSError."""
+        self._users = self._tree.users()
+        if (found := self._inspect(version_id)) is not None:
+            self._index.insert_found([(found.replica, found.users)])
+
     def _enter(self, version_ids: Sequence[VersionId]) -> None:
         """Add rows for objects that the index lacks, and remove those with a bad manifest."""
         found = {version_id: self._inspect(version_id) for version_id in version_ids}

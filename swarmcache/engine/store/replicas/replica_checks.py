@@ -188,6 +188,8 @@ class ReplicaChecks:
 
     def _recover(self, version_id: VersionId, after_piece: Callable[[int], None]) -> bool:
         """Re-hash an unverified replica; returns whether it is now trusted."""
+        if self._store.is_quarantined(version_id):
+            return False  # its repair checks it
         with ExitStack() as stack, disk_errors(f"check {object_name(version_id)}"):
             fd, stamp = self._objects.open_in(stack, version_id)
             bad = self._objects.bad_chunks(version_id, fd, after_piece)
@@ -195,12 +197,18 @@ class ReplicaChecks:
                 replica = self._index.find(version_id)
                 if replica is None or replica.trusted:
                     return False  # dropped or published again meanwhile
+                if self._store.is_quarantined(version_id):
+                    return False
                 if stamp is None and self._objects.stamp(version_id) is not None:
                     return False  # it is being evicted
-                if bad or self._objects.stamp(version_id) != stamp:
+                present = self._objects.stamp(version_id)
+                if bad or stamp is None or present is None or not present.same_but_for_ctime(stamp):
                     shown = os.fsdecode(replica.path)
                     log.warning("the copy of %s was corrupted by a crash; quarantined", shown)
                     self._store.quarantine(replica)
+                    return False
+                if present != stamp:  # as by a change of links
+                    self._store.quarantine(replica, is_touched=True)
                     return False
                 # A power cut may have lost the mtime or the mode.
                 self._objects.finish(fd, replica.stamp.mtime_ns)

@@ -4,7 +4,9 @@ Removal deletes the links, the files and the row in that order, so it can be rep
 After a disk error ``retry_drops`` repeats it.
 
 A copy that may be corrupt is quarantined: it is no longer served, but its good chunks need not be
-fetched again. It becomes a partial file, and ``take_damaged`` reports it.
+fetched again. It stays in its place with a DOUBTFUL row, so its links are still known as the
+cache's, and ``take_damaged`` reports it for a repair (``repairs``). The links of one
+that is known to be corrupt are *hidden*: removed until the repair ends.
 
 Invariant: a replica that has lost a link or a file during removal is DOUBTFUL or has no row.
 """
@@ -22,7 +24,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from swarmcache.chunks import FileVersion, sparse_data_bytes
+from swarmcache.chunks import FileVersion, Manifest, sparse_data_bytes
 from swarmcache.directories.records.table import CopyTable
 from swarmcache.engine.layout.object_files import ObjectFiles, object_name
 from swarmcache.engine.layout.user_tree import User, UserTree
@@ -37,6 +39,7 @@ from swarmcache.errors import LocalError, NoSpace
 from swarmcache.system.files.disk_calls import LastUsesLock, Stamp, disk_errors
 from swarmcache.system.files.in_use import UseCheck, may_be_written
 from swarmcache.values.ids import VersionId
+from swarmcache.values.paths import parent_of
 
 log = logging.getLogger(__name__)
 Result = TypeVar("Result")
@@ -46,14 +49,18 @@ GIVE_WAY_MAX_S = 5.0  # for one piece and the scrubber's pause after it, unless 
 
 @dataclass(frozen=True, slots=True)
 class Damaged:
-    """A quarantined copy, now a partial file whose corrupt chunks must be fetched again.
-
-    ``users``: the users who had links to it.
-    """
+    """A quarantined copy, whose chunks must be checked, and fetched again if they are corrupt."""
 
     version: FileVersion
     chunk_size_bytes: int
-    users: tuple[User, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Hidden:
+    """The links that a repair may restore: their source's directory, and their users."""
+
+    directory: bytes
+    users: set[User]
 
 
 class ReplicaStore:
@@ -83,31 +90,35 @@ class ReplicaStore:
         # The quarantined copies whose ctime the cache's job has changed, with their users. Wrong
         # content in such a copy is that job's edit.
         self.touched: dict[VersionId, list[User]] = {}
+        self.hidden: dict[VersionId, Hidden] = {}
+        # The replicas that a repair has open, each with the stamp that it has unless it is touched.
+        self.checking: dict[VersionId, Stamp] = {}
         self._half_dropped: dict[VersionId, Replica] = {}
         self._damaged: dict[VersionId, Damaged | None] = {}
         self._damaged_lock = threading.Lock()
 
-    def checked(self, version_id: VersionId) -> Replica | None:
-        """The replica if it may be served; quarantines a modified one. Needs the lock."""
+    def checked(self, version_id: VersionId, *, even_leaving: bool = False) -> Replica | None:
+        """The replica if it may be served; quarantines a modified one. Needs the lock.
+
+        ``even_leaving``: also one that eviction has chosen, as long as it is unmodified.
+        """
         replica = self.index.find(version_id)
         if replica is None or not replica.trusted:
             return None
-        if self.uses.leaving(version_id):
-            return None  # eviction may have deleted its files, which is no damage
         stamp = self.objects.stamp(version_id)
+        if self.uses.leaving(version_id):  # eviction may have deleted its files, which is no damage
+            return replica if even_leaving and stamp == replica.stamp else None
         if stamp == replica.stamp:
             return replica
 
-        # In a job's cache with writable copies, an edit by that job is not corruption.
-        since_ns = self.objects.editable_since_ns
         changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
-        is_by_job = stamp is not None and since_ns is not None and stamp.ctime_ns >= since_ns
+        is_by_job = self._is_touched_by_job(stamp)
         if changed and is_by_job:
             self._leave_to_job(version_id)
             return None
-        # There, it is also normal that the job renames a copy or changes its mode.
+        # In a job's cache it is normal that the job renames a copy or changes its mode.
         log.log(
-            logging.WARNING if changed or since_ns is None else logging.INFO,
+            logging.WARNING if changed or self.objects.editable_since_ns is None else logging.INFO,
             "the copy of %s was modified (%s, expected %s); quarantined",
             os.fsdecode(replica.path),
             stamp,
@@ -118,6 +129,11 @@ class ReplicaStore:
         self.quarantine(replica, is_touched=stamp is not None and not changed)
         return None
 
+    def _is_touched_by_job(self, stamp: Stamp | None) -> bool:
+        """Whether this is a job's cache with writable copies, in which an edit is no corruption."""
+        since_ns = self.objects.editable_since_ns
+        return stamp is not None and since_ns is not None and stamp.ctime_ns >= since_ns
+
     def _leave_to_job(self, version_id: VersionId) -> None:
         """Forget a replica that the cache's job has changed. Its link stays, as the job's file."""
         self.sources.withhold(version_id)
@@ -125,6 +141,7 @@ class ReplicaStore:
         self.objects.remove(version_id)
         self.sources.uncache(version_id)
         self.index.delete(version_id)
+        self._end_quarantine(version_id)
         with self._damaged_lock:
             self._damaged[version_id] = None
 
@@ -175,24 +192,23 @@ class ReplicaStore:
         if failed is not None:
             raise failed
 
-    def unlink_all(self, replica: Replica, *, twins: bool = True) -> list[User]:
-        """Remove all users' links to a replica, with any ``twins``; returns those users."""
-        users = self.index.links(replica.version_id)
-        for user in users:
+    def unlink_all(self, replica: Replica) -> None:
+        """Remove all users' links to a replica, under any name."""
+        for user in self.index.links(replica.version_id):
             self.tree.unlink(user, replica.path, replica.stamp.inode)
         status = self.objects.status(replica.version_id)
         if status is not None and status.st_nlink > 1:
             # A rebuilt index may not know all links.
-            users += self.tree.unlink_all(replica.path, Stamp.of(status).inode)
-            for user, path in self.copies.twins_of(replica.version_id) if twins else ():
+            self.tree.unlink_all(replica.path, Stamp.of(status).inode)
+            for user, path in self.copies.twins_of(replica.version_id):
                 self.tree.unlink(user, path, replica.stamp.inode)
-        return users
 
     def _remove_files(self, replica: Replica) -> None:
         self.unlink_all(replica)
         # Freeing a large file is slow, so it happens after the lock is released.
         self.lock.close_later(self.objects.keep(replica.version_id))
         self.objects.remove(replica.version_id)
+        self._end_quarantine(replica.version_id)
         self.root.removed_files += 1
 
     # --- quarantine -------------------------------------------------------------------------------
@@ -201,67 +217,92 @@ class ReplicaStore:
         """Stop serving a copy that may be corrupt. Needs the lock. Raises LocalError.
 
         ``is_touched``: only its ctime has changed, as when a job removes one of its names. Its
-        further names then stay during the check, and so do the links of several users.
+        links then stay unless the check finds a corrupt chunk.
         """
         version_id = replica.version_id
         self.sources.withhold(version_id)
-        stamp = self.objects.stamp(version_id)
-        users = self.index.links(version_id)
-        if not is_touched or len({user.uid for user in users}) < 2:
-            users = self.unlink_all(replica, twins=not is_touched)
-        # Nothing can be salvaged from a replaced or resized file.
-        same_file = stamp is not None and (stamp.inode, stamp.size_bytes) == (
-            replica.stamp.inode,
-            replica.stamp.size_bytes,
-        )
-        taken_back = self.take_back(version_id) if same_file else None
-        if taken_back is None:
+        if not is_touched:
+            self.hide(replica)
+        # Nothing can be salvaged from a replaced file.
+        is_same_file = self.objects.inode(version_id) == replica.stamp.inode
+        found = self._salvage(version_id) if is_same_file else None
+        if found is None:
             self.drop(replica)
-        else:
-            taken_back = dataclasses.replace(taken_back, users=tuple(users))
+        damaged = None if found is None else Damaged(found[0], found[1].layout.chunk_size_bytes)
         with self._damaged_lock:
-            self._damaged[version_id] = taken_back
+            self._damaged[version_id] = damaged
 
-    def take_back(self, version_id: VersionId) -> Damaged | None:
-        """Turn an object into a resumable partial file; None if that is not possible.
+    def hide(self, replica: Replica) -> None:
+        """Remove all links to a corrupt replica, and note whom its repair may link again.
 
-        A crash leaves either a DOUBTFUL row with its object, or a partial file. Raises LocalError.
+        Those are the users who lose a link, or who keep the replica through a pin or a directory:
+        a restart forgets the former. Needs the lock. Raises LocalError.
         """
-        if self.objects.stamp(version_id) is None:
-            return None  # the usual case for a new download, which must not wait for the lock
-        name = object_name(version_id)
-        with self.lock, disk_errors(f"move {name} to the partial files"):
-            half_dropped = self._half_dropped.get(version_id)
-            if half_dropped is not None:  # else ``retry_drops`` would drop its successor
-                self.drop(half_dropped)
-                return None
-            status = self.objects.status(version_id)
-            decoded = self.objects.manifest(version_id)
-            if status is None or decoded is None or status.st_size != decoded[0].size_bytes:
-                return None
-            if may_be_written(name, self.objects.fd):
+        version_id, path = replica.version_id, replica.path
+        if version_id not in self.hidden:
+            pins = self.index.pinned_by(version_id)
+            users = self.index.links(version_id)
+            keepers = {user for user in users if user.uid in pins or (user, path) in self.copies}
+            self.hidden[version_id] = Hidden(parent_of(path), keepers)
+
+        linked = self.tree.linked_users(self.tree.users(), path, replica.stamp.inode)
+        self.hidden[version_id].users.update(linked)
+        self.unlink_all(replica)
+        with suppress(NoSpace):  # a rebuilt index may lack some of the links
+            self.index.doubt(version_id, linked)
+
+    def hidden_users(self, version_id: VersionId) -> list[User]:
+        """The users whose links are hidden, and whom no request has unlinked since."""
+        hidden = self.hidden.get(version_id)
+        return [user for user in self.index.links(version_id) if hidden and user in hidden.users]
+
+    def withdraw(self, version_id: VersionId) -> tuple[FileVersion, Manifest] | None:
+        """Stop serving a replica for a check, and return its manifest; None if it is of no use.
+
+        Needs the lock. Raises LocalError.
+        """
+        replica = self.index.find(version_id)
+        if replica is None:
+            return None
+        if version_id in self._half_dropped:  # else ``retry_drops`` would drop its successor
+            self.drop(replica)
+            return None
+
+        stamp = self.objects.stamp(version_id)
+        changed = stamp is not None and not stamp.same_but_for_ctime(replica.stamp)
+        if changed and version_id not in self.hidden and self._is_touched_by_job(stamp):
+            self._leave_to_job(version_id)
+            return None
+        return self._salvage(version_id)
+
+    def _salvage(self, version_id: VersionId) -> tuple[FileVersion, Manifest] | None:
+        """Mark a replica DOUBTFUL and return its manifest, if its chunks can be verified."""
+        status = self.objects.status(version_id)
+        decoded = self.objects.manifest(version_id)
+        if status is None or decoded is None or status.st_size != decoded[0].size_bytes:
+            return None
+        with disk_errors("find out whether a copy is open for writing"):
+            if may_be_written(object_name(version_id), self.objects.fd):
                 return None  # a writer could change chunks after they are verified
 
-            version, manifest = decoded
-            version = dataclasses.replace(version, data_bytes=sparse_data_bytes(status))
-            self.index.doubt(version_id)
-            if not self.partials.adopt(version, manifest, (name, self.objects.fd)):
-                return None
-            self.objects.remove_manifest(version_id)
-            self.index.delete(version_id)
-            self.sources.uncache(version_id)
-            return Damaged(version, manifest.layout.chunk_size_bytes)
+        self.index.doubt(version_id)
+        self.sources.uncache(version_id)
+        version, manifest = decoded
+        return dataclasses.replace(version, data_bytes=sparse_data_bytes(status)), manifest
+
+    def _end_quarantine(self, version_id: VersionId) -> None:
+        """Cancel the repair of a replica that is gone."""
+        self.touched.pop(version_id, None)
+        self.hidden.pop(version_id, None)
+        with self._damaged_lock:
+            if version_id in self._damaged:
+                self._damaged[version_id] = None
 
     def lose(self, version_id: VersionId) -> None:
         """Drop an already announced copy, and report it in ``take_damaged``. Raises LocalError."""
         with self._damaged_lock:
             self._damaged[version_id] = None
         self.drop_if_there(version_id)
-
-    def report_damaged(self, damaged: Damaged) -> None:
-        """Have ``take_damaged`` report a partial file that was a copy."""
-        with self._damaged_lock:
-            self._damaged[damaged.version.version_id] = damaged
 
     def take_damaged(self) -> dict[VersionId, Damaged | None]:
         """The copies quarantined or lost since the last call and not yet repaired, by version id.
@@ -274,15 +315,13 @@ class ReplicaStore:
         """Whether ``take_damaged`` will report it."""
         return version_id in self._damaged
 
-    def users_of_damaged(self, version_id: VersionId) -> Sequence[User]:
-        """The users who had links to a quarantined copy."""
-        with self._damaged_lock:
-            damaged = self._damaged.get(version_id)
-        return () if damaged is None else damaged.users
+    def is_quarantined(self, version_id: VersionId) -> bool:
+        """Whether a repair has a replica open, or is about to be started for it."""
+        return version_id in self.partials.open or self._damaged.get(version_id) is not None
 
     def repaired(self, version_id: VersionId) -> None:
         """Forget the damage to a copy that has been published again."""
-        self.touched.pop(version_id, None)
+        self._end_quarantine(version_id)
         with self._damaged_lock:
             self._damaged.pop(version_id, None)
 

@@ -1,35 +1,96 @@
-"""Keeps the index in step while users' hard links to replicas are made and removed.
+"""The users' hard links to replicas: who may make one, and how the index is kept in step.
+
+Only a request that has just seen the source may replace a name. Anything else, such as the end of a
+download or of a repair, links only what ``fillable`` allows. So it never undoes a later request or
+``rm``. A request that waits for such a download checks the source again, and makes its own link.
 
 Changing a link changes the file's ctime, which the index uses to detect modification. So the row is
 DOUBTFUL from before the first change until after the last, when it gets the new stamp. A crash in
 between costs only a re-hash.
 
-Invariant: a user's link leads to a version of the source whose path it mirrors.
+Invariants:
+
+- A user's link leads to a version of the source whose path it mirrors.
+- A link that is made or removed here never makes a replica suspect.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from itertools import groupby
 
 from swarmcache.chunks import FileVersion
+from swarmcache.directories.logic.plan import is_version
+from swarmcache.engine.layout.object_files import object_name
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.wire.snapshot import is_of_a_directory
+from swarmcache.errors import LocalError
+from swarmcache.system.confined import status_within
 from swarmcache.values.ids import VersionId
+from swarmcache.values.paths import parent_of
 
 Seen = tuple[FileVersion, float]  # when a source was that version, by ``time.monotonic``
 
 
 class UserLinks:
-    """The links of one cache directory. Its contexts need the store's lock."""
+    """The links of one cache directory. Its methods need the store's lock."""
 
     def __init__(self, store: ReplicaStore) -> None:
         self._store = store
         self._index = store.index
         self._tree = store.tree
         self._objects = store.objects
+
+    def fillable(self, user: User, versions: Iterable[FileVersion]) -> list[FileVersion]:
+        """Those versions that may be linked for a user although no request has just seen them.
+
+        The name must be free, with nothing but directories above it. Each cached directory that
+        shows the name must list this version there, since a later scan may have found it deleted.
+        """
+        allowed: list[FileVersion] = []
+        for directory, alike in groupby(versions, lambda version: parent_of(version.path)):
+            copies = self._store.copies.covering(user, directory)
+            is_new = self._is_free(user, directory)
+            for version in alike:
+                path = version.path
+                entries = (cached.entry_at(path) for cached in copies if cached.shows(path))
+                is_listed = all(is_version(entry, version) for entry in entries)
+                if is_listed and (is_new or self._is_free(user, path)):
+                    allowed.append(version)
+        return allowed
+
+    def _is_free(self, user: User, path: bytes) -> bool:
+        try:
+            status_within(os.fsencode(user.name) + path, self._store.root.fd)
+        except (OSError, ValueError) as error:  # a link or a file on the way has another code
+            return isinstance(error, FileNotFoundError)
+        return False
+
+    def link_new(
+        self, user: User, versions: Sequence[FileVersion], is_current: bool
+    ) -> dict[bytes, LocalError]:
+        """Link new replicas, whose rows the caller settles, at free names. Returns the errors.
+
+        ``is_current``: a request has just seen their sources.
+        """
+        allowed = versions if is_current else self.fillable(user, versions)
+        objects = {version.path: object_name(version.version_id) for version in allowed}
+        self._give_up_hidden(user, objects)
+        return self._tree.link_all(user, objects, self._objects.fd)
+
+    def _give_up_hidden(self, user: User, paths: Iterable[bytes]) -> None:
+        """Let no repair restore a link beside these new ones.
+
+        A request compares the files beside a new link with their sources, and misses a hidden one.
+        """
+        directories = set(map(parent_of, paths)) if self._store.hidden else ()
+        for hidden in self._store.hidden.values():
+            if hidden.directory in directories:
+                hidden.users.discard(user)
 
     @contextmanager
     def linking(self, replica: Replica, users: Sequence[User]) -> Iterator[list[User]]:
@@ -38,18 +99,22 @@ class UserLinks:
         Afterwards the index has the new ctime and a DOUBTFUL replica is WRITTEN. If the index fails
         midway, the replica stays DOUBTFUL and the LocalError is raised.
         """
-        displaced = self._doubt_displaced(replica, users)
-        former_users = [self._index.links(other.version_id) for other in displaced]
-        self._index.doubt(replica.version_id, users)
+        if replica.version_id not in self._store.hidden:
+            for user in users:
+                self._give_up_hidden(user, [replica.path])
 
-        linked: list[User] = []
-        yield linked
+        displaced = self._displaced(replica, users)
+        with self._restamping_all(displaced):
+            former_users = [self._index.links(version_id) for version_id in displaced]
+            self._index.doubt(replica.version_id, users)
 
-        self._settle(replica, linked)
-        for other, former in zip(displaced, former_users, strict=True):
-            if former and not self._index.links(other.version_id):
-                self._outdated(other, former[0])
-            self._settle(other)
+            linked: list[User] = []
+            yield linked
+
+            self._settle(replica, linked)
+            for version_id, former in zip(displaced, former_users, strict=True):
+                if former:
+                    self._outdate_if_unlinked(version_id, former[0])
         self._supersede_earlier(replica)
 
     @contextmanager
@@ -60,46 +125,59 @@ class UserLinks:
 
         ``outdated``: make a replica evictable if that was its last link.
         """
-        settled = [self._store.checked(replica.version_id) for replica in replicas]
-        for replica in replicas:
-            self._index.doubt(replica.version_id)
-        yield
-        for replica, checked in zip(replicas, settled, strict=True):
-            self._index.unlink(replica.version_id, user)
-            if checked is not None:
-                if outdated and not self._index.links(replica.version_id):
-                    self._outdated(checked, user)
-                self._settle(checked)
+        version_ids = [replica.version_id for replica in replicas]
+        with self._restamping_all(version_ids):
+            yield
+            for version_id in version_ids:
+                self._index.unlink(version_id, user)
+                if outdated:
+                    self._outdate_if_unlinked(version_id, user)
 
     @contextmanager
-    def restamping(self, version_id: VersionId) -> Iterator[None]:
-        """Let the block add or remove a link that the index does not list."""
-        replica = self._store.checked(version_id)
+    def restamping(self, version_id: VersionId) -> Iterator[bool]:
+        """Let the block add or remove names of a replica. Yields whether that is trusted."""
+        replica = self._store.checked(version_id, even_leaving=True)
         if replica is None:
-            yield
+            with self._keeping_check(version_id):
+                yield False
             return
 
         self._index.doubt(version_id)
         try:
-            yield
+            yield True
         finally:
             self._settle(replica)
 
-    def _doubt_displaced(self, replica: Replica, users: Sequence[User]) -> list[Replica]:
-        """Mark DOUBTFUL, and return, the other versions whose links these users' new links replace.
+    @contextmanager
+    def _keeping_check(self, version_id: VersionId) -> Iterator[None]:
+        """Let the block change the ctime of a replica without spoiling a check that is running."""
+        checking = self._store.checking
+        before = checking.get(version_id)
+        if before is None or before != self._objects.stamp(version_id):
+            yield
+            return
 
-        Only those, because a source that changes often has many versions.
+        yield
+        after = self._objects.stamp(version_id)
+        if after is not None and after.same_but_for_ctime(before):
+            checking[version_id] = after
+
+    @contextmanager
+    def _restamping_all(self, version_ids: Iterable[VersionId]) -> Iterator[None]:
+        with ExitStack() as stack:
+            for version_id in version_ids:
+                stack.enter_context(self.restamping(version_id))
+            yield
+
+    def _displaced(self, replica: Replica, users: Sequence[User]) -> list[VersionId]:
+        """The other versions whose links these users' new links replace.
+
+        Only those are changed, because a source that changes often has many versions.
         """
         linked = {self._tree.linked_inode(user, replica.path) for user in users}
         versions = self._index.versions_of(replica.path).items()
         ids = {version_id for version_id, inode in versions if inode in linked}
-        checked = [
-            self._store.checked(version_id) for version_id in sorted(ids - {replica.version_id})
-        ]
-        others = [other for other in checked if other is not None]
-        for other in others:
-            self._index.doubt(other.version_id)
-        return others
+        return sorted(ids - {replica.version_id})
 
     def _supersede_earlier(self, replica: Replica) -> None:
         """Mark the earlier versions of a replica's source, also those that users still have."""
@@ -120,15 +198,18 @@ class UserLinks:
         trust = max(replica.trust, Trust.WRITTEN)
         self._index.settle(replica.version_id, stamp, trust, linked)
 
-    def _outdated(self, replica: Replica, last_user: User) -> None:
-        """Mark a replica as outdated, and make it evictable as soon as no process has it open.
+    def _outdate_if_unlinked(self, version_id: VersionId, last_user: User) -> None:
+        """Mark a replica without links as outdated, and make it evictable once it is not open.
 
         All its users now have another version, so no job is about to open it. Until then it
         belongs to its last user.
         """
+        if self._index.links(version_id) or self._index.find(version_id) is None:
+            return
+
         old_s = self._store.newest_evictable_s() - 1  # a disk may round times up
-        self._objects.set_read(replica.version_id, old_s)
-        self._store.uses.forget(replica.version_id)
-        self._index.retire(replica.version_id, last_user, old_s)
-        self._index.outdated.mark([replica.version_id], superseded=False)
-        self._store.hooks.evictions.outdated(replica.version_id)
+        self._objects.set_read(version_id, old_s)
+        self._store.uses.forget(version_id)
+        self._index.retire(version_id, last_user, old_s)
+        self._index.outdated.mark([version_id], superseded=False)
+        self._store.hooks.evictions.outdated(version_id)

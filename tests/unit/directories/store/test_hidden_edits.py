@@ -9,7 +9,7 @@ import pytest
 
 from swarmcache.directories.store.editor import rescued_path
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.store.downloads.partial import EditedByJob
+from swarmcache.engine.store.repairs import EditedByJob
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.system import clock
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, open_cache, publish

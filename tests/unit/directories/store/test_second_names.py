@@ -24,4 +24,4 @@ def test_a_second_name_stays_during_the_check_if_only_the_ctime_is_new(open_cach
 
     assert cache.lookup(version_of(b"/data/a", DATA), ME) is None
 
-    assert os.listdir(copy) == ([] if has_other_mtime else ["b"])
+    assert sorted(os.listdir(copy)) == ([] if has_other_mtime else ["a", "b"])

@@ -13,8 +13,19 @@ from swarmcache.directories.store.extraction import Extractions
 from swarmcache.directories.views import store
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.local import ViewNews
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import LocalError, NoSpace
-from tests.support.directories.cached_trees import ME, MIB, Link, Tree, content, open_cache
+from tests.support.directories import cached_trees
+from tests.support.directories.cached_trees import (
+    ME,
+    MIB,
+    Link,
+    Tree,
+    content,
+    open_cache,
+    version_of,
+)
+from tests.support.engine.store.repairs import corrupt
 from tests.support.run.views import Job
 from tests.support.users import ANN
 
@@ -126,6 +137,50 @@ def test_the_links_of_trees_make_no_check_read_the_shared_files(open_cache, monk
         step()
         assert tree.is_hit(cache, exact=True)
     assert cache.disks.all[0].serving.take_damaged() == {}
+
+
+def as_a_small_file(cache, job):
+    Tree("/d", {"file": LARGE}).get(cache)
+    job.link("/d")
+    Tree("/d", {"file": b"small"}).get(cache)
+    return version_of(b"/d/file", LARGE)
+
+
+def at_the_name_of_a_small_file(cache, job):
+    Tree("/d", {"file": b"small"}).get(cache)
+    cached_trees.store(cache.disks.all[0], b"/d/file", b"small")
+    wait_for_next_ctime()
+    job.link("/d")
+    return version_of(b"/d/file", b"small")
+
+
+def under_a_second_name_across_a_restart(cache, job):
+    Tree("/d", {"file": LARGE}, extra=[Entry(b"twin", Kind.HARD_LINK, target=b"file")]).get(cache)
+    job.link("/d")
+    job.directory.views = store.Views(job.directory)
+    return version_of(b"/d/file", LARGE)
+
+
+@pytest.mark.parametrize(
+    "link", [as_a_small_file, at_the_name_of_a_small_file, under_a_second_name_across_a_restart]
+)
+def test_a_tree_never_makes_a_replica_suspect(open_cache, link):
+    cache = open_cache()
+    job = Job(cache)
+    version = link(cache, job)
+
+    wait_for_next_ctime()
+    job.reset()
+
+    assert cache.verify(version.version_id) == []
+
+
+def test_a_tree_gets_no_suspect_replica(open_cache):
+    cache = open_cache()
+    shared, job = Tree("/d", {"large": LARGE}).get(cache), Job(cache)
+    corrupt(shared / "large", keeps_mtime=True)
+
+    assert job.link("/d") == [ViewNews(must_repeat=True)]
 
 
 def edit_secretly(path):

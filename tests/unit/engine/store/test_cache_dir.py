@@ -635,13 +635,13 @@ def test_a_modified_copy_is_quarantined_for_all_users(
     source = cache.serving.open_source(version.version_id)
     assert source is None
     assert cache.lookups.lookup(version, ME) is None
-    assert not object_of(root, version).exists()
-    assert not Path(paths[ME.uid]).exists()
-    assert not (root / "me" / "nfs").exists()  # no empty directories either
+    assert object_of(root, version).exists() == use
     assert cache.status().used_bytes == (16384 if use else 0)
     assert [bool(damaged) for damaged in cache.serving.take_damaged().values()] == [use]
     partial = cache.downloads.begin(version, CHUNK_BYTES)
     assert [chunk for chunk, _ in partial.recover()] == ([1, 2] if use else [])
+    assert not Path(paths[ME.uid]).exists()
+    assert not (root / "me" / "nfs").exists()  # no empty directories either
     path = fill(partial, data).publish([ME])[ME.uid]
     assert cache.lookups.lookup(version, ME) == path
     assert Path(path).read_bytes() == data

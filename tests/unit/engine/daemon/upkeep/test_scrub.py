@@ -100,11 +100,11 @@ def test_a_corrupt_chunk_is_found_and_its_copy_quarantined(cache: CacheDir, root
     damaged = cache.serving.take_damaged()[version.version_id]
     assert damaged is not None
     assert (damaged.version, damaged.chunk_size_bytes) == (version, CHUNK_BYTES)
-    assert set(damaged.users) == {ME, other}
 
     partial = cache.downloads.begin(version, damaged.chunk_size_bytes)
     assert [chunk for chunk, _ in partial.recover()] == [0, 2]
-    fill(partial, data).publish(damaged.users)
+    fill(partial, data).publish(())
+    assert len(list(root.glob("*/nfs/corpus/*"))) == 2
     assert cache.lookups.lookup(version, ME) == path
     assert Path(path).read_bytes() == data
     assert cache.checks.verify(version.version_id) == []

@@ -1,38 +1,32 @@
-"""The removal of partial files."""
+"""The partial files that an earlier run has left."""
 
+import os
 from contextlib import closing
 from pathlib import Path
 
-from swarmcache.engine.store.downloads import partial_files
-from tests.support.disk_helpers import (
-    CHUNK_BYTES,
-    ME,
-    a_file,
-    left_in_partial,
-    object_of,
-    open_cache,
-    publish,
-)
+import pytest
+
+from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, fill, open_cache
 
 
-def test_the_links_to_a_former_replica_are_removed_before_its_files(root, monkeypatch):
+@pytest.mark.parametrize("has_further_name", [False, True])
+def test_a_former_replica_among_the_partial_files_loses_its_links(root, has_further_name):
+    """Releases up to 0.15.0 moved a replica there for its check."""
     version, data = a_file(2 * CHUNK_BYTES)
+    former = root / ".swarmcache" / "partial" / version.version_id.hex()
     with closing(open_cache(root)) as cache:
-        link = Path(publish(cache, version, data)[ME.uid])
-        object_of(root, version).touch()
-        cache.downloads.begin(version, CHUNK_BYTES).close()
-    assert link.exists()
+        fill(cache.downloads.begin(version, CHUNK_BYTES), data).close()
+        cache.editor.make_directories(version.path, ME)
+        link = Path(cache.lookups.user_path(version, ME))
+    former.chmod(0o444)
+    os.link(former, link)
+    if has_further_name:
+        os.link(former, root / ME.name / "of a job")
 
-    unlink = partial_files.unlink_if_there
-
-    def unlink_after_the_link(name, fd):
+    with closing(open_cache(root)) as cache:
         assert not link.exists()
-        unlink(name, fd)
+        partial = cache.downloads.begin(version, CHUNK_BYTES)
+        assert len(list(partial.recover())) == (0 if has_further_name else 2)
+        assert fill(partial, data).publish([ME]) == {ME.uid: str(link)}
 
-    with closing(open_cache(root)) as cache:
-        monkeypatch.setattr(partial_files, "unlink_if_there", unlink_after_the_link)
-        assert cache.partials.remove_if_closed(version.version_id)
-        monkeypatch.undo()
-
-        assert left_in_partial(root) == []
-        assert Path(publish(cache, version, data)[ME.uid]).read_bytes() == data
+    assert link.read_bytes() == data

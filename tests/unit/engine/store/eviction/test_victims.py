@@ -136,20 +136,7 @@ def test_a_copy_under_check_is_not_evicted(root, protection):
         with pytest.raises(NoSpace):
             request(cache, 1)
 
-        assert cache.partials.knows(checked.version.version_id)
-
-
-def test_the_check_of_a_pinned_copy_resumes_after_a_restart(root):
-    with closing(open_cache(root)) as cache:
-        pinned = check(cache, root, 0).version
-        cache.listing.pin(pinned.version_id, ME.uid)
-        leave(cache, 1)
-
-    with closing(open_cache(root)) as cache:
-        damaged = cache.serving.take_damaged()
-
-    assert list(damaged) == [pinned.version_id]
-    assert [user.uid for user in damaged[pinned.version_id].users] == [ME.uid], "who gets a link"
+        assert object_of(root, checked.version).exists()
 
 
 def test_a_victim_stays_if_it_is_held_or_busy_by_the_time_of_its_eviction(root, monkeypatch):

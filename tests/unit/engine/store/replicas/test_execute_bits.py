@@ -7,7 +7,10 @@ import subprocess
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from swarmcache.chunks import FileVersion
+from swarmcache.errors import LocalError
 from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, fill, open_cache, publish, recovered
 
 
@@ -47,7 +50,8 @@ def test_a_program_runs_during_an_upload_from_its_download(cache):
     upload.close()
 
 
-def test_a_running_program_does_not_block_its_own_download(root):
+@pytest.mark.parametrize("is_rewritten", [False, True])
+def test_a_running_program_does_not_block_its_own_download(root, is_rewritten):
     version, data = a_program()
     cache = open_cache(root)
     path = publish(cache, version, data)[ME.uid]
@@ -55,7 +59,16 @@ def test_a_running_program_does_not_block_its_own_download(root):
     cache = open_cache(root)
     with subprocess.Popen([path, "60"]) as running:
         try:
-            assert publish(cache, version, data)[ME.uid] == path
+            partial = cache.downloads.begin(version, CHUNK_BYTES)
+            if is_rewritten:  # the daemon retries a download whose write has failed
+                with pytest.raises(LocalError, match="busy"):
+                    fill(partial, data)
+                partial.discard()
+                partial = fill(cache.downloads.begin(version, CHUNK_BYTES), data)
+            else:
+                list(partial.recover())
+                assert subprocess.run([path, "0"], check=False).returncode == 0
+            assert partial.publish([ME])[ME.uid] == path
         finally:
             running.kill()
     assert (mode(path), Path(path).read_bytes()) == (0o555, data)

@@ -60,7 +60,7 @@ def test_after_a_restart_only_durable_replicas_are_served_without_hashing(root: 
     assert Path(path).read_bytes() == good[1]
     assert os.stat(path).st_mtime_ns == good[0].mtime_ns
     assert cache.lookups.lookup(corrupt[0], ME) is None
-    assert not where.exists()
+    assert list(cache.serving.take_damaged()) == [corrupt[0].version_id]
     assert not Path(cache.lookups.user_path(corrupt[0], ME)).exists()
     cache.close()
 

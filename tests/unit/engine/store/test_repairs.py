@@ -1,0 +1,128 @@
+"""A replica stays known, and in its place, while it is checked."""
+
+from itertools import chain
+
+import pytest
+
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.store.cache_listing import Removal
+from swarmcache.errors import LocalError
+from tests.support.directories.cached_trees import ME, MIB, open_cache, store, version_of
+from tests.support.directories.kept_files import touch
+from tests.support.engine.store.repairs import begin, corrupt, finish
+
+__all__ = ["open_cache"]  # fixture
+
+OTHER = User(ME.uid, "other")
+OLD, NEW = b"o" * (MIB + 1), b"n" * (MIB + 2)
+VERSION = version_of(b"/d/file", OLD)
+
+before_or_during_the_check = pytest.mark.parametrize("is_open", [False, True])
+
+
+def suspect(cache, *, is_open=True):
+    """Two users' paths of a touched replica, and its repair if that ``is_open``."""
+    paths = [store(cache, b"/d/file", OLD, user) for user in (ME, OTHER)]
+    touch(paths[0])
+    assert cache.lookup(VERSION, ME) is None
+    return *paths, begin(cache, VERSION) if is_open else None
+
+
+@before_or_during_the_check
+def test_a_suspect_replica_is_listed_and_charged_once(open_cache, is_open):
+    cache = open_cache()
+    suspect(cache, is_open=is_open)
+
+    [entry] = chain.from_iterable(cache.entries(b"/d/file"))
+
+    assert (set(entry.links), entry.replica.trusted) == ({ME, OTHER}, False)
+    assert cache.status().used_bytes == entry.replica.stored_bytes
+
+
+@before_or_during_the_check
+def test_a_new_version_replaces_a_suspect_replica(open_cache, is_open):
+    cache = open_cache()
+    mine, theirs, repair = suspect(cache, is_open=is_open)
+
+    store(cache, b"/d/file", NEW, OTHER)
+    finish(repair or begin(cache, VERSION), OLD)
+
+    assert (mine.read_bytes(), theirs.read_bytes()) == (OLD, NEW)
+    assert cache.lookup(VERSION, ME) == str(mine), "the new link has not spoilt the check"
+
+
+@before_or_during_the_check
+def test_a_suspect_sibling_can_be_found_outdated(open_cache, is_open):
+    cache = open_cache()
+    _, theirs, repair = suspect(cache, is_open=is_open)
+    inode = theirs.stat().st_ino
+
+    cache.trees.unlink_outdated(bytes(theirs), [inode], OTHER)
+    finish(repair or begin(cache, VERSION), OLD)
+
+    assert cache.disks.all[0].store.tree.linked_inode(OTHER, b"/d/file") != inode
+
+
+def test_a_removed_replica_is_not_repaired(open_cache):
+    cache = open_cache()
+    mine, theirs, _ = suspect(cache, is_open=False)
+
+    assert cache.remove(VERSION.version_id, None) is Removal.GONE
+
+    assert cache.take_damaged() == {VERSION.version_id: None}
+    assert not (mine.exists() or theirs.exists())
+
+
+def test_a_replica_that_is_removed_during_its_check_stays_removed(open_cache):
+    cache = open_cache()
+    mine, _, repair = suspect(cache)
+    assert cache.remove(VERSION.version_id, None) is Removal.GONE
+
+    with pytest.raises(LocalError, match="removed while it was checked"):
+        finish(repair, OLD)
+    repair.discard()
+
+    assert not mine.exists()
+    assert cache.status().used_bytes == 0
+
+
+@pytest.mark.parametrize("keeps_mtime", [False, True])
+@pytest.mark.parametrize("is_relinked", [False, True])
+def test_a_change_behind_the_check_is_noticed(open_cache, keeps_mtime, is_relinked):
+    cache = open_cache()
+    mine, _, repair = suspect(cache)
+    list(repair.recover())
+    corrupt(mine, keeps_mtime=keeps_mtime)
+    if is_relinked:
+        cache.remove(VERSION.version_id, OTHER)
+
+    repair.publish(())
+
+    assert cache.lookup(VERSION, ME) is None
+    finish(begin(cache, VERSION), OLD)
+    assert mine.read_bytes() == OLD
+
+
+def test_the_links_go_as_soon_as_the_check_finds_a_corrupt_chunk(open_cache):
+    cache = open_cache()
+    mine, theirs, _ = suspect(cache, is_open=False)
+    corrupt(mine, keeps_mtime=True)
+    repair = begin(cache, VERSION)
+
+    list(repair.recover())
+    assert not (mine.exists() or theirs.exists())
+
+    finish(repair, OLD)
+    assert (mine.read_bytes(), theirs.read_bytes()) == (OLD, OLD)
+
+
+def test_an_unlink_does_not_make_a_replica_suspect_that_eviction_spares(open_cache):
+    cache = open_cache()
+    mine, _ = (store(cache, b"/d/file", OLD, user) for user in (ME, OTHER))
+    uses = cache.disks.all[0].store.uses
+
+    assert uses.leave(VERSION.version_id, float("inf"))
+    cache.remove(VERSION.version_id, OTHER)
+    uses.left(VERSION.version_id)
+
+    assert cache.lookup(VERSION, ME) == str(mine)
