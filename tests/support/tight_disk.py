@@ -83,6 +83,10 @@ class TightDisk:
     def _gate_of(self, inode):
         return self._directory / f"gate-{inode}"
 
+    def show_session(self, session):
+        """Let the daemon find the processes of a session. Its searches skip all others."""
+        (self._directory / f"session.{session}").touch()
+
     def first_reads(self):
         """How often the daemon has read the start of each file, by path."""
         return Counter(map(Path, self._reads.read_text().splitlines()))
@@ -100,7 +104,17 @@ class TightDisk:
         # Or the end of this time would hide what a cancelled download fails to release.
         replace(cancellations, "CANCELLED_OPEN_S", 3600.0)
         # Each ``ls`` would scan all processes of the machine, which takes most of a test's time.
-        replace(procfs, "process_ids", lambda: [os.getpid()])
+        self._real_process_ids = procfs.process_ids
+        replace(procfs, "process_ids", self._process_ids)
+
+    def _process_ids(self):
+        sessions = {int(each.suffix[1:]) for each in self._directory.glob("session.*")}
+        found = [os.getpid()]
+        for pid in self._real_process_ids() if sessions else ():
+            with suppress(ProcessLookupError):
+                if os.getsid(pid) in sessions:
+                    found.append(pid)
+        return found
 
     def _fstatvfs(self, _fd):
         free_bytes = CAPACITY_BYTES - self._filled.stat().st_size - self.cached_bytes()

@@ -36,6 +36,7 @@ from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until
 from testbed.fork_server import Forked
+from tests.support.lasting_jobs import Script
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 from tests.support.swarm_helpers import random_bytes
 from tests.support.tight_disk import CAPACITY_BYTES, TightDisk
@@ -147,14 +148,16 @@ def eventually(difference):
 class Get:
     """A running ``swarmcache get``. ``fits``: its files have had room ever since it began.
 
-    ``arguments`` replace the paths on the command line.
+    It is a job of its own, which ends with it. ``arguments`` replace the paths on the command line.
     """
 
     def __init__(self, node, user, paths, fits, arguments=None):
         self.user, self.paths, self.fits = user, paths, fits
         command = [*CHECKED_COMMAND, "get", f"--socket={node.socket}", *(arguments or paths)]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        self.process = Forked(command, user=user, cwd="/", env={}, text=True, **pipes)
+        self.process = Forked(
+            command, user=user, cwd="/", env={}, text=True, start_new_session=True, **pipes
+        )
 
     def result(self):
         """The printed paths, and the messages."""
@@ -334,6 +337,11 @@ class History:
         self._note_room()
         return call
 
+    def _start_job(self, kind, *arguments):
+        job = kind(self.node.socket, self.disk.show_session, *arguments)
+        self.stack.callback(job.end)
+        return job
+
     def _note_room(self):
         for call in self.running:
             call.fits &= self._fits(call.user, call.paths)
@@ -451,9 +459,9 @@ class History:
         paths = self._some_paths()
         print("  of", *(path.name for path in paths))
         fitted = self._fits(None, paths)
-        answers = self.client.get_many(paths, PATIENCE_S)
-        reasons = [answer.reason for answer in answers]
-        self._check_answers(None, paths, list(map(Path, answers)), reasons, fitted=fitted)
+        script = self._start_job(Script, None)
+        self._check_answers(None, paths, *script.get(paths), fitted=fitted)
+        script.end()
 
     def stream(self, _):
         """Read more files than fit, with room for the current and the next one."""
