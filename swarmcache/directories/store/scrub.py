@@ -9,6 +9,7 @@ from enum import Enum
 
 from swarmcache.directories.records.record import CachedDirectory, Scope
 from swarmcache.directories.store.checks import CopyCheck
+from swarmcache.directories.store.damage import Damage
 from swarmcache.directories.store.file_digests import stored_digests
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.surplus import is_of_single_request
@@ -24,9 +25,9 @@ class Verdict(Enum):
 
 
 def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[bytes, Verdict]:
-    """Hash the small files of a segment, and invalidate it if one is corrupt. Raises LocalError.
+    """Hash the small files of a segment, and invalidate each segment that has a corrupt one.
 
-    Returns the files that are not intact, by path.
+    Returns the files that are not intact, by path. Raises LocalError.
     """
     with disk.lock:
         record = cached.record
@@ -38,27 +39,45 @@ def verify_segment(disk: Registry, cached: CachedDirectory, index: int) -> dict[
         if not changed and not listing.lost:
             return {}
 
-        overlapping = disk.overlapping(cached)
-        later_copies = [other for other in overlapping if other.record.scanned_s > record.scanned_s]
+        # A file that nothing has touched has decayed, whatever the records say.
+        touched = {path for path in changed if _is_touched(check, index, files, path)}
+        replaced = _replaced_among(disk, cached, index, files, {p: changed[p] for p in touched})
+        is_updated = cached.record is not record
+        if stored_digests(record, listing, index) is None and (replaced or is_updated):
+            # It is not known which file differs, so one replaced file explains all.
+            replaced = set(changed)
+        elif is_updated:
+            replaced = touched
 
-        def is_replaced(path: bytes) -> bool:
-            if record.replaced_ns(changed[path].name):
-                return True
-            if is_of_single_request(disk, path, files.status(path)):
-                return True
-            return any(_has_other_state(other, path, changed[path]) for other in later_copies)
-
-        replaced = set(filter(is_replaced, changed))
-        # Without digests it is not known which file differs, so one replaced file explains all.
-        explains_all = replaced and stored_digests(record, listing, index) is None
-        if explains_all or cached.record is not record:  # or the copy was updated meanwhile
-            return dict.fromkeys(changed, Verdict.REPLACED)
-
-        if listing.lost or len(replaced) < len(changed):
+        if not is_updated and (listing.lost or len(replaced) < len(changed)):
             disk.invalidate(cached, [index])
         if record.replaced_more:  # these may be damaged as well, so they are rewritten all the same
-            replaced.update(path for path in changed if _is_touched(check, index, files, path))
+            replaced |= touched
+        statuses = {path: status for path in changed if (status := files.status(path))}
+
+    replaced -= Damage(disk, cached, statuses, statuses.keys() - replaced).spread()
     return dict.fromkeys(changed, Verdict.CORRUPT) | dict.fromkeys(replaced, Verdict.REPLACED)
+
+
+def _replaced_among(
+    disk: Registry,
+    cached: CachedDirectory,
+    index: int,
+    files: UserFiles,
+    touched: dict[bytes, Entry],
+) -> set[bytes]:
+    """Those files of a segment that a later request has replaced or removed."""
+    record = cached.record
+    intact_ns = record.written_ns.get(index, 0)  # a note from before then is out of date
+    overlapping = disk.overlapping(cached)
+    later_copies = [other for other in overlapping if other.record.scanned_s > record.scanned_s]
+    return {
+        path
+        for path, entry in touched.items()
+        if record.replaced_ns(entry.name) > intact_ns
+        or is_of_single_request(disk, path, files.status(path))
+        or any(_has_other_state(other, path, entry) for other in later_copies)
+    }
 
 
 def _is_touched(check: CopyCheck, index: int, files: UserFiles, path: bytes) -> bool:
@@ -97,7 +116,8 @@ def scrub_stalest(disks: Iterable[Registry], before_s: float, pace: Callable[[in
     for index in list(record.checksums):
         if stalest.record is not record or stalest.busy:
             return True  # it is being updated or removed
-        verify_segment(due[stalest], stalest, index)
+        if index in record.checksums:  # or else it shares a corrupt file with an earlier one
+            verify_segment(due[stalest], stalest, index)
         pace(record.pack_sizes.get(index, 0))
 
     record.verified_s = time.time()

@@ -150,9 +150,10 @@ class WrittenFiles:
         """Spare the next check the hashing of the segments whose kept files are still untouched.
 
         The plan may be long ago. One thread does this for all, since several would contend for the
-        GIL at each file.
+        GIL at each file. A segment whose file was found corrupt meanwhile is invalidated.
         """
         record = self._record
+        self._invalidate_damaged()
         for index, (unpacked, unpacked_ns) in sorted(self._unconfirmed.items()):
             entries = self._snapshot.segments[index].entries()
             kept_names = record.plain_among(entries) - unpacked
@@ -161,3 +162,11 @@ class WrittenFiles:
             statuses = files.statuses(record.root, kept)
             if all(each and each.st_ctime_ns <= examined_ns for each in statuses):
                 record.written_ns[index] = unpacked_ns
+
+    def _invalidate_damaged(self) -> None:
+        cached = self._cached
+        with self._disk.lock:
+            paths, cached.damaged = cached.damaged, set()
+        names = [self._record.name_of(path) or b"" for path in paths if cached.entry_at(path)]
+        if names:
+            self._disk.invalidate(cached, set(map(cached.listing.index_of, names)))
