@@ -15,6 +15,9 @@ from swarmcache.errors import DiskFailed, LocalError, NoSpace
 from swarmcache.system.files.disk_calls import Durability, disk_errors
 
 _DAMAGE_MARK = ".damaged"
+# An empty file that can become the log, which SQLite deletes when it closes the index. A daemon
+# must start on a disk without a free inode, to make room.
+_SPARE = ".spare"
 # SQLite's own default for its automatic checkpoint: 1000 pages of 4 KiB.
 LOG_SIZE_MAX_BYTES = 4 << 20
 # The log of a large index may grow to 1/LOG_SHARE of it, so that hot pages are checkpointed less
@@ -46,16 +49,22 @@ class Database:
             self.lost = str(reason)
             _remove(path)
             self._writer = self._open()
+        except DiskFailed:
+            if not _use_spare(path):
+                raise
+            self._writer = self._open()
         with ExitStack() as stack, _sqlite_errors(path):
             stack.callback(self._writer.close)
             self._reader = stack.enter_context(closing(self._connect()))
             self._reader.execute("PRAGMA query_only = ON")
             stack.pop_all()
+        _make_spare(path)
 
     def close(self) -> None:
         with self._write_lock, self._read_lock:
             self._reader.close()
             self._writer.close()
+        _make_spare(self._path)
 
     def sync(self) -> None:
         """Sync all rows to disk. Slow."""
@@ -193,6 +202,24 @@ def _code(error: sqlite3.DatabaseError) -> int:
     """SQLite's primary result code; 0 for an error that the Python module raised by itself."""
     code: int = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF
+
+
+def _use_spare(path: str) -> bool:
+    """Turn the spare file into the log; False if there is a log already, or no spare."""
+    if os.path.lexists(path + "-wal"):
+        return False
+    try:
+        os.rename(path + _SPARE, path + "-wal")
+    except OSError:
+        return False
+    return True
+
+
+def _make_spare(path: str) -> None:
+    if os.path.lexists(path + _SPARE):
+        return
+    with suppress(OSError):  # the next close frees an inode, and a crash leaves the log
+        os.close(os.open(path + _SPARE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
 
 
 def _remove(path: str) -> None:

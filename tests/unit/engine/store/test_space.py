@@ -14,6 +14,7 @@ from swarmcache.chunks import FileVersion
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES, Demand
 from swarmcache.errors import NoSpace
 from swarmcache.system.files import disk_calls, sparse
+from tests.support.directories.cached_trees import Tree, reopening, store
 from tests.support.disk_helpers import (
     CHUNK_BYTES,
     ME,
@@ -164,6 +165,29 @@ def test_space_that_fallocate_only_claims_to_reserve_is_not_counted_twice(
 
 
 # --- inodes ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.box
+@pytest.mark.parametrize("restarts", [1, 2])
+def test_a_cache_opens_and_evicts_without_a_free_inode(own_disk, restarts):
+    with reopening(own_disk) as reopen:
+        tree = Tree("/d", {f"sub/{n}": b"1" for n in range(100)})
+        paths = [tree.get(reopen()), store(reopen(), b"/file", b"1")]
+
+    for turn in range(restarts):
+        for number in range(os.statvfs(own_disk).f_favail):
+            (own_disk.parent / f"{turn}.{number}").touch()
+        open_cache(own_disk).close()
+    for number in range(os.statvfs(own_disk).f_favail):
+        (own_disk.parent / str(number)).touch()
+    cache = open_cache(own_disk, min_free=lambda size: size // 2, min_age_s=0)
+    cache.keep_limits()
+    cache.flush()
+    cache.registry.trash.empty()
+
+    assert not any(path.exists() for path in paths)
+    assert os.statvfs(own_disk).f_favail > 100
+    cache.close()
 
 
 @pytest.mark.box
