@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import AbstractContextManager
 from typing import Protocol
 
+from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.store.registry import Registry
+from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_root import CacheRoot
 from swarmcache.engine.store.disk_order import Forecaster
 from swarmcache.engine.store.downloads.partial_files import PartialFiles
@@ -36,6 +39,14 @@ class Estimating(Protocol):
     def attainable_bytes(self, user: str = "") -> int: ...
 
 
+class Inheriting(Protocol):
+    """The part of ``Views`` that a build calls."""
+
+    def have_directory(self, user: User, root: bytes) -> bool: ...
+
+    def inheriting(self, user: User, root: bytes, size: Size) -> AbstractContextManager[None]: ...
+
+
 class Disk(Protocol):
     """One cache directory.
 
@@ -57,6 +68,9 @@ class Disk(Protocol):
 
     @property
     def remover(self) -> Removing: ...
+
+    @property
+    def views(self) -> Inheriting: ...
 
     @property
     def estimates(self) -> Estimating: ...

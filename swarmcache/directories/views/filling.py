@@ -100,6 +100,7 @@ class Filler:
         cached = self._disk.get(directory_id(self._view.user, path))
         if cached is None or not cached.record.complete or cached.record.writable:
             raise CopyChanged(path)
+        self._view.trees.add(cached.record.directory_id)
         with self._maker.room(self._size_of_tree(cached.record)):
             if cached.record.scope is Scope.EXTRACTION:
                 self._add_extraction(cached)
@@ -143,7 +144,6 @@ class Filler:
     def _add_tree(self, cached: CachedDirectory) -> None:
         with self._disk.lock:
             record, listing = cached.record, cached.listing
-        self._view.trees.add(record.directory_id)
 
         for path in self._merge.given_below(record.root):
             if listing.get(record.name_of(path) or b"") is None:

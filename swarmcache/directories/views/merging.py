@@ -5,6 +5,7 @@ A new directory is filled under a hidden name and then renamed, so a job sees al
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import stat
@@ -41,6 +42,8 @@ from swarmcache.values.paths import is_below, parent_of, with_ancestors
 _READABLE = Attributes(0o444)
 
 _COPY_STEP_BYTES = 64 << 20
+# A file has too many names (65,000 on ext4), or is immutable or protected from links.
+_NOT_LINKABLE = (errno.EMLINK, errno.EPERM)
 
 
 class Order(NamedTuple):
@@ -105,6 +108,7 @@ class Merge:
         self._changes: dict[bytes, tuple[int, int, int, int] | None] = {}
         self._new: dict[bytes, bytes] = {}  # the place of each directory that is being filled
         self._blocked: set[bytes] = set()  # directories in whose place the job has something else
+        self._unlinkable: set[int] = set()  # the inodes that are copied, since a link has failed
         self._unfinished: list[Found] = []  # directories that lack their mode and mtime
 
     def has_given(self, path: bytes) -> bool:
@@ -163,9 +167,9 @@ class Merge:
 
     def add(self, path: bytes, source: SharedEntry | NewLink) -> bool:
         """Give the view a file or link, unless the job's entry stays. Returns whether it has."""
-        parent, _, name = path.rpartition(b"/")
+        parent = path.rpartition(b"/")[0]
         if parent in self._new:
-            self._changes[path] = self._maker.put(source, self._new[parent] + b"/" + name)
+            self._put(path, source)
             return True
         if parent in self._blocked:
             return False
@@ -179,8 +183,38 @@ class Merge:
             self.has_conflict = True
             return False
 
-        self._changes[path] = self._maker.put(source, place)
+        self._put(path, source)
         return True
+
+    def _put(self, path: bytes, source: SharedEntry | NewLink) -> None:
+        """Make an entry. A file that cannot be linked is copied."""
+        if isinstance(source, NewLink) or source.is_copied:
+            self._changes[path] = self._maker.put(source, self._place_of(path))
+            return
+
+        inode, paths = source.status.st_ino, [path]
+        if inode not in self._unlinkable:
+            try:
+                self._changes[path] = self._maker.put(source, self._place_of(path))
+                return
+            except OSError as error:
+                self._note_unlinkable(inode, error)
+            # Its other names follow, so that they stay one file, and leave links for an update.
+            paths += [name for name, given in self._changes.items() if given and given[0] == inode]
+
+        stand_in = self._maker.stand_in_for(source)
+        for name in paths:
+            self._changes[name] = self._maker.put(stand_in, self._place_of(name))
+
+    def _note_unlinkable(self, inode: int, error: OSError) -> None:
+        """Remember a file whose link has failed. Raises the error if a copy is no remedy."""
+        if error.errno not in _NOT_LINKABLE:
+            raise error
+        self._unlinkable.add(inode)
+
+    def _place_of(self, path: bytes) -> bytes:
+        parent, _, name = path.rpartition(b"/")
+        return self._new[parent] + b"/" + name if parent in self._new else self._view.top + path
 
     def _needs_real_copy(
         self, path: bytes, found: os.stat_result | None, source: SharedEntry | NewLink
@@ -194,7 +228,7 @@ class Merge:
     def link_in_new_directories(self, sources: Iterable[Found]) -> list[Found]:
         """Hard-link entries that are no replicas; the usual case of ``add``, in one quick loop.
 
-        The caller keeps others from replacing them. Returns those that are in older directories.
+        The caller keeps others from replacing them. Returns those that are left for ``add``.
         """
         changes, rest = self._changes, []
         opened, source_fd, view_fd = None, -1, -1
@@ -207,9 +241,14 @@ class Merge:
                 opened, source_fd = parent, self._shared.directory(parent)
                 view_fd = self._files.directory(self._new[parent])
 
-            os.link(name, name, src_dir_fd=source_fd, dst_dir_fd=view_fd, follow_symlinks=False)
             inode = status.st_ino
-            changes[path] = (inode, status.st_size, status.st_mtime_ns, inode)
+            try:
+                os.link(name, name, src_dir_fd=source_fd, dst_dir_fd=view_fd, follow_symlinks=False)
+            except OSError as error:
+                self._note_unlinkable(inode, error)
+                rest.append((path, status))
+            else:
+                changes[path] = (inode, status.st_size, status.st_mtime_ns, inode)
         return rest
 
     def remove(self, path: bytes) -> None:
@@ -325,6 +364,13 @@ class EntryMaker:
         _, size_bytes, mtime_ns = source.state if is_stand_in else state_of(status)
         return Given(status.st_ino, size_bytes, mtime_ns, source.state.inode)
 
+    def stand_in_for(self, source: SharedEntry) -> SharedEntry | NewLink:
+        """What a view gets instead of a hard link to a file or to a symbolic link."""
+        text = self._shared.link_text(source.path)
+        if text is None:
+            return source._replace(is_copied=True)
+        return NewLink(text, source.status.st_mtime_ns, source.state)
+
     @contextmanager
     def room(self, size: Size) -> Iterator[Allowance]:
         """Reserve room for the block, and charge it to the view. Raises NoSpace."""
@@ -333,7 +379,7 @@ class EntryMaker:
         try:
             yield allowance
         finally:
-            self._view.charge += size
+            self._view.charge.add(size)
             allowance.close()
 
     def _rename(self, scratch: str, place: bytes) -> None:

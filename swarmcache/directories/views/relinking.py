@@ -60,16 +60,18 @@ def relinking_segment(
 
 
 def _without_replicas(disk: Registry, record: Record, examined: list[Examined]) -> list[Examined]:
-    linked = {
-        record.path_of(entry.name): status
-        for entry, status in examined
-        if status and status.st_nlink > 1
-    }
-    candidates = disk.replicas.index.known_paths(list(linked))
-    names = {
-        record.name_of(path) for path in candidates if disk.editor.replica_at(path, linked[path])
-    }
-    return [each for each in examined if each[0].name not in names] if names else examined
+    names = [entry.name for entry, _ in examined]
+    if not names:
+        return examined
+    paths = disk.replicas.index.paths_between(*map(record.path_of, (min(names), max(names))))
+    if not paths:
+        return examined
+
+    def is_replica(entry: Entry, status: os.stat_result | None) -> bool:
+        path = record.path_of(entry.name)
+        return path in paths and bool(disk.editor.replica_at(path, status))
+
+    return [each for each in examined if not is_replica(*each)]
 
 
 def small_files_of(record: Record, entries: Collection[Entry]) -> list[Entry]:

@@ -12,6 +12,7 @@ from swarmcache.directories.logic.overlaps import NOTHING, Size
 from swarmcache.directories.records.record import CachedDirectory, Scope
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.views.charge import ViewCharge
 from swarmcache.directories.views.relinking import (
     CopyChanged,
     relinking_extraction,
@@ -37,7 +38,7 @@ class View:
     def __init__(self, disk: Registry, user: User, top: bytes) -> None:
         self.user, self.top = user, top
         self.lock = threading.Lock()
-        self.charge = NOTHING  # all that no shared copy is charged for
+        self.charge = ViewCharge()
         self.measure_at_s = 0.0
         self.replicas: dict[int, VersionId] = {}  # those that it has links to, by inode
         self.trees: set[DirectoryId] = set()  # the cached directories that it has links into
@@ -58,7 +59,7 @@ class View:
                     self._unlink_small_files(cached, files, shared, on_progress)
 
         self.empty_directory(files, self.top, on_progress)
-        self.charge, self.replicas, self.trees = NOTHING, {}, set()
+        self.replicas, self.trees = {}, set()
 
     def _unlink_extraction(
         self,
@@ -118,7 +119,7 @@ class View:
                     yield
 
     def _replica_at(self, path: bytes, status: os.stat_result | None) -> VersionId | None:
-        if status is None or status.st_nlink == 1:
+        if status is None or status.st_nlink == 1 or not stat.S_ISREG(status.st_mode):
             return None
         known = self.replicas.get(status.st_ino)
         known = known or self._disk.editor.replica_at(behind_view(path), status)
@@ -134,7 +135,8 @@ class View:
 
         Those are real copies, the job's results, and versions that an update has replaced.
         """
-        charge = NOTHING
+        total = linked = NOTHING
+        began = self.charge.begin_measurement()
         pending = [self.top]
         with self._disk.files(self.user, chmod=False) as shared:
             while pending:
@@ -144,14 +146,19 @@ class View:
                     path = directory + b"/" + os.fsencode(name)
                     if (status := files.status(path)) is None:
                         continue
-                    charge += self._size_of(path, status)
+                    size = self._size_of(path, status)
+                    total += size
                     if stat.S_ISDIR(status.st_mode):
                         pending.append(path)
-        self.charge = charge
+                    elif status.st_nlink > 1:
+                        linked += size
+        self.charge.end_measurement(began, total, linked)
 
     def _size_of(self, path: bytes, status: os.stat_result) -> Size:
         version_id = self._replica_at(path, status)
-        if version_id is not None and self._disk.replicas.index.find(version_id) is not None:
+        objects = self._disk.replicas.objects
+        if version_id is not None and objects.inode(version_id) == Stamp.of(status).inode:
+            self.replicas[status.st_ino] = version_id  # a restart has lost it
             return NOTHING
 
         names = 1 if stat.S_ISDIR(status.st_mode) else status.st_nlink or 1

@@ -116,6 +116,11 @@ class CacheIndex:
         query = "SELECT path FROM replica WHERE path IN ({})"
         return {path for (path,) in self._rows_among(query, paths)}
 
+    def paths_between(self, first: bytes, last: bytes) -> set[bytes]:
+        """The source paths in a range, with both ends, that have a replica of any version."""
+        query = "SELECT path FROM replica WHERE path BETWEEN ? AND ?"
+        return {path for (path,) in self._rows(query, first, last)}
+
     def find_for(self, version_id: VersionId, user: User) -> tuple[Replica, bool] | None:
         """The replica, and whether the user has a link to it."""
         query = (

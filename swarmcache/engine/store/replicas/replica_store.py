@@ -22,9 +22,10 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from swarmcache.chunks import FileVersion, Manifest, sparse_data_bytes
+from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.records.table import CopyTable
 from swarmcache.engine.layout.object_files import ObjectFiles, object_name
 from swarmcache.engine.layout.user_tree import User, UserTree
@@ -38,7 +39,7 @@ from swarmcache.engine.store.replicas.uses import Uses
 from swarmcache.errors import LocalError, NoSpace
 from swarmcache.system.files.disk_calls import LastUsesLock, Stamp, disk_errors
 from swarmcache.system.files.in_use import UseCheck, may_be_written
-from swarmcache.values.ids import VersionId
+from swarmcache.values.ids import DirectoryId, VersionId
 from swarmcache.values.paths import parent_of
 
 log = logging.getLogger(__name__)
@@ -63,6 +64,16 @@ class Hidden:
     users: set[User]
 
 
+class ViewLinks(Protocol):
+    """What the store asks of the jobs' ``Views``, whose links the index does not list."""
+
+    def have(self, replica: Replica) -> bool: ...
+
+    def inherit(self, replica: Replica) -> None: ...
+
+    def inherit_copy(self, directory_id: DirectoryId, size: Size) -> None: ...
+
+
 class ReplicaStore:
     """Objects, links and index rows, kept consistent under ``lock``. Thread-safe."""
 
@@ -80,6 +91,7 @@ class ReplicaStore:
         self.partials = partials
         self.copies = copies
         self.hooks = EvictionHooks()  # replaced by those of the node
+        self.views: ViewLinks | None = None  # set when they are opened
         self.objects = ObjectFiles(root.objects_fd)
         self.sources = OpenReplicas(self.objects)
         self.uses = Uses()
@@ -205,11 +217,20 @@ class ReplicaStore:
 
     def _remove_files(self, replica: Replica) -> None:
         self.unlink_all(replica)
+        if self.views is not None and self._is_in_view(replica):
+            self.views.inherit(replica)
         # Freeing a large file is slow, so it happens after the lock is released.
         self.lock.close_later(self.objects.keep(replica.version_id))
         self.objects.remove(replica.version_id)
         self._end_quarantine(replica.version_id)
         self.root.removed_files += 1
+
+    def _is_in_view(self, replica: Replica) -> bool:
+        """Whether a job's tree was given a replica, and that has a name besides its object."""
+        if self.views is None or not self.views.have(replica):
+            return False
+        status = self.objects.status(replica.version_id)
+        return status is not None and status.st_nlink > 1
 
     # --- quarantine -------------------------------------------------------------------------------
 
@@ -341,8 +362,16 @@ class ReplicaStore:
 
     @contextmanager
     def unused(self, version_ids: Sequence[VersionId]) -> Iterator[set[VersionId]]:
-        """Yield those of at most ``FILES_MAX`` replicas that are not open; see ``UseCheck``."""
-        names = {object_name(version_id): version_id for version_id in version_ids}
+        """Yield those of at most ``FILES_MAX`` replicas that are not open; see ``UseCheck``.
+
+        One that only a job's tree still has is in use too, and its removal would free nothing.
+        """
+        in_views = {
+            version_id
+            for version_id, replica in self.index.find_all(version_ids).items()
+            if self._is_in_view(replica) and not self.index.links(version_id)
+        }
+        names = {object_name(key): key for key in version_ids if key not in in_views}
         for version_id in version_ids:
             self.sources.uncache(version_id)  # stays open if a peer is being served
         with (

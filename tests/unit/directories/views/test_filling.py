@@ -1,5 +1,6 @@
 """The daemon makes a job's tree from one snapshot, within the limits, and keeps its own records."""
 
+import errno
 import math
 import os
 import random
@@ -289,3 +290,56 @@ def test_roots_daemon_makes_no_real_copy_of_a_file_that_the_user_cannot_read(ope
         job.link("/d", b"*")
 
     assert os.listdir(job.top) == []
+
+
+def limit_links(monkeypatch, names_max, code=errno.EMLINK):
+    link = os.link
+
+    def limited(source, target, *, src_dir_fd=None, **options):
+        if os.stat(source, dir_fd=src_dir_fd, follow_symlinks=False).st_nlink >= names_max:
+            raise OSError(code, os.strerror(code))
+        link(source, target, src_dir_fd=src_dir_fd, **options)
+
+    monkeypatch.setattr(os, "link", limited)
+
+
+@pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize("links_left", [0, 1, 2])
+def test_a_file_at_the_limit_of_links_is_copied_once(open_cache, monkeypatch, data, links_left):
+    cache = open_cache()
+    twins = [Entry(name, Kind.HARD_LINK, target=b"a") for name in (b"b", b"c")]
+    tree = Tree("/d", {"a": data, "other": b"1"}, extra=twins)
+    shared, job = tree.get(cache), Job(cache)
+    names = (shared / "a").stat().st_nlink
+    limit_links(monkeypatch, names + links_left)
+
+    assert job.link("/d") == []
+
+    assert content(job.top / "d") == content(shared)
+    assert len({(job.top / "d" / name).stat().st_ino for name in "abc"}) == 1
+    assert (shared / "a").stat().st_nlink == names
+    assert (shared / "other").samefile(job.top / "d/other")
+    assert tree.is_hit(cache, exact=True)
+
+
+@pytest.mark.parametrize("code", [errno.EMLINK, errno.EPERM])
+def test_a_tree_can_be_made_without_any_hard_link(open_cache, monkeypatch, code):
+    cache, files = open_cache(), {"small": b"1", "large": LARGE, "link": Link(b"small")}
+    Tree("/d", files).get(cache)
+    job = Job(cache)
+    limit_links(monkeypatch, 1, code)
+
+    assert job.link("/d") == []
+    assert job.link("/d") == []
+
+    assert content(job.top / "d") == files
+
+
+def test_another_failure_of_a_link_is_reported(open_cache, monkeypatch):
+    cache = open_cache()
+    Tree("/d", {"small": b"1"}).get(cache)
+    job = Job(cache)
+    limit_links(monkeypatch, 1, errno.ENOSPC)
+
+    with pytest.raises(NoSpace):
+        job.link("/d")
