@@ -86,7 +86,10 @@ def test_no_earlier_state_of_an_unfinished_copy_vouches_for_a_corrupt_file(open_
     cache = open_cache()
     WHOLE.get(cache)
     path = PART.get(cache) / "file"
-    Tree("/d", {"sub/file": GOOD, "other": b"22"}).begin(cache).abort()
+    update = Tree("/d", {"other": b"22"})
+    build = update.begin(cache)
+    update.fill(cache, build)
+    build.abort()
     decay(cache, path)
 
     assert verify(cache, PART) == [Verdict.CORRUPT]

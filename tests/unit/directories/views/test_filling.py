@@ -174,6 +174,7 @@ def test_a_tree_never_makes_a_replica_suspect(open_cache, link):
     job.reset()
 
     assert cache.verify(version.version_id) == []
+    assert version.version_id not in cache.take_damaged()
 
 
 def test_a_tree_gets_no_suspect_replica(open_cache):

@@ -44,6 +44,7 @@ def test_a_new_version_replaces_a_suspect_replica(open_cache, is_open):
     cache = open_cache()
     mine, theirs, repair = suspect(cache, is_open=is_open)
 
+    assert theirs.read_bytes() == OLD
     store(cache, b"/d/file", NEW, OTHER)
     finish(repair or begin(cache, VERSION), OLD)
 
