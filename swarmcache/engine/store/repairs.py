@@ -160,8 +160,6 @@ class Repairs:
         users = self._store.touched.get(version.version_id, [])
         for user in users:
             self._registry.editor.rescue_unlinked(user, version.path, repair.file.fd)
-
-        self._store.touched.pop(version.version_id, None)
         return bool(users)
 
     def hide(self, repair: Repair) -> None:

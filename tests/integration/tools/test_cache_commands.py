@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import signal
 import socket
 import subprocess
 import tempfile
@@ -34,6 +35,7 @@ from swarmcache.engine.wire.local import (
 )
 from testbed.box import wait_until
 from tests.support.disk_helpers import needs_root
+from tests.support.engine.store.repairs import corrupt
 from tests.support.local_daemons import COMMAND, PATIENCE_S, LocalDaemons, LocalNode
 from tests.support.scripted_daemon import HANG_UP, HELLO, ScriptedDaemon
 from tests.support.users import ANN, BEN, OWN_NAME
@@ -391,12 +393,7 @@ def test_a_corrupt_copy_is_repaired_from_other_nodes(local: LocalDaemons, source
     (file,) = write(sources, "file", size_bytes=3 * MIB)
     (copy,) = first.get(file)
     second.get(file)
-    os.chmod(copy, 0o600)
-    with open(copy, "r+b") as corrupt:
-        corrupt.seek(1_000_000)
-        byte = corrupt.read(1)
-        corrupt.seek(1_000_000)
-        corrupt.write(bytes([byte[0] ^ 1]))
+    corrupt(Path(os.fsdecode(copy)))
     file.rename(sources / "moved")  # the source is no longer readable
 
     done = first.run("verify", file)
@@ -404,11 +401,24 @@ def test_a_corrupt_copy_is_repaired_from_other_nodes(local: LocalDaemons, source
     assert (done.returncode, done.stdout.decode()) == (1, f"{file}: rotten\n")
     (reason,) = done.stderr.splitlines()
     assert b"1 of 12 chunks were corrupt" in reason
-    wait_until(
-        lambda: first.run("ls", file).returncode == 0, PATIENCE_S, "the copy to be complete again"
-    )
-    assert first.run("verify", file).returncode == 0
+    wait_until(lambda: first.run("verify", file).returncode == 0, PATIENCE_S, "the repair")
     assert Path(os.fsdecode(copy)).read_bytes() == (sources / "moved").read_bytes()
+
+
+def test_rm_ends_a_repair_that_waits_for_the_tracker(local: LocalDaemons, sources: Path) -> None:
+    tracker = local.start_tracker()
+    node = local.start_daemon()
+    (file,) = write(sources, "file", size_bytes=3 * MIB)
+    (copy,) = node.get(file)
+    corrupt(Path(os.fsdecode(copy)))
+
+    tracker.process.send_signal(signal.SIGSTOP)
+
+    assert node.run("verify", file).returncode == 1
+    assert node.run("rm", file).returncode == 0
+
+    wait_until(lambda: node.run("ls", file).stderr.endswith(b"not cached\n"), PATIENCE_S, "its end")
+    assert not os.path.lexists(copy)
 
 
 # --- hold ----------------------------------------------------------------------------------------

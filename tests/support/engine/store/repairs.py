@@ -9,12 +9,12 @@ from tests.support.directories.kept_files import touch
 
 
 def corrupt(path, *, keeps_mtime=False):
-    """Overwrite the first byte."""
+    """Flip a bit of the first byte."""
     touch(path)
     before = path.stat()
     path.chmod(0o600)
     with path.open("r+b") as file:
-        file.write(b"!")
+        os.pwrite(file.fileno(), bytes([file.read(1)[0] ^ 1]), 0)
     path.chmod(before.st_mode)
     if keeps_mtime:
         os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))

@@ -155,3 +155,29 @@ def test_a_replaced_file_is_judged_by_the_copy_that_has_written_it(open_cache, h
     assert verify(cache, PART) == [Verdict.CORRUPT if has_decayed else Verdict.REPLACED]
 
     assert later.is_hit(cache) != has_decayed
+
+
+@pytest.mark.parametrize("decayed", ["a", "b"])
+def test_a_touched_file_does_not_hide_a_decayed_one_beside_it(open_cache, decayed):
+    cache, later = open_cache(), Tree("/d", {"sub/a": b"next", "sub/b": b"next"})
+    part = Tree("/d/sub", {"a": GOOD, "b": GOOD})
+    copy = part.get(cache)
+    touch(copy)
+    later.get(cache)
+    decay(cache, copy / decayed, unaware=[later.root])
+    edit(copy / "ab".replace(decayed, ""))
+
+    verdicts = verify_segment(*copy_of(cache, part.root), 0)
+
+    assert verdicts[b"/d/sub/" + decayed.encode()] is Verdict.CORRUPT
+    assert not copy_of(cache, later.root)[1].ready
+
+
+def test_a_corrupt_file_stays_so_for_a_copy_that_knows_of_its_new_ctime(open_cache):
+    cache = open_cache()
+    WHOLE.get(cache)
+    decay(cache, PART.get(cache) / "file", unaware=[PART.root])
+
+    assert verify(cache, PART) == [Verdict.CORRUPT]
+
+    assert not copy_of(cache, WHOLE.root)[1].ready

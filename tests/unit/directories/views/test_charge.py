@@ -94,15 +94,17 @@ def test_the_former_files_count_once_at_each_step_of_an_update(open_cache, start
     cache, new = open_cache(), dataset(b"b")
     dataset(b"a").get(cache)
     job = start(cache)
+    (job.top / "result").write_bytes(bytes(DATA_BYTES))
+    measure(job)
     build = new.begin(cache)
 
     for step in (lambda: None, lambda: new.fill(cache, build), build.commit):
         step()
-        assert charged_datasets(job) == 2
+        assert charged_datasets(job) == 3
         for view in job.directory.views._views.values():
             view.measure_at_s = 0
         measure(job)
-        assert charged_datasets(job) == 2
+        assert charged_datasets(job) == 3
 
 
 @pytest.mark.parametrize("is_measured", [False, True])

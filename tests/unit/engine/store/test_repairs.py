@@ -117,13 +117,29 @@ def test_the_links_go_as_soon_as_the_check_finds_a_corrupt_chunk(open_cache):
     assert (mine.read_bytes(), theirs.read_bytes()) == (OLD, OLD)
 
 
-def test_an_unlink_does_not_make_a_replica_suspect_that_eviction_spares(open_cache):
+@pytest.mark.parametrize("is_modified", [False, True])
+def test_an_unlink_leaves_a_replica_that_eviction_spares_as_it_was(open_cache, is_modified):
     cache = open_cache()
     mine, _ = (store(cache, b"/d/file", OLD, user) for user in (ME, OTHER))
     uses = cache.disks.all[0].store.uses
 
     assert uses.leave(VERSION.version_id, float("inf"))
+    assert cache.disks.all[0].store.checked(VERSION.version_id) is None
+    if is_modified:
+        corrupt(mine, keeps_mtime=True)
     cache.remove(VERSION.version_id, OTHER)
     uses.left(VERSION.version_id)
 
-    assert cache.lookup(VERSION, ME) == str(mine)
+    assert cache.lookup(VERSION, ME) == (None if is_modified else str(mine))
+
+
+def test_a_write_during_a_change_of_links_is_noticed_by_the_check(open_cache):
+    cache = open_cache()
+    mine, _, repair = suspect(cache)
+    list(repair.recover())
+
+    with cache.disks.all[0].editor.links.restamping(VERSION.version_id):
+        corrupt(mine)
+    repair.publish(())
+
+    assert cache.lookup(VERSION, ME) is None

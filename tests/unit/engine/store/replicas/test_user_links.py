@@ -141,6 +141,8 @@ def store_in_a_batch(cache, path, data, meanwhile=lambda: None):
 def test_a_hidden_link_does_not_return_beside_a_later_file(open_cache, get, got, returns):
     """The request for that file could not find out whether the hidden one is outdated."""
     cache = open_cache()
+    corrupt(store(cache, b"/f/first", OLD))
+    assert cache.lookup(version_of(b"/f/first", OLD), ME) is None
     path = store(cache, b"/d/file", OLD)
     quarantine(cache, path, corrupt)
 
@@ -174,6 +176,17 @@ def test_a_finished_download_does_not_undo_the_update_of_a_directory(open_cache,
     finish(download, OLD)
 
     assert content(copy) == later | {"stays": b"1"}
+
+
+def test_each_directory_around_a_name_must_list_its_version(open_cache):
+    cache = open_cache()
+    copy = Tree("/d/sub", {"a": b"1", "deleted": b"1", "z": b"1"}).get(cache)
+    Tree("/d", {"sub/a": b"1", "sub/z": b"1"}).get(cache)
+    for path in copy.iterdir():
+        path.unlink()
+    versions = [version_of(b"/d/sub/" + name, b"1") for name in (b"a", b"deleted", b"z")]
+
+    assert cache.disks.all[0].editor.links.fillable(ME, versions) == versions[::2]
 
 
 def test_a_batch_does_not_bring_a_deleted_file_back(open_cache):
