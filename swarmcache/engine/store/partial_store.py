@@ -76,7 +76,7 @@ class PartialStore:
         self._store = store = registry.replicas
         self._registry = registry
         self._evictor, self._estimates = evictor, estimates
-        self._repairs = Repairs(registry)
+        self.repairs = Repairs(registry)
         self._files = store.partials
         self._fd = store.partials.fd
         self.account = store.partials.account
@@ -102,7 +102,7 @@ class PartialStore:
         self._store.root.check_alive()
         if is_of_a_directory(version):
             self._registry.packs.spare.note(version.version_id)
-        if (repair := self._repairs.begin(version)) is not None:
+        if (repair := self.repairs.begin(version)) is not None:
             return repair
 
         layout = ChunkLayout(version.size_bytes, chunk_size_bytes)

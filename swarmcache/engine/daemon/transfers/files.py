@@ -81,6 +81,7 @@ class FileTransfer:
     predecessors: Predecessors | None = None  # older copies that may have some of the chunks
     from_peers_bytes: int = 0  # both are set when the download is complete
     from_file_server_bytes: int = 0
+    is_only_repair: bool = False  # no request has asked for the file
     is_reported: bool = False  # a job of ``run`` has these two for its closing report
     replies: list[Task] = field(default_factory=list)  # hand the finished copy to clients
 
@@ -170,6 +171,7 @@ class FileTransfers:
         if reader is not None and link:
             self._try_batch(version, reader[0])
         transfer = self._transfers.setdefault(version.version_id, FileTransfer(version.size_bytes))
+        transfer.is_only_repair = False
         if reader is not None:
             user, file = reader
             transfer.users[user.uid] = user
@@ -210,7 +212,7 @@ class FileTransfers:
         file_server = self._context.examiner.file_server(version)
         if file_server is None or is_pack(version):
             return  # the next request for the file supplies it
-        self._transfers.setdefault(version.version_id, FileTransfer())
+        self._transfers.setdefault(version.version_id, FileTransfer(is_only_repair=True))
         self._submit(events.CopyWanted(version, file_server, "", damaged.chunk_size_bytes))
         self.release_if_unwanted(version.version_id)
 
@@ -498,6 +500,14 @@ class FileTransfers:
 
         If a cleaner has emptied the cache directory, this waits for it to be reopened and retries.
         """
+        transfer = self._transfers.get(effect.version.version_id)
+        if transfer is not None and transfer.is_only_repair:
+            repair = await self._context.on_all_disks(self._begin_repair, effect.version)
+            if repair is not None:
+                return repair, None, None
+            if transfer.is_only_repair:  # or else a request has come meanwhile
+                raise LocalError("the copy that was to be repaired is gone")
+
         user = self._charged_user(effect.version.version_id)
 
         def begin() -> _Begun:
@@ -516,6 +526,11 @@ class FileTransfers:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._context.disk_restored.wait(), REOPEN_MAX_S)
         return await self._context.on_all_disks(begin)
+
+    def _begin_repair(self, version: FileVersion) -> Partial | None:
+        """Open the suspect replica of a version, if it is still there. Runs in a thread."""
+        repairs = self._cache.disks.ask(lambda disk: disk.downloads.repairs.begin(version))
+        return next(filter(None, repairs), None)
 
     def _charged_user(self, version_id: VersionId) -> str:
         fetching = self._context.state.fetching(version_id)
