@@ -233,7 +233,7 @@ class FileCopy:
         return place
 
     def _refuse_replaced_copy(self, target: bytes, place: Target) -> None:
-        """The path of a read-only copy must not come to reach its original through an eviction."""
+        """The path of a read-only copy must not come to reach its original through a link."""
         named = os.path.abspath(target)
         if named == place.path or not self._follow or not os.path.islink(target):
             return

@@ -113,7 +113,7 @@ def stored_file(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes
 
 
 def replaced_copy(real_link: bytes, status: os.stat_result, modes: Modes) -> bytes:
-    """The original behind a link that has replaced an evicted or outdated copy; otherwise empty."""
+    """The original behind a link that has replaced a link to a removed copy; otherwise empty."""
     if status.st_mtime_ns != LINK_MTIME_NS or view_of(real_link):
         return b""
 

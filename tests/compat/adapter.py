@@ -3,7 +3,6 @@
 import os
 import socket
 import sys
-import time
 from contextlib import closing
 from types import SimpleNamespace
 from unittest import mock
@@ -25,6 +24,7 @@ from swarmcache.engine.net import lifecycle
 from swarmcache.engine.net.chunk_connections import Connection
 from swarmcache.engine.net.data import ABSENT, BUSY, ERROR, OK, RESPONSE, ChunkRequest, FilesRequest
 from swarmcache.engine.net.encrypted_data import send_encrypted
+from swarmcache.engine.store.eviction.aliases import remove_dangling_aliases
 from swarmcache.engine.store.lease_journal import LeaseJournal
 from swarmcache.engine.wire import control, local, noise, relay, status
 from swarmcache.engine.wire import directories as trees
@@ -124,31 +124,27 @@ def own_user():
     return User(os.geteuid(), user_name(os.geteuid()))
 
 
-def claim(cache, variables, session, user, path, keeps):
+def claim(cache, variables, session, user, path):
     """Give a source's copy to the job with these variables, or else to a session."""
     job = Job(user.uid, jobs_of(variables)[0]) if variables else Job(user.uid, session=session)
-    cache.disks.all[0].registry.claims.claim(job, user, [path], keeps=keeps)
+    cache.disks.all[0].registry.claims.claim(job, [path])
 
 
 def claimants(cache, user, path):
-    """Whether a link would replace the copy of a path, and the jobs that keep the copy."""
-    claims = cache.disks.all[0].registry.claims
-    keepers = [job.scheduler_id or job.session for job in claims.keepers_of(user, path)]
-    return {"links": claims.covers(user, path), "keepers": keepers}
+    """The jobs that keep the copy of a path."""
+    jobs = cache.disks.all[0].registry.claims.jobs_on([user.uid], path)
+    return [job.scheduler_id or job.session for job in jobs]
 
 
 def job_id(variables):
     return jobs_of(variables)[0]
 
 
-def evict_all(cache):
-    cache.disks.all[0].retention.drop_older(time.time() + 60, time.time(), 100)
-
-
 def tidy(cache):
     """What a daemon does every few seconds, if it finds no process of any job."""
     cache.end_jobs(cache.claiming_jobs())
     cache.disks.all[0].flush()
+    list(remove_dangling_aliases(cache.trees.disks()))
 
 
 def given_entries(view):

@@ -105,26 +105,21 @@ def unpack_cache(archive, root):
 
 
 def write_claims(root):
-    """The journal of claims, and the link that has taken the place of a job's evicted copy."""
-    owner, evicted = adapter.own_user(), version("pinned")
+    """The journal of claims."""
+    owner = adapter.own_user()
     with open_cache(root) as cache:
-        partial = cache.begin(evicted, CHUNK_BYTES)
-        write_chunks(partial, "pinned", [0])
-        (link,) = partial.publish([owner]).values()
-        adapter.claim(cache, JOB, 0, owner, evicted.path, keeps=False)
-        adapter.claim(cache, JOB, 0, owner, KEPT_FOR_JOB, keeps=True)
-        adapter.claim(cache, {}, SESSION, owner, KEPT_FOR_SESSION, keeps=True)
-        adapter.evict_all(cache)
+        adapter.claim(cache, JOB, 0, owner, version("pinned").path)
+        adapter.claim(cache, JOB, 0, owner, KEPT_FOR_JOB)
+        adapter.claim(cache, {}, SESSION, owner, KEPT_FOR_SESSION)
     return {
         "journal": (root / ".swarmcache/claims").read_text().replace(boot_id(), "@BOOT_ID@"),
         "user": [owner.uid, owner.name],
-        "link": {"text": os.readlink(link), "mtime_ns": os.lstat(link).st_mtime_ns},
     }
 
 
 def restore_claims(claims, root):
-    """Put them into a new cache, for the current user. Returns the link."""
-    owner, (uid, name), text = adapter.own_user(), claims["user"], claims["link"]["text"]
+    """Put them into a new cache, for the current user. Returns the link of 0.15.0, if any."""
+    owner, (uid, name) = adapter.own_user(), claims["user"]
     journal = claims["journal"].replace("@BOOT_ID@", boot_id())
     for old, new in (f"[{uid},", f"[{owner.uid},"), (f'"{name}"', f'"{owner.name}"'):
         journal = journal.replace(old, new)
@@ -132,6 +127,11 @@ def restore_claims(claims, root):
 
     top = make_users_directory(root)
     (root / ".swarmcache/claims").write_text(journal)
+    if "link" not in claims:
+        return None
+
+    (root / ".swarmcache/form-2").unlink()
+    text = claims["link"]["text"]
     restore({text.lstrip("/"): {"link": text}}, top)
     link, mtime_ns = top / text.lstrip("/"), claims["link"]["mtime_ns"]
     os.utime(link, ns=(mtime_ns, mtime_ns), follow_symlinks=False)

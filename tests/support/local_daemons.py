@@ -34,12 +34,6 @@ COMMAND = [
     f"import sys; sys.path.insert(0, {str(PACKAGE_PARENT)!r})\n{NO_SWARMS}"
     "from swarmcache.cli import main; sys.exit(main())",
 ]
-# A daemon that takes the tests' own files for read-only ones, and so leaves links for them.
-FOR_READERS = [
-    *COMMAND[:-1],
-    "from swarmcache.engine.daemon.local import jobs; jobs.read_only_among = lambda v, _: list(v)\n"
-    + COMMAND[-1],
-]
 # Runs a command as another user, who may be unable to read this checkout or this Python. So it
 # imports the commands first, by rendering help texts and discarding them.
 COMMAND_AS = [
@@ -156,7 +150,7 @@ class LocalNode(Server):
     def run(
         self, *arguments: str | bytes | Path, uid: int | None = None
     ) -> subprocess.CompletedProcess[bytes]:
-        """Run a command as the current user, or as ``uid``."""
+        """Run a command as the current user, or as ``uid``, in a job that ends with it."""
         command, *rest = arguments
         # A real ``get`` imports little, and what it needs beyond that on demand.
         run = subprocess.run if command == "get" and uid is None else fork_server.run
@@ -167,6 +161,7 @@ class LocalNode(Server):
             check=False,
             cwd="/",
             env={},
+            start_new_session=True,
             timeout=60,
         )
 

@@ -10,10 +10,10 @@ process has a file open, mapped or held.
 from __future__ import annotations
 
 import base64
-import errno
 import json
 import mmap
 import os
+import subprocess
 import sys
 import time
 from collections import Counter
@@ -25,6 +25,7 @@ from blake3 import blake3
 
 from swarmcache.engine.client.daemon_client import Client
 from swarmcache.engine.client.local_socket import REPLY_MAX_BYTES, Connection
+from tests.support.local_daemons import COMMAND
 
 OTHERS_MAX = 6  # files requested while another one is in use
 
@@ -34,6 +35,7 @@ class Reader:
         self.happened: Counter[str] = Counter()
         self._socket = socket
         self._client = Client(socket)
+        self._client.connections.claims = False  # or nothing could be evicted
         self._rng = rng
         self._min_age_s = min_age_s
         self._sources = sources
@@ -42,7 +44,7 @@ class Reader:
     def read(self) -> None:
         """Request a file and use it in a random way."""
         source = self._rng.choice(self._sources)
-        ways = [self._open, self._map, self._hold, self._come_late]
+        ways = [self._open, self._map, self._hold, self._claim, self._come_late]
         self._rng.choice(ways)(source)
 
     def _get(self, source: Path) -> tuple[str | None, float]:
@@ -58,8 +60,7 @@ class Reader:
         """Open the copy; None if this process was later than ``min_age`` allows."""
         try:
             fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-        except OSError as error:
-            assert error.errno == errno.ELOOP, error  # a link has replaced it
+        except FileNotFoundError:
             fd = None
         took_s = time.monotonic() - began_s
         if fd is not None and os.fstat(fd).st_nlink > 0:
@@ -106,14 +107,24 @@ class Reader:
         if answer["answer"] == "cached":
             path = os.fsdecode(base64.b64decode(answer["path"]))
             self._keep_busy_until(time.monotonic() + 1.5 * self._min_age_s)
-            assert not os.path.islink(path), f"{path} was evicted while it was held"
+            assert os.path.lexists(path), f"{path} was evicted while it was held"
             self._check(source, Path(path).read_bytes(), "held")
         connection.close()
 
-    def _come_late(self, source: Path) -> None:
-        """A late open finds the copy or a link to its original, never a part or another file.
+    def _claim(self, source: Path) -> None:
+        """Get the file in a job that only waits, and read it late."""
+        command = ["sh", "-c", '"$@" 2>/dev/null; cat', "sh", *COMMAND, "get", str(source)]
+        variables = os.environ | {"SWARMCACHE_SOCKET": self._socket}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, env=variables, start_new_session=True, **pipes) as job:
+            path = Path(os.fsdecode(job.stdout.readline().strip()))
+            self._keep_busy_until(time.monotonic() + 3 * self._min_age_s)
+            self._check(source, path.read_bytes(), "original" if path == source else "claimed")
 
-        A slow daemon evicts few files within ``min_age``, so until it has found the link
+    def _come_late(self, source: Path) -> None:
+        """A late open finds the copy or nothing, never a part or another file.
+
+        A slow daemon evicts few files within ``min_age``, so until it has found it gone
         once, the job retries after each further request.
         """
         path, _ = self._get(source)
@@ -121,9 +132,11 @@ class Reader:
             return
         self._keep_busy_until(time.monotonic() + 1.5 * self._min_age_s)
         for _ in self._sources:
-            how = "linked after min_age" if os.path.islink(path) else "there after min_age"
-            self._check(source, Path(path).read_bytes(), how)
-            if self.happened["linked after min_age"]:
+            try:
+                self._check(source, Path(path).read_bytes(), "there after min_age")
+            except FileNotFoundError:
+                self.happened["gone after min_age"] += 1
+            if self.happened["gone after min_age"]:
                 return
             self._get(self._rng.choice(self._sources))
 

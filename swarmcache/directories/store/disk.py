@@ -8,6 +8,7 @@ from typing import Protocol
 
 from swarmcache.directories.logic.overlaps import Size
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.stays import Waiver
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_root import CacheRoot
 from swarmcache.engine.store.disk_order import Forecaster
@@ -30,7 +31,9 @@ class Reserver(Protocol):
 class Removing(Protocol):
     """The part of ``Remover`` that a build calls."""
 
-    def take_all_or_none(self, directory_ids: Collection[DirectoryId], user: str) -> bool: ...
+    def take_all_or_none(
+        self, directory_ids: Collection[DirectoryId], waiver: Waiver = ...
+    ) -> bool: ...
 
 
 class Estimating(Protocol):

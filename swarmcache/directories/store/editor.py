@@ -52,6 +52,7 @@ class TreeEditor:
         # In the cache of ``run``, rescued entries stay until their job has saved them. Otherwise
         # they belong to the copy in which they were.
         self.is_for_run = False
+        self.on_replica_replaced: Callable[[User, bytes], None] = lambda user, path: None
         self._replicas = replicas
         self._copies = replicas.copies
         self._half_linked: set[str] = set()  # scratch links that a disk failure may have left
@@ -335,6 +336,7 @@ class TreeEditor:
                 files.rename(scratch, path)
             if version_id and former:
                 self._note_replaced(version_id, former, files.status(path))
+                self.on_replica_replaced(files.user, path)
 
     def _note_replaced(
         self, version_id: VersionId, former: os.stat_result, new: os.stat_result | None

@@ -10,7 +10,7 @@ Pins, holds and use also cover the copies that its symbolic links lead to, on an
 base Python of an environment, or a parent that may have put its own links into it. Use covers the
 copies within it too: its job sees their names. A copy holds its large files while it exists.
 
-``Remover.evict`` checks the same four for a single file.
+``stays.py`` adds the claims of jobs, and gives the same answers for single files.
 
 Invariant: pins, holds and the time of the last use are checked under the lock that makes a copy
 busy, so a copy that was handed out since it was chosen stays.

@@ -19,9 +19,9 @@ def remove_copy(
     cached: CachedDirectory,
     others: Sequence[CachedDirectory],
     take: Callable[[bytes], bool] | None,
-    is_claimed: Callable[[bytes], bool],
+    keeps_files: bool,
 ) -> None:
-    """Remove a copy with what jobs added, but no replica, claimed path or entry of ``others``.
+    """Remove a copy with what jobs added, but no replica or entry of ``others``.
 
     What jobs added within another directory's copy stays with that one. ``take``: see
     ``TreeEditor.erase``. Raises OSError, LocalError.
@@ -35,9 +35,7 @@ def remove_copy(
         return 0 < replaced_ns < status.st_ctime_ns and editor.is_of_job(files, path, status)
 
     def stays(path: bytes) -> bool:
-        if is_claimed(path):
-            return True
-        status = files.status(path)
+        status = None if keeps_files else files.status(path)
         if status is None or editor.replica_at(path, status) or any(o.owns(path) for o in others):
             return True
         if any(is_within(path, root) for root in roots):
@@ -57,7 +55,7 @@ def remove_copy(
 
     # Remove the parents that have become empty.
     for path in with_ancestors(record.root):
-        if is_claimed(path) or any(other.owns(path) for other in others):
+        if keeps_files or any(other.owns(path) for other in others):
             break
         files.rmdir(path)
 

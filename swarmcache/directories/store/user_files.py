@@ -308,18 +308,13 @@ class UserFiles:
             yield scratch
 
     @contextmanager
-    def new_symlink(self, text: bytes, mtime_ns: int = 0, *, give: bool = False) -> Iterator[str]:
-        """Yield the scratch name of a new symbolic link, for ``rename``.
-
-        ``give``: make the user its owner, who may then replace or remove it.
-        """
+    def new_symlink(self, text: bytes, mtime_ns: int = 0) -> Iterator[str]:
+        """Yield the scratch name of a new symbolic link, for ``rename``."""
         with self._scratch() as scratch:
             fd = self._root.partial_fd
             os.symlink(text, scratch, dir_fd=fd)
             if mtime_ns:
                 os.utime(scratch, ns=(mtime_ns, mtime_ns), dir_fd=fd, follow_symlinks=False)
-            if give and self._daemon_uid == 0:
-                os.chown(scratch, self.user.uid, -1, dir_fd=fd, follow_symlinks=False)
             yield scratch
 
     @contextmanager

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from swarmcache.directories.store.store import DirectoryStore
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.eviction_hooks import EvictionHooks
@@ -109,15 +110,24 @@ class DiskSet:
             except LocalError as error:  # the next start copes without the unwritten state
                 log.error("while closing %s: %s", directory.path, error)
 
-    def hold(self, version_id: CopyId) -> None:
-        """Protect a file version, cached or not, from eviction until ``release``."""
+    def hold(self, version_id: CopyId, holders: Sequence[Job | None] = ()) -> None:
+        """Protect a file version, cached or not, from eviction until ``release``.
+
+        ``holders``: the job of the client that has asked for the hold, if any has.
+        """
         with self._lock:
+            if holders:
+                self.hooks.holders.setdefault(version_id, []).extend(holders)
             self.held[version_id] += 1
             for directory in self.all:
                 directory.store.uses.hold(version_id)
 
-    def release(self, version_id: CopyId) -> None:
+    def release(self, version_id: CopyId, holders: Sequence[Job | None] = ()) -> None:
         with self._lock:
+            for job in holders:
+                self.hooks.holders[version_id].remove(job)
+                if not self.hooks.holders[version_id]:
+                    del self.hooks.holders[version_id]
             self.held[version_id] -= 1
             if not self.held[version_id]:
                 del self.held[version_id]

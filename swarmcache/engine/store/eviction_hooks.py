@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
@@ -14,7 +14,7 @@ from swarmcache.engine.store.downloads.partial import Partial
 from swarmcache.engine.store.index.rows import Replica
 from swarmcache.engine.wire.control import Evictions
 from swarmcache.engine.wire.snapshot import is_synthetic
-from swarmcache.values.ids import VersionId
+from swarmcache.values.ids import CopyId, VersionId
 
 CountElsewhere = Callable[[Sequence[VersionId]], Mapping[VersionId, int]]
 # Room for 32,768 outdated versions. They are among the first victims, so few wait at any time.
@@ -72,15 +72,16 @@ class EvictionHooks:
     All are called in worker threads. ``notify`` is told of replicas that are about to be evicted,
     and eviction waits for its future. ``on_download_evicted`` is told of open partial files.
     ``count_elsewhere`` returns promptly how many other nodes have each candidate, where that is
-    known. ``asker`` returns the job for which a user needs room, and ``has_process`` whether a job
-    has one on this node now.
+    known. ``asker`` returns the job for which a user needs room, and ``running_among`` those
+    of some jobs that have a process on this node now.
     """
 
     notify: Callable[[Sequence[VersionId]], Future[None]] | None = None
     on_download_evicted: Callable[[Partial], None] = lambda partial: None
     count_elsewhere: CountElsewhere | None = None
     asker: Callable[[str], Asker | None] = lambda user_name: None
-    has_process: Callable[[Job], bool] = lambda job: True
+    running_among: Callable[[Set[Job]], Set[Job]] = lambda jobs: jobs
+    holders: dict[CopyId, list[Job | None]] = field(default_factory=dict)  # see ``DiskSet.hold``
     # Versions whose recent requests all came from ``iter_files`` or an aborted build, oldest first,
     # with the monotonic time of the last one. See ``Cache.stream``.
     streamed: dict[VersionId, float] = field(default_factory=dict)

@@ -11,13 +11,16 @@ import os
 import zlib
 from array import array
 from collections.abc import Callable
+from contextlib import suppress
 
 import msgspec
 
-from swarmcache.directories.records.record import Record, Scope
+from swarmcache.directories.records.record import PostponedRemoval, Record, Scope
 from swarmcache.directories.store.extraction import entries_of, mark_of
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.user_files import UserFiles
+from swarmcache.engine.layout.user_tree import User
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.errors import NoSpace
 from swarmcache.system.files.disk_calls import disk_errors
@@ -66,7 +69,58 @@ def _marks(record: Record, old: _OldRecord, files: UserFiles) -> dict[bytes, byt
     return marks
 
 
-MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: _retire_extractions}
+class _OldClaim(msgspec.Struct, tag="claim"):
+    job: Job
+    paths: list[bytes]
+
+
+class _Remains(msgspec.Struct, tag="remains"):
+    """The links that stand for an evicted copy. Only a whole directory has ``since_s``."""
+
+    user: User
+    path: bytes
+    since_s: float
+    size_bytes: int
+    inodes: int
+
+
+def _convert_claims(registry: Registry) -> None:
+    """Migration 2: converts the journal of 0.15.0, whose claims are on paths instead of copies.
+
+    The remains of a directory become an unfinished copy, which is removed with what was added to it
+    once its jobs have ended. ``eviction/aliases.py`` removes the other links.
+    """
+    users = {user.uid: user for user in registry.replicas.tree.users()}
+    for line in registry.claims.read_journal():
+        old = None
+        with suppress(msgspec.DecodeError):
+            old = msgspec.json.Decoder(_OldClaim | _Remains).decode(line)
+
+        if isinstance(old, _OldClaim) and (user := users.get(old.job.uid)):
+            for path in filter(registry.claims.keys_of(old.job).__contains__, old.paths):
+                at_path = (each.record for each in registry.covering(user, path))
+                keys = [record.claim_key for record in at_path if record.root == path]
+                registry.claims.claim(old.job, keys or registry.claim_keys(user, path))
+        elif isinstance(old, _Remains) and old.since_s:
+            _adopt(registry, old)
+
+
+def _adopt(registry: Registry, remains: _Remains) -> None:
+    if registry.directories_around(remains.user, remains.path):
+        return
+
+    record = Record(remains.user, remains.path, Scope.DIRECTORY)
+    record.created_s = record.used_s = remains.since_s
+    record.stored_bytes, record.inodes = remains.size_bytes, remains.inodes
+    record.postponed = PostponedRemoval(parts={b""})
+    cached = registry.acquire(record)
+    try:
+        registry.save(cached)
+    finally:
+        registry.release(cached)
+
+
+MIGRATIONS: dict[int, Callable[[Registry], None]] = {1: _retire_extractions, 2: _convert_claims}
 assert list(MIGRATIONS) == list(range(1, FORM + 1)), "each form has its migration"
 
 

@@ -32,7 +32,7 @@ from swarmcache.engine.store.downloads.partial import (
 )
 from swarmcache.engine.store.downloads.partial_files import JOURNAL_SUFFIX, commit
 from swarmcache.engine.store.eviction.evictor import Estimates, Evictor
-from swarmcache.engine.store.eviction.victims import Search
+from swarmcache.engine.store.eviction.victims import Search, why_not_enough
 from swarmcache.engine.store.index.rows import Replica, Trust
 from swarmcache.engine.store.repairs import Repairs
 from swarmcache.engine.store.space import (
@@ -438,7 +438,7 @@ class PartialStore:
             rest = replace(demand, size_bytes=demand.size_bytes - over_bytes)
             spare_bytes = estimates.spare_bytes() + estimates.outdated_bytes(outdated)
             if missing_bytes > spare_bytes + estimates.yielded_bytes(rest):  # so evict none in vain
-                raise NoSpace(Search(self._registry).kept().why(evictor.why_young()))
+                raise NoSpace(why_not_enough(Search(self._registry).kept(), evictor.why_young()))
         try:
             evictor.lower_charge(demand, over_bytes, outdated)
         except NoSpace as error:

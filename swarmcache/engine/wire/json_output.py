@@ -33,6 +33,7 @@ class CachedFile(PathKeys):
     files: NotRequired[int]  # for a directory, the number of its files
     unpacked: NotRequired[bool]  # true for an unpacked archive, whose ``path`` is the archive's
     outdated: NotRequired[bool]  # true if the node knows that the original has changed since
+    claimed: NotRequired[bool]  # true if it stays because a running job has got it
     cached_by: NotRequired[list[str]]  # only for root: the first few users who are charged for it
 
 

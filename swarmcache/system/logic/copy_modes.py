@@ -46,15 +46,6 @@ class Rights(NamedTuple):
         needed = stat.S_IROTH | (stat.S_IXOTH if self.own_program else 0)
         return granted & needed == needed
 
-    def may_let_write(self, groups: Collection[int]) -> bool:
-        """Whether these rights suggest that a reader in these groups can write the original.
-
-        A reader whom they do not ``admit`` is its owner, or is named in an ACL.
-        """
-        is_in_group = self.group in groups or self.group == NO_ID or not groups
-        granted = self.mode & (stat.S_IWOTH | stat.S_IWGRP * is_in_group)
-        return bool(granted) or self.mode == UNKNOWN or self.own_program or not self.admit(groups)
-
     @property
     def are_private(self) -> bool:
         """Whether only its owner could read a copy."""

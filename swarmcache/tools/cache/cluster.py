@@ -110,7 +110,10 @@ def forget(
         ),
     ] = None,
     force: Annotated[
-        bool, typer.Option("--force", "-f", help="Also remove pinned files and their pins.")
+        bool,
+        typer.Option(
+            "--force", "-f", help="Also remove what is pinned, or what running jobs have got."
+        ),
     ] = False,
     as_json: JsonOption = False,
     socket: SocketOption = None,
@@ -126,8 +129,9 @@ def forget(
 
     A copy that is in use is kept and named on stderr; "swarmcache rm" on its node can remove it. A
     copy also counts as in use while its daemon sends it to a peer, or syncs it to disk after a
-    download. A copy that "swarmcache pin" protects is kept and named too, unless you give --force.
-    The nodes then fetch a path in the setting site.paths again; stderr says so.
+    download. A copy that a running job has got, or that "swarmcache pin" protects, is kept and
+    named too, unless you give --force. The nodes then fetch a path in the setting site.paths again;
+    stderr says so.
 
     A node that is down keeps its copies, so repeat the command when it is back. Such a node is
     named on stderr if the tracker has seen it within the last day.

@@ -342,6 +342,8 @@ def file_fields(file: CachedFile) -> json_output.CachedFile:
         fields["unpacked"] = True
     if file.outdated:
         fields["outdated"] = True
+    if file.claimed:
+        fields["claimed"] = True
     if file.cached_by is not None:
         fields["cached_by"] = file.cached_by
     return fields
@@ -423,4 +425,6 @@ def _kind_text(file: CachedFile) -> str:
 def _state_text(file: CachedFile) -> str:
     if not file.verified:
         return "unverified"
-    return "in use" if file.in_use else "idle"
+    if file.in_use:
+        return "in use"
+    return "claimed" if file.claimed else "idle"

@@ -16,6 +16,7 @@ from swarmcache.directories.records.record import Scope
 from swarmcache.directories.store.catalog import Selected, SmallFiles
 from swarmcache.directories.store.mounted import MountedCopy
 from swarmcache.directories.store.scrub import Verdict
+from swarmcache.directories.store.stays import Reason, Stay
 from swarmcache.engine.daemon.context import Context
 from swarmcache.engine.daemon.upkeep.maintenance import Maintenance
 from swarmcache.engine.layout.user_tree import User
@@ -26,7 +27,7 @@ from swarmcache.engine.store.eviction.remover import postpone_removal
 from swarmcache.engine.store.index.rows import USERS_MAX, Entry
 from swarmcache.engine.wire.local import CachedFile, Outcome
 from swarmcache.values.batches import batches
-from swarmcache.values.ids import VersionId
+from swarmcache.values.ids import CopyId, VersionId
 from swarmcache.values.path_expansion import user_name
 from swarmcache.values.units import rounded_size
 
@@ -49,14 +50,14 @@ class Stored(Protocol):
     """A file, a directory, a part of one, or an extraction. Methods raise LocalError."""
 
     @property
+    def copy_id(self) -> CopyId: ...
+
+    @property
     def sources(self) -> Sequence[bytes]:
         """The real paths that a user must be able to read to get it."""
 
     def is_being_fetched(self) -> bool:
         """Whether it is being fetched right now."""
-
-    def is_held(self) -> bool:
-        """Whether a hold protects it from eviction."""
 
     def unpinned_bytes(self) -> int:
         """What a pin would add to the size of all that is pinned. Blocks."""
@@ -137,6 +138,10 @@ class StoredFile:
         return self.entry.replica.version_id
 
     @property
+    def copy_id(self) -> CopyId:
+        return self.version_id
+
+    @property
     def sources(self) -> Sequence[bytes]:
         return [self.entry.replica.path]
 
@@ -144,9 +149,6 @@ class StoredFile:
         """Whether a request waits for the check of the replica. A mere repair is no obstacle."""
         fetching = self.context.state.fetching(self.version_id)
         return fetching is not None and fetching.must_finish
-
-    def is_held(self) -> bool:
-        return self.version_id in self.context.cache.disks.held
 
     def unpinned_bytes(self) -> int:
         return 0 if self.entry.pinned_by else self.entry.replica.stored_bytes
@@ -242,8 +244,8 @@ class FilePage:
     async def describe(self, *, with_users: bool, whole: bool) -> AsyncIterator[list[CachedFile]]:
         context, entries = self.context, [item.entry for item in self.items]
         version_ids = [item.version_id for item in self.items]
-        (holders, _), (in_use, names) = await asyncio.gather(
-            context.pending.holders(version_ids), context.on_disk(self._use_and_pins, version_ids)
+        (holders, _), (stays, names) = await asyncio.gather(
+            context.pending.holders(version_ids), context.on_disk(self._stays_and_pins, version_ids)
         )
         users = await context.on_disk(context.cache.charged, version_ids) if with_users else {}
         now_s = time.time()
@@ -257,21 +259,30 @@ class FilePage:
                 copies=entry.copies,
                 pinned_by=[names[uid] for uid in entry.pinned_by],
                 verified=entry.replica.trusted,
-                in_use=entry.replica.version_id in in_use,
+                in_use=_is_in_use(stays[entry.replica.version_id]),
                 replicas_elsewhere=None if holders is None else holders[number].count,
                 cached_by=sorted(users.get(entry.replica.version_id, ()))[:USERS_MAX]
                 if with_users
                 else None,
                 outdated=entry.outdated,
+                claimed=bool(stays[entry.replica.version_id].claimed_by),
             )
             for number, entry in enumerate(entries)
         ]
 
-    def _use_and_pins(self, version_ids: list[VersionId]) -> tuple[set[VersionId], dict[int, str]]:
-        """The files that are in use, and the names of the users who pinned any. Blocks."""
+    def _stays_and_pins(
+        self, version_ids: list[VersionId]
+    ) -> tuple[dict[CopyId, Stay], dict[int, str]]:
+        """Why the files stay, and the names of the users who pinned any. Blocks."""
         uids = {uid for item in self.items for uid in item.entry.pinned_by}
         names = dict(zip(uids, user_names(uids), strict=True))
-        return self.context.cache.in_use(version_ids), names
+        cache = self.context.cache
+        return cache.why(version_ids, cache.in_use(version_ids)), names
+
+
+def _is_in_use(stay: Stay) -> bool:
+    """What ``ls`` calls so: a process uses the copy, or a client holds it."""
+    return bool(stay.reasons & {Reason.IN_USE, Reason.HELD})
 
 
 def _last_used_s(entry: Entry) -> float:
@@ -299,8 +310,7 @@ class StoredDirectory:
     selected: Selected
     earlier: Sequence[Selected]
     answered: set[VersionId]
-    pinned_by: Sequence[int]
-    in_use: bool
+    stay: Stay
     mounted: Sequence[MountedCopy]
 
     @property
@@ -308,14 +318,15 @@ class StoredDirectory:
         return [self]
 
     @property
+    def copy_id(self) -> CopyId:
+        return self.selected.record.directory_id
+
+    @property
     def sources(self) -> Sequence[bytes]:
         return self.selected.sources
 
     def is_being_fetched(self) -> bool:
         return self.selected.cached.busy
-
-    def is_held(self) -> bool:
-        return self.selected.directory.registry.is_held(self.selected.cached)
 
     def unpinned_bytes(self) -> int:
         return self.selected.unpinned_bytes()
@@ -359,8 +370,8 @@ class StoredDirectory:
                 yield page
 
     async def remove(self, *, even_pinned: bool) -> Outcomes:
-        if self.pinned_by and not even_pinned:
-            names = await self.context.on_disk(user_names, self.pinned_by)
+        if self.stay.pinned_by and not even_pinned:
+            names = await self.context.on_disk(user_names, sorted(self.stay.pinned_by))
             async for outcomes in self.outcomes(pinned_by(names)):
                 yield outcomes
             return
@@ -374,10 +385,9 @@ class StoredDirectory:
             yield [Outcome(self.selected.path, True, POSTPONED)]
             return
 
-        in_use = self.in_use or self.is_held()
         if not await self.context.on_disk(self.selected.remove):
             yield [Outcome(self.selected.path, False, "it is being fetched again")]
-        elif in_use:
+        elif _is_in_use(self.stay):
             yield [
                 Outcome(self.selected.path, True, "removed, although a process is still using it")
             ]
@@ -414,13 +424,14 @@ class StoredDirectory:
             age_s=round(max(now_s - record.created_s, 0.0), 3),
             idle_s=round(max(now_s - (record.used_s or record.created_s), 0.0), 3),
             copies=[selected.copy_path],
-            pinned_by=await self.context.on_disk(user_names, self.pinned_by),
+            pinned_by=await self.context.on_disk(user_names, sorted(self.stay.pinned_by)),
             verified=record.complete,
-            in_use=self.in_use or self.is_held(),
+            in_use=_is_in_use(self.stay),
             replicas_elsewhere=None,
             cached_by=[record.user.name] if with_users else None,
             unpacked=record.scope is Scope.EXTRACTION,
             outdated=record.outdated,
+            claimed=bool(self.stay.claimed_by),
         )
         if whole and not selected.part:
             large_files = await self.context.on_disk(selected.large_files)

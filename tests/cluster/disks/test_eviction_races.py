@@ -16,7 +16,7 @@ import pytest
 
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from tests.support.disk_helpers import REPOSITORY
-from tests.support.local_daemons import FOR_READERS, LocalDaemons
+from tests.support.local_daemons import LocalDaemons
 from tests.support.loop_disks import loop_disk
 
 SOURCES = 40
@@ -45,7 +45,7 @@ def test_eviction_never_removes_or_swaps_a_file_in_use(
     """
     with loop_disk(root.parent, kind, 320) as disk, LocalDaemons(root.parent) as local:
         local.start_tracker()
-        node = local.start_daemon("a", settings, disk.path / "cache", FOR_READERS, forked=True)
+        node = local.start_daemon("a", settings, disk.path / "cache", forked=True)
         command = [sys.executable, "-m", "tests.support.racing_reader", str(node.socket)]
         readers = [
             subprocess.Popen(
@@ -71,5 +71,5 @@ def test_eviction_never_removes_or_swaps_a_file_in_use(
     assert "Traceback" not in daemon_said
     # Every kind of use was exercised.
     assert happened["fetched"] > 2 * FIT
-    for way in ("hit", "opened", "mapped", "held", "linked after min_age"):
+    for way in ("hit", "opened", "mapped", "held", "claimed", "gone after min_age"):
         assert happened[way] > 0, way

@@ -14,6 +14,7 @@ from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
+from swarmcache.engine.wire.local import Outdated
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 
 ME = User(os.geteuid(), "me")
@@ -93,6 +94,12 @@ def store(cache, path, data, user=ME, version=None):
         piece = data[start : start + partial.layout.length_bytes(chunk)]
         partial.write_chunk(chunk, piece, blake3(piece).digest())
     return Path(partial.publish([user])[user.uid])
+
+
+def remove_outdated(cache, path, user=ME, spare="none"):
+    """Report a copy as outdated, as the check of its siblings does. Returns whether it stays."""
+    request = Outdated([bytes(path)], [path.lstat().st_ino], spare)
+    return cache.trees.remove_outdated(bytes(path), request, user)
 
 
 def content(top):

@@ -56,12 +56,6 @@ def replace_link(path: bytes, target: bytes) -> None:
         raise
 
 
-def is_our_link(path: bytes) -> bool:
-    """Whether a path is a symbolic link with the mark of ``replace_link``. Raises OSError."""
-    status = os.lstat(path)
-    return stat.S_ISLNK(status.st_mode) and status.st_mtime_ns == LINK_MTIME_NS
-
-
 def _put_alias(user_dir: bytes, below: bytes, copy: bytes) -> bool:
     """Link ``user_dir + below`` to ``copy``; return whether that replaced a link to another
     file."""

@@ -17,6 +17,7 @@ from collections.abc import Iterable
 
 from swarmcache.disk import Cache
 from swarmcache.engine.daemon.local.ipc import LocalConnection
+from swarmcache.engine.logic.claims import Job
 from swarmcache.system.clock import now_s
 from swarmcache.values.ids import CopyId, as_version_ids
 
@@ -29,8 +30,9 @@ RENEW_AFTER_S = 1.0
 class CallHold:
     """The copies that one call has asked for, whether they are cached yet or not."""
 
-    def __init__(self, holds: CallHolds, uid: int, number: int) -> None:
+    def __init__(self, holds: CallHolds, uid: int, number: int, job: Job | None) -> None:
         self.uid = uid
+        self.job = job
         self.number = number
         self.began_s = now_s()
         self.connections: set[LocalConnection] = set()  # empty once the hold has ended
@@ -69,7 +71,7 @@ class CallHolds:
 
         self._leave(connection)
         if hold is None:
-            hold = self._by_number[key] = CallHold(self, *key)
+            hold = self._by_number[key] = CallHold(self, *key, connection.job)
         hold.connections.add(connection)
         self._by_connection[connection] = hold
         connection.carries_call = True
@@ -83,7 +85,7 @@ class CallHolds:
                 return
             for copy_id in copy_ids:
                 if copy_id not in hold.copies and self._copy_counts[hold.uid] < COPIES_PER_USER_MAX:
-                    self._cache.disks.hold(copy_id)
+                    self._cache.disks.hold(copy_id, [hold.job])
                     hold.copies.add(copy_id)
                     self._copy_counts[hold.uid] += 1
 
@@ -127,4 +129,4 @@ class CallHolds:
             copies, hold.copies = hold.copies, set()
             self._copy_counts[hold.uid] -= len(copies)
         for copy_id in copies:
-            self._cache.disks.release(copy_id)
+            self._cache.disks.release(copy_id, [hold.job])

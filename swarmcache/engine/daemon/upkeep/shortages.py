@@ -87,6 +87,8 @@ def explain(counts: Counter[str], holdings: Holdings) -> Shortage:
             remedies.append("free space on the cache's disk or lower cache.min_free")
         else:
             remedies.append("raise cache.max_usage")
+        if holdings.claimed_bytes:
+            remedies.append("limit what a user's jobs keep with cache.max_usage_per_user")
         if holdings.young_bytes:
             remedies.append("lower cache.min_age or cache.min_age_above_share")
     if count := counts[ReasonCode.USER_LIMIT]:
@@ -100,7 +102,8 @@ def explain(counts: Counter[str], holdings: Holdings) -> Shortage:
         "problem": (
             f"jobs got original paths in the last hour, {' and '.join(causes)};"
             f" the cache takes {rounded_size(holdings.used_bytes)}, of which"
-            f" {rounded_size(holdings.pinned_bytes)} is pinned and"
+            f" {rounded_size(holdings.pinned_bytes)} is pinned,"
+            f" {rounded_size(holdings.claimed_bytes)} is claimed by running jobs and"
             f" {rounded_size(holdings.young_bytes)} was used within cache.min_age"
         ),
         "users": ", ".join(f"{user} has {rounded_size(size_bytes)}" for user, size_bytes in users)

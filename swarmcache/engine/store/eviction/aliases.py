@@ -2,9 +2,11 @@
 
 Clients create aliases (``client/files/link_names.py``), so the index does not know them. An alias
 is a symbolic link with swarmcache's mark, whose text is a path in the same user's directory. It
-goes once it dangles. The links to originals that have replaced outdated copies go once their
-directory has nothing else. Links without the mark, and what belongs to the copy of a directory, to
-a job's claim or to its view all stay.
+goes once it dangles. Links without the mark, and what belongs to the copy of a directory or to a
+job's view all stay.
+
+Up to 0.15.0, a marked link to its own original took the place of an evicted or outdated copy. Such
+an *old link* goes once no job has a claim on it.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from swarmcache.values.locations import (
     OWN_DIRECTORY,
     VIEW_PREFIX,
 )
+from swarmcache.values.paths import with_ancestors
 
 # What the user can cause by changing an entry during the sweep.
 _CHANGED_BY_USER = (*UNREACHABLE, errno.EBUSY, errno.EEXIST, errno.EINVAL, errno.ENOTEMPTY)
@@ -44,6 +47,7 @@ def remove_dangling_aliases(disks: Sequence[Registry]) -> Iterator[None]:
 
 
 def _steps_on(disk: Registry) -> Iterator[None]:
+    disk.has_old_links = False
     with disk_errors("remove dangling aliases"):
         for user in disk.replicas.tree.users():
             yield from _Sweep(disk, user).steps()
@@ -72,12 +76,9 @@ class _Sweep:
             for link in links:
                 # The lock keeps a new copy, or its directory, from appearing meanwhile.
                 with _unless_changed(), self._tree.lock:
-                    if self._remove_if_dangling(link):
+                    if self._remove_if_needless(link):
                         self._remove_empty_parents(link)
                 yield
-
-            if links:  # it leaves the directory alone if that has more than links to originals
-                self._tree.remove_empty_parents(self._user, links[0])
 
     def _list(self, directory: bytes) -> tuple[list[bytes], list[bytes]]:
         """The paths of the directories, and of the symbolic links, in a directory."""
@@ -96,33 +97,40 @@ class _Sweep:
             return name == ALIASES_DIRECTORY
         return not self._disk.directories_around(self._user, directory)
 
-    def _remove_if_dangling(self, path: bytes) -> bool:
-        """Remove a link if it is a dangling alias. Returns whether it was."""
+    def _remove_if_needless(self, path: bytes) -> bool:
+        """Remove a dangling alias or an old link. Returns whether the link was one."""
         directory, _, name = path.rpartition(b"/")
         with self._opened(directory) as fd:
-            if self._is_listed(path) or not self._is_dangling_alias(name, fd):
+            if self._is_listed(path) or not self._is_needless(path, name, fd):
                 return False
 
             # The user may have just replaced it. What has been moved aside can no longer change.
             aside = os.fsencode(LINK_PREFIX + os.urandom(8).hex())
             os.rename(name, aside, src_dir_fd=fd, dst_dir_fd=fd)
-            is_dangling = False
+            is_needless = False
             try:
-                is_dangling = self._is_dangling_alias(aside, fd)
+                is_needless = self._is_needless(path, aside, fd)
             finally:
-                if not is_dangling:
+                if not is_needless:
                     os.rename(aside, name, src_dir_fd=fd, dst_dir_fd=fd)
 
-            if is_dangling:
+            if is_needless:
                 os.unlink(aside, dir_fd=fd)
-            return is_dangling
+            return is_needless
 
-    def _is_dangling_alias(self, name: bytes, dir_fd: int) -> bool:
+    def _is_needless(self, path: bytes, name: bytes, dir_fd: int) -> bool:
+        """Whether the link of a path, which now has this name, is a dangling alias or old."""
         status = status_within(name, dir_fd)
         if not stat.S_ISLNK(status.st_mode) or status.st_mtime_ns != LINK_MTIME_NS:
             return False
 
         target = os.readlink(name, dir_fd=dir_fd)
+        if target == path:
+            claims, uids = self._disk.claims, [self._user.uid]
+            is_claimed = any(claims.jobs_on(uids, key) for key in (*with_ancestors(path), b""))
+            self._disk.has_old_links |= is_claimed
+            return not is_claimed
+
         top = self._tree.directory(self._user)
         if not target.startswith(top + b"/"):
             return False

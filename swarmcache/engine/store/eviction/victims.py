@@ -5,7 +5,7 @@ They are read lazily in the order of their last use: from all copies, and from t
 user who is above the share. Only a few more are read than are needed, and only the chosen ones are
 checked for use.
 
-Invariant: no victim is pinned, held or kept by the ``Guard``, or was open when it was chosen.
+Invariant: no victim was pinned, held, claimed or open when it was chosen.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
-from itertools import chain
+from itertools import chain, product
 
 from swarmcache.directories.records.record import Record
-from swarmcache.directories.store.eviction import DirectoryEviction, Guard
+from swarmcache.directories.store.eviction import DirectoryEviction
 from swarmcache.directories.store.extraction import has_additions, outdate_extractions
 from swarmcache.directories.store.protection import Look
 from swarmcache.directories.store.registry import Registry
+from swarmcache.directories.store.stays import Reason, Stays, Waiver, no_waiver
 from swarmcache.directories.views.view import tops_of_views
 from swarmcache.engine.logic.eviction import Candidate, Shares, choose_fairly, choose_victims
+from swarmcache.engine.store.index.cache_index import CacheIndex
 from swarmcache.engine.store.replicas.replica_store import ReplicaStore
 from swarmcache.engine.store.space import Measure
 from swarmcache.errors import NoSpace
@@ -35,6 +36,7 @@ from swarmcache.system.files.in_use import FILES_MAX
 from swarmcache.system.files.process_scan import scan_mounts
 from swarmcache.values.batches import batches
 from swarmcache.values.ids import CopyId, DirectoryId, VersionId, as_version_ids
+from swarmcache.values.locations import BUCKETS_ROOT
 from swarmcache.values.units import rounded_size
 
 log = logging.getLogger(__name__)
@@ -47,32 +49,26 @@ Page = list[tuple[float, VersionId, int]]  # time of last use, version id, bytes
 _UNLINKED_ROOT = b"//deleted"  # ends the root of a mount whose file has lost that name
 
 
-class _Reason(IntEnum):
-    """What protects a copy. If several reasons apply, the highest is reported."""
+def why_not_enough(kept: Mapping[Reason, int], why_young: str) -> str:
+    """Explain a refusal by the result of ``Search.kept``."""
+    reasons = (
+        (kept[Reason.YOUNG], why_young),
+        (kept[Reason.PINNED], "are pinned"),
+        (kept[Reason.CLAIMED], "are claimed by running jobs"),
+        (kept[Reason.IN_USE] + kept[Reason.HELD] + kept[Reason.PART], "are in use"),
+    )
+    told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size > 0]
+    return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
 
-    NONE = 0
-    YOUTH = 1
-    USE = 2
-    PIN = 3
 
-
-@dataclass(frozen=True, slots=True)
-class Kept:
-    """Cached bytes by the reason that protects them. Each byte counts once."""
-
-    young_bytes: int
-    pinned_bytes: int
-    in_use_bytes: int
-
-    def why(self, why_young: str) -> str:
-        """Why not enough can be evicted."""
-        reasons = (
-            (self.young_bytes, why_young),
-            (self.pinned_bytes, "are pinned"),
-            (self.in_use_bytes, "are in use"),
-        )
-        told = [f"{rounded_size(size)} {reason}" for size, reason in reasons if size]
-        return f"of what is cached {', '.join(told)}" if told else "eviction cannot free enough"
+def note_use(index: CacheIndex, used_s: Mapping[VersionId, float]) -> None:
+    """Record the last uses of replicas, if the index has room."""
+    if not used_s:
+        return
+    try:
+        index.touch(used_s)
+    except NoSpace as error:  # the index cannot grow until something is evicted
+        log.info("%s", error)
 
 
 @dataclass(slots=True)
@@ -103,14 +99,23 @@ class Search:
     """
 
     def __init__(
-        self, disk: Registry, newest_s: float | None = None, measure: Measure = Measure.DISK_BYTES
+        self,
+        disk: Registry,
+        newest_s: float | None = None,
+        measure: Measure = Measure.DISK_BYTES,
+        waiver: Waiver = no_waiver,
     ) -> None:
-        """Search among the copies last used by ``newest_s``; by default those not young."""
+        """Search among the copies last used by ``newest_s``; by default those not young.
+
+        ``waiver`` must apply only to copies without an original.
+        """
+        disk.claims.review()
         now_s = time.time()
         self._store = store = disk.replicas
         self._index = store.index
         self._directories = DirectoryEviction(disk)
-        self.guard = Guard(disk)
+        self._disk = disk
+        self.waiver = waiver
         self.newest_s = store.newest_evictable_s() if newest_s is None else newest_s
         # The cutoff for young copies that may go for a user's share or limit.
         self.idle_s = max(self.newest_s, now_s - store.partials.account.limits.users.min_age_s)
@@ -127,7 +132,7 @@ class Search:
         old = self._measure.of(old_bytes, old_count) + sum(other.freed_bytes for other in others)
         victims: list[Candidate] = []
         # If all of them together are not enough, skip the scan.
-        if self._may_yield(wanted - old, shares):
+        if self._marked_top() is not None or self._may_yield(wanted - old, shares):
             oldest_first = _by_use(self.replicas(with_users=bool(shares.above)), others)
             queues = [_Queue(oldest_first, wanted, CHOICE_MIN)]
             for user in shares.above:
@@ -140,7 +145,7 @@ class Search:
 
             victims = self._unused(queues, choose, skip)
         if not victims:
-            why = self.kept().why(why_young)
+            why = why_not_enough(self.kept(), why_young)
             fair = "; the users above their share have too little that is idle"
             raise NoSpace(why + fair if shares.above else why)
         return victims
@@ -163,42 +168,43 @@ class Search:
 
         victims = self._unused([queue], choose, skip)
         if not victims:
-            raise NoSpace("too many of these copies are pinned, in use or just used")
+            raise NoSpace("too many of these copies are pinned, claimed, in use or just used")
         return victims
 
-    def kept(self) -> Kept:
-        """Add up the protected bytes by reason.
+    def kept(self) -> Counter[Reason]:
+        """Add up the protected bytes by reason. Each byte counts once.
 
-        A large file counts under the reason of the directories that hold it, or else under its own.
+        A large file counts under the highest among its own reason and those of its directories.
         """
-        young_bytes, pinned_bytes, _, old_count = self._index.kept(self.newest_s)
-        sizes = Counter({_Reason.YOUTH: young_bytes, _Reason.PIN: pinned_bytes})
+        young_bytes, pinned_bytes, old_bytes, old_count = self._index.kept(self.newest_s)
+        claimed_bytes = self._index.totals()[1] - young_bytes - pinned_bytes - old_bytes
+        sizes = Counter({Reason.YOUNG: young_bytes, Reason.PINNED: pinned_bytes})
+        sizes[Reason.CLAIMED] = claimed_bytes
 
-        reasons: dict[CopyId, _Reason] = {}
-        for cached in self._directories.summaries():
-            reason = _Reason.YOUTH if cached.used_s > self.newest_s else _Reason.NONE
-            if cached.pinned:
-                reason = _Reason.PIN
-            elif cached.held or cached.directory_id in self._in_use:
-                reason = _Reason.USE
+        summaries = self._directories.summaries()
+        ids = [cached.directory_id for cached in summaries]
+        stays = Stays(self._disk, self.newest_s).why(ids, self._in_use)
+        reasons: dict[CopyId, Reason] = {}
+        for cached in summaries:
+            reason = stays[cached.directory_id].reason
             sizes[reason] += cached.own_bytes
             for version_id in self._directories.replicas_of(cached.directory_id):
                 reasons[version_id] = max(reason, reasons.get(version_id, reason))
 
         # Other replicas are in use if they were found open, or if only a hold protects them.
         in_use = self._in_use.union(self.old_held(old_count))
-        reasons = dict.fromkeys(in_use, _Reason.USE) | reasons
+        reasons = dict.fromkeys(in_use, Reason.IN_USE) | reasons
 
-        # Count each unpinned replica under its reason, and no longer as young too.
+        # Count each replica that is neither pinned nor marked under its reason, and not as young.
         with_reason = (key for key, reason in reasons.items() if reason)
         for batch in batches(as_version_ids(with_reason), FILES_MAX):
-            pinned = self._index.wanted(batch, math.inf)
+            counted = self._index.wanted(batch, math.inf)
             for version_id, replica in self._index.find_all(batch).items():
-                if version_id not in pinned:
+                if version_id not in counted:
                     sizes[reasons[version_id]] += replica.stored_bytes
                     if replica.last_used_s > self.newest_s:
-                        sizes[_Reason.YOUTH] -= replica.stored_bytes
-        return Kept(max(0, sizes[_Reason.YOUTH]), sizes[_Reason.PIN], sizes[_Reason.USE])
+                        sizes[Reason.YOUNG] -= replica.stored_bytes
+        return +sizes
 
     def old_held(self, old_count: int) -> dict[VersionId, int]:
         """The replicas that only a hold protects, with their bytes on the disk.
@@ -242,13 +248,14 @@ class Search:
         choose: Callable[[list[Candidate]], list[Candidate]],
         skip: Collection[CopyId],
     ) -> list[Candidate]:
-        """Let the policy ``choose`` from the queues, repeatedly until no victim is in use.
+        """Let the policy ``choose`` from the queues, repeatedly until nothing keeps a victim.
 
         Returns no victims if there are not enough.
         """
         unused: set[CopyId] = set()
         skip = set(skip)
         look: Look = {}
+        stays = Stays(self._disk, math.inf, self.waiver)
         while True:
             candidates: dict[CopyId, Candidate] = {}
             for queue in queues:
@@ -264,22 +271,30 @@ class Search:
             )
 
             asked = [victim.copy_id for victim in victims if victim.copy_id not in unused]
-            for batch in batches(as_version_ids(asked), FILES_MAX):
-                with self._store.unused(batch) as found:
-                    unused |= found
-            idle = self._directories.without_used(list(map(DirectoryId, asked)), look)
-            unused -= set(asked).difference(idle)
-            in_use = [copy_id for copy_id in asked if copy_id not in unused]
-            if not in_use:
+            if kept := [key for key, stay in stays.why(asked).items() if stay.reasons]:
+                # The others too, or many claims without a mark would take a round each.
+                kept += [key for key, stay in stays.why(candidates).items() if stay.reasons]
+            elif not (kept := self._used_among(asked, look)):
                 return victims
+            else:
+                unused.update(asked)
 
-            skip.update(in_use)
-            self._in_use.update(in_use)
-            for copy_id in in_use:
-                for queue in queues:
-                    queue.offered.pop(copy_id, None)
-            # Marking them as used keeps them out of the next searches.
-            self.note_use(dict.fromkeys(as_version_ids(in_use), time.time()))
+            skip.update(kept)
+            for copy_id, queue in product(kept, queues):
+                queue.offered.pop(copy_id, None)
+
+    def _used_among(self, copy_ids: list[CopyId], look: Look) -> list[CopyId]:
+        """Those that a process uses. They count as used now, so the next searches skip them."""
+        closed: set[CopyId] = set()
+        for batch in batches(as_version_ids(copy_ids), FILES_MAX):
+            with self._store.unused(batch) as found:
+                closed |= found
+        closed &= set(self._directories.without_used(list(map(DirectoryId, copy_ids)), look))
+
+        in_use = [copy_id for copy_id in copy_ids if copy_id not in closed]
+        self._in_use.update(in_use)
+        note_use(self._index, dict.fromkeys(as_version_ids(in_use), time.time()))
+        return in_use
 
     # --- candidates, least recently used first ------------------------------------------------
 
@@ -292,16 +307,15 @@ class Search:
         newest_s = self.newest_s if user is None else self.idle_s
         found = []
         for cached in self._directories.summaries():
-            if user not in (None, cached.user) or not cached.may_go(newest_s):
+            # With a waiver, ``_unused`` finds out whose claims it has.
+            as_seen = cached if self.waiver is no_waiver else replace(cached, claimed=False)
+            if user not in (None, cached.user) or not as_seen.may_go(newest_s):
                 continue
-            if self.guard.keeps_directory(cached.directory_id):
-                self._in_use.add(cached.directory_id)
-            else:
-                freed = self._measure.of(cached.stored_bytes, cached.copies)
-                copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
-                if user is None:
-                    copy = replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
-                found.append(copy)
+            freed = self._measure.of(cached.stored_bytes, cached.copies)
+            copy = self._candidate(cached.directory_id, freed, cached.used_s, (cached.user,))
+            if user is None:
+                copy = replace(copy, last_used_s=max(cached.used_s, cached.aborted_s))
+            found.append(copy)
         return sorted(found, key=lambda copy: copy.last_used_s)
 
     def _partials(self, user: str | None = None) -> list[Candidate]:
@@ -320,17 +334,34 @@ class Search:
 
     def replicas(self, *, with_users: bool = False) -> Iterator[Candidate]:
         """The old replicas."""
-        for page in self._index.eviction_pages(self.newest_s):
+        for page in chain(self._index.eviction_pages(self.newest_s), self._marked(self.newest_s)):
             users = self._index.charged([row[1] for row in page]) if with_users else {}
             yield from self._examine(page, page[-1][0], users, self.newest_s)
+
+    def _marked_top(self) -> bytes | None:
+        """The directory below which a replica may go although it is marked as claimed, if any.
+
+        On a full disk, the marks of an ended job stay until something has been evicted.
+        """
+        if not self._disk.claims.are_marked:
+            return b""
+        return None if self.waiver is no_waiver else BUCKETS_ROOT
+
+    def _marked(self, newest_s: float) -> Iterable[Page]:
+        top = self._marked_top()
+        return () if top is None else self._disk.claims.marks.pages(newest_s, top)
 
     def _of_user(self, user: str, wanted: Callable[[Sequence[str]], bool]) -> Iterator[Candidate]:
         """A user's idle copies and partial files, except replicas with users not ``wanted``."""
 
         def replicas() -> Iterator[Candidate]:
-            for page in self._index.eviction_pages(self.idle_s, user):
+            for page in chain(
+                self._index.eviction_pages(self.idle_s, user), self._marked(self.idle_s)
+            ):
                 users = self._index.charged([row[1] for row in page])
-                rows = [row for row in page if wanted(users.get(row[1], ()))]
+                rows = [
+                    row for row in page if user in users.get(row[1], ()) and wanted(users[row[1]])
+                ]
                 yield from self._examine(rows, page[-1][0], users, self.idle_s)
 
         return _by_use(replicas(), self.directories(user), self._partials(user))
@@ -349,33 +380,20 @@ class Search:
         """
         uses, read_s, here = self._store.uses, {}, []
         rows = [row for row in rows if not uses.held(row[1])]
-        guarded = self.guard.kept_replicas([version_id for _, version_id, _ in rows])
-        self._in_use.update(guarded)
         for last_used_s, version_id, stored_bytes in rows:
-            if version_id in guarded:
-                continue
             used_s = max(self._store.last_used_s(version_id), last_used_s)
             if used_s > last_used_s:
                 read_s[version_id] = used_s
             if used_s <= min(newest_s, page_end_s):
                 freed = self._measure.of(stored_bytes)
                 here.append(self._candidate(version_id, freed, used_s, users.get(version_id, ())))
-        self.note_use(read_s)
+        note_use(self._index, read_s)
         return sorted(here, key=lambda candidate: candidate.last_used_s)
 
     def _candidate(
         self, key: CopyId, freed: int, used_s: float, users: tuple[str, ...]
     ) -> Candidate:
         return Candidate(key, freed, used_s, 0, users, used_s > self.newest_s)
-
-    def note_use(self, used_s: Mapping[VersionId, float]) -> None:
-        """Record the last uses of replicas, if the index has room."""
-        if not used_s:
-            return
-        try:
-            self._index.touch(used_s)
-        except NoSpace as error:  # the index cannot grow until something is evicted
-            log.info("%s", error)
 
 
 def _by_use(*sources: Iterable[Candidate]) -> Iterator[Candidate]:
@@ -501,7 +519,7 @@ class OutdatedCopies:
             record.directory_id
             for record in records
             if record.used_s <= newest_s and not record.pinned_by
-            if not self._disk.claims.keepers_of(record.user, record.root)
+            if not self._disk.claims.jobs_on([record.user.uid], record.claim_key)
             if not self._is_in_view(record)
         ]
 

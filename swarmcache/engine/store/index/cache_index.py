@@ -7,6 +7,8 @@ Opening takes the same time for ten replicas or a million, because triggers main
 Everything but the pins can be rebuilt from the objects and their manifests (``index_rebuild``), so
 an unreadable index is replaced by an empty one that is not ``complete``.
 
+The sign of ``last_used_s`` is a mark of ``claim_marks.py``.
+
 Invariant: a row is DOUBTFUL from before the first change to its object until after the last, so a
 crash never leaves a row that claims too much.
 """
@@ -28,7 +30,7 @@ from swarmcache.engine.store.index.rows import USERS_MAX, Entry, Replica, Survey
 from swarmcache.engine.store.index.steady_clock import ClockReading
 from swarmcache.system.files.disk_calls import Durability, Stamp
 from swarmcache.values.batches import batches
-from swarmcache.values.ids import NO_VERSION, VersionId
+from swarmcache.values.ids import NO_VERSION, CopyId, VersionId
 
 PAGE_ROWS = 1000  # per query of a full listing, so that no reader blocks a checkpoint
 # Rows per page of a listing with links and pins, at 6 us each: a lookup waits at most 2 ms.
@@ -38,7 +40,7 @@ USER_PAGE_ROWS = 64  # of one user's copies: an eviction may read a page for eac
 
 _COLUMNS = (
     "r.version_id, r.path, r.chunk_size_bytes, r.stored_bytes, r.trust, r.boot_id,"
-    " r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode, r.created_s, r.last_used_s,"
+    " r.size_bytes, r.mtime_ns, r.ctime_ns, r.inode, r.created_s, abs(r.last_used_s),"
     " r.verified_s"
 )
 
@@ -252,7 +254,7 @@ class CacheIndex:
     def survey(self) -> Iterator[list[Surveyed]]:
         """All replicas, a page at a time, in the order of their version ids."""
         query = (
-            "SELECT version_id, path, size_bytes, last_used_s,"
+            "SELECT version_id, path, size_bytes, abs(last_used_s),"
             " EXISTS (SELECT 1 FROM pin p WHERE p.version_id = r.version_id)"
             " FROM replica r WHERE version_id > ? ORDER BY version_id LIMIT ?"
         )
@@ -263,6 +265,17 @@ class CacheIndex:
                 for version_id, path, size_bytes, last_used_s, pinned in rows
             ]
             after = rows[-1][0]
+
+    def entries_of(self, version_ids: Sequence[VersionId]) -> dict[CopyId, Entry]:
+        """The replicas among these, each with all its links and pins."""
+        query = (
+            f"SELECT r.rowid, {_COLUMNS},"  # noqa: S608 (constants)
+            " (SELECT group_concat(uid || ':' || name, '/') FROM link l"
+            " WHERE l.version_id = r.version_id),"
+            " (SELECT group_concat(uid) FROM pin p WHERE p.version_id = r.version_id)"
+            " FROM replica r WHERE version_id IN ({})"
+        )
+        return {row[1]: self._entry(row) for row in self._rows_among(query, version_ids)}
 
     def unlink(self, version_id: VersionId, user: User) -> None:
         """Delete the record of a user's link."""
@@ -297,7 +310,7 @@ class CacheIndex:
     def kept(self, newest_s: float) -> tuple[int, int, int, int]:
         """Bytes used after ``newest_s``, bytes pinned, and the bytes and number of the rest.
 
-        Slow (0.1 s with a million replicas).
+        Claimed replicas count only if they are pinned. Slow (0.1 s with a million others).
         """
         [sums] = self.database.slow_rows(
             "SELECT (SELECT total(stored_bytes) FROM replica"
@@ -305,7 +318,7 @@ class CacheIndex:
             " (SELECT total(stored_bytes) FROM replica"
             " WHERE version_id IN (SELECT version_id FROM pin)),"
             " total(stored_bytes), count(*) FROM replica"
-            " WHERE last_used_s <= ? AND version_id NOT IN (SELECT version_id FROM pin)",
+            " WHERE last_used_s BETWEEN 0 AND ? AND version_id NOT IN (SELECT version_id FROM pin)",
             newest_s,
             newest_s,
         )
@@ -369,11 +382,12 @@ class CacheIndex:
     ) -> set[VersionId]:
         """The replicas among these that eviction must spare.
 
-        They were used after ``newest_s`` or, with ``pins``, are pinned.
+        They were used after ``newest_s``, are marked as claimed or, with ``pins``, are pinned.
         """
         rows = self._rows_among(
             "SELECT version_id FROM replica WHERE version_id IN ({})"
-            " AND (last_used_s > ? OR ? AND version_id IN (SELECT version_id FROM pin))",
+            " AND (last_used_s NOT BETWEEN 0 AND ?"
+            " OR ? AND version_id IN (SELECT version_id FROM pin))",
             version_ids,
             newest_s,
             pins,
@@ -525,7 +539,8 @@ class CacheIndex:
         """Record when replicas were last used, in seconds since the epoch."""
         with self._transaction() as connection:
             connection.executemany(
-                "UPDATE replica SET last_used_s = ? WHERE version_id = ?",
+                "UPDATE replica SET last_used_s = ? * CASE WHEN last_used_s < 0 THEN -1 ELSE 1 END"
+                " WHERE version_id = ?",
                 [(at_s, version_id) for version_id, at_s in last_used_s.items()],
             )
 
@@ -543,7 +558,7 @@ class CacheIndex:
 
     def limit_uses(self, now_s: float) -> None:
         """Clamp last-use times that a wrong clock put in the future."""
-        self._write("UPDATE replica SET last_used_s = ? WHERE last_used_s > ?", now_s, now_s)
+        self._write("UPDATE replica SET last_used_s = ? WHERE abs(last_used_s) > ?", now_s, now_s)
 
     def clock(self) -> ClockReading | None:
         """The last recorded clock reading, if any."""

@@ -387,7 +387,12 @@ class ReplicaStore:
             replica = self.index.find(version_id)
             if replica is not None:
                 self._half_dropped[version_id] = replica
-                self._remove_files(replica)
+                try:
+                    self._remove_files(replica)
+                except LocalError as error:
+                    if isinstance(error.__cause__, PermissionError):  # it is immutable, and stays
+                        del self._half_dropped[version_id]
+                    raise
             return replica
 
     def remove_rows(self, replicas: Sequence[Replica]) -> None:

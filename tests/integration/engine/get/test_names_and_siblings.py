@@ -6,18 +6,20 @@ import subprocess
 import tempfile
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import swarmcache
 from swarmcache import aio
+from swarmcache.engine.client.answers import Answer
 from swarmcache.engine.client.cache_client import ask
 from swarmcache.engine.client.files import link_names, siblings
 from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
-from swarmcache.engine.wire.local import Pin, Rm
+from swarmcache.engine.wire.local import Outdated, Pin
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
@@ -234,7 +236,7 @@ def test_a_directory_that_lost_outdated_files_is_completed_again(client, tmp_pat
     get(client, source / "main")
     assert {path.name: path.read_text() for path in copy.iterdir()} == expected
 
-    assert not client.get(source, strict=True, max_stale_s=3600).hit
+    assert client.get(source, strict=True, max_stale_s=3600).file_count == len(sizes) - 1
     assert {path.name: path.read_text() for path in copy.iterdir()} == expected
     assert [path.name for path in copy.iterdir() if path.is_symlink()] == ["latest"]
 
@@ -263,9 +265,9 @@ def test_a_first_copy_leaves_no_outdated_copy_in_a_small_directory(client, tmp_p
 def test_an_unlinked_neighbour_is_not_transferred_again_if_it_was_current(client, tmp_path):
     copy = get(client, write(tmp_path / "part", "old"))
 
-    list(ask(client.connections, Rm([bytes(copy)], inodes=[copy.stat().st_ino])))
+    list(ask(client.connections, Outdated([bytes(copy)], [copy.stat().st_ino], "none")))
 
-    assert copy.readlink() == tmp_path / "part"
+    assert not os.path.lexists(copy)
     assert client.get(tmp_path / "part").hit
 
 
@@ -274,7 +276,7 @@ def test_removal_by_inode_spares_a_version_that_arrived_meanwhile(client, tmp_pa
     outdated = copy.stat().st_ino
     get(client, write(tmp_path / "part", "newer"))
 
-    list(ask(client.connections, Rm([bytes(copy)], inodes=[outdated])))
+    list(ask(client.connections, Outdated([bytes(copy)], [outdated], "none")))
 
     assert copy.read_text() == "newer"
 
@@ -476,7 +478,7 @@ def test_a_fetched_file_renews_its_namesakes_among_any_number_of_copies(
 
     assert [copy.is_symlink() for copy in copies[:2]] == [False, False]
     assert [copy.read_text() for copy in copies[:2]] == ["the new one"] * 2
-    assert (others[8].name, copies[10].is_symlink()) == ("s10.bai", True)
+    assert (others[8].name, copies[10].read_text()) == ("s10.bai", "the new one")
 
 
 @pytest.mark.parametrize("is_alias", [False, True])
@@ -495,29 +497,43 @@ def test_only_the_namesakes_of_an_alias_need_a_listing(client, tmp_path, monkeyp
 
 def test_a_small_file_does_not_wait_for_a_large_namesake_but_for_its_own_index(client, tmp_path):
     others = [write(tmp_path / name, "old") for name in ("s1.bam", "s1.json.idx")]
-    copies = [Path(get(client, path)) for path in others]
+    reads, index = map(Path, client.iter_files(others))  # which claims nothing
     size_bytes = (16 << 20) + 1
     for path in others:
         os.truncate(path, size_bytes)
 
     get(client, write(tmp_path / "s1.json", "{}"))
 
-    assert [copy.is_symlink() for copy in copies] == [True, False]
-    assert [copy.stat().st_size for copy in copies] == [size_bytes] * 2
+    assert (os.path.lexists(reads), index.lstat().st_size) == (False, size_bytes)
 
 
-@pytest.mark.parametrize("has_result", [False, True])
-def test_the_links_for_outdated_copies_go_with_the_last_copy(node, client, tmp_path, has_result):
-    data, labels = (write(tmp_path / "set" / name, "old") for name in ("data", "labels"))
-    [link] = map(Path, client.iter_files([labels]))  # from ``get`` it would stay for this session
+@pytest.mark.parametrize("is_alias", [False, True])
+@pytest.mark.parametrize("has_job", [False, True])
+def test_an_outdated_sibling_is_fetched_for_a_job_and_else_removed(
+    client, tmp_path, has_job, is_alias
+):
+    data, labels = write(tmp_path / "set/data", "old"), tmp_path / "set/labels"
+    link_to(write(tmp_path / "blob1", "old"), labels) if is_alias else write(labels, "old")
+    [copy] = [get(client, labels)] if has_job else map(Path, client.iter_files([labels]))
     get(client, data)
-    for path in (data, labels):
-        path.write_text("the new one")
-    get(client, data)
-    if has_result:
-        write(link.with_name("result"), "kept")
-    assert link.is_symlink()
+    link_to(write(tmp_path / "blob2", "newer"), labels) if is_alias else write(labels, "newer")
 
-    assert node.run("rm", data).returncode == 0
+    get(client, write(data, "newer"))
 
-    assert link.parent.exists() == has_result
+    assert os.path.lexists(copy) == has_job
+    assert not has_job or (copy.read_text(), copy.samefile(labels)) == ("newer", False)
+
+
+def test_an_outdated_sibling_whose_fetch_fails_is_removed_and_named(client, tmp_path):
+    data, labels = (write(tmp_path / name, "old") for name in ("data", "labels"))
+    copy = get_list(client, [labels, data])
+    write(labels, "newer")
+    refused = [Answer(bytes(labels), bytes(labels), reason="no room")]
+
+    with mock.patch.object(
+        siblings.Siblings, "_get", lambda _, paths, links: refused[: len(paths)]
+    ):
+        answer = client.get(write(data, "newer"))
+
+    assert not os.path.lexists(copy)
+    assert "labels' is gone: no room" in answer.reason

@@ -9,6 +9,7 @@ CALL = 7
 class Connection:
     def __init__(self, uid=1000):
         self.user = User(uid, str(uid))
+        self.job = None
         self.is_open = True
         self.on_closed = {}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from swarmcache.chunks import FileVersion
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.space import OVERHEAD_BYTES, UNCOUNTED_MAX_BYTES
-from tests.support.disk_helpers import CHUNK_BYTES, a_file, open_cache
+from tests.support.disk_helpers import CHUNK_BYTES, ME, a_file, open_cache
 
 SIZE_BYTES = 4 * CHUNK_BYTES
 FILE_BYTES = SIZE_BYTES + 4096 + OVERHEAD_BYTES  # with its manifest
@@ -40,3 +40,9 @@ def age(disk, version_id, used_s):
     disk.store.objects.set_read(version_id, used_s)
     disk.store.uses.forget(version_id)
     disk.index.limit_uses(used_s)
+
+
+def unlink_outdated(cache, version):
+    """Remove the user's link to a replica, as when its source is found changed."""
+    with cache.store.lock:
+        cache.editor.unlink(cache.index.find(version.version_id), ME, outdated=True)

@@ -2,10 +2,8 @@
 
 import pytest
 
-from swarmcache.directories.store.eviction import DirectoryEviction, Guard, _is_abandoned
+from swarmcache.directories.store.eviction import DirectoryEviction, _is_abandoned
 from swarmcache.directories.store.extraction import Extractions
-from swarmcache.engine.logic.claims import Asker, Job
-from swarmcache.values.ids import DirectoryId
 from tests.support.directories.cached_trees import ME, Tree, open_cache
 
 __all__ = ["open_cache"]  # fixture
@@ -64,19 +62,3 @@ def test_a_copy_has_nothing_left_only_if_another_ones_file_is_at_its_root(open_c
     Tree("/nfs/set", {"b": b"b", "old" if is_file else "old/a": b"a"}).get(cache)
 
     assert DirectoryEviction(disk)._has_nothing_left(cached) == is_file
-
-
-def test_a_guard_notes_the_copies_that_must_stay_and_all_their_jobs(open_cache):
-    cache = open_cache()
-    (disk,) = cache.trees.disks()
-    jobs = {name: Job(ME.uid, name) for name in ("asking", "first", "second")}
-    for name, job in jobs.items():
-        Tree(f"/nfs/{name}", {"a": b"a"}).get(cache)
-        disk.claims.claim(job, ME, [f"/nfs/{name}".encode()], keeps=True)
-    guard = Guard(disk, Asker(jobs["asking"], has_no_fallback=False))
-
-    kept = [it.record.root for it in disk.all() if guard.keeps_directory(it.record.directory_id)]
-
-    assert sorted(kept) == [b"/nfs/first", b"/nfs/second"]
-    assert (guard.kept_count, guard.keepers) == (2, set(jobs.values()))
-    assert not guard.keeps_directory(DirectoryId(bytes(32)))

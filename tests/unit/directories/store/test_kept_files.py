@@ -12,12 +12,17 @@ from swarmcache.directories.daemon.donors import offer
 from swarmcache.directories.logic.subpacks import offered_pack
 from swarmcache.directories.records.record import UNHASHED
 from swarmcache.directories.records.table import DIRECTORY
-from swarmcache.directories.store.remains import DirectoryRemains
 from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.directories.store.user_files import UserFiles
-from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.wire.snapshot import Segment
-from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
+from tests.support.directories.cached_trees import (
+    MIB,
+    Tree,
+    content,
+    open_cache,
+    remove_outdated,
+    store,
+)
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.local_files import FILES, ROOT, only
 
@@ -224,24 +229,6 @@ def test_verify_knows_of_an_update_by_a_copy_that_is_gone(open_cache):
     assert verdicts == {b"/data/set/b": Verdict.REPLACED}
 
 
-@pytest.mark.parametrize(("edited", "linked"), [("c", "abd"), ("b", "acd")])
-def test_eviction_links_a_claimed_file_that_another_copy_has_updated(open_cache, edited, linked):
-    cache = open_cache()
-    copy = Tree(ROOT, FILES).get(cache)
-    disk, cached = only_copy(cache)
-    touch(copy)
-    Tree("/data", {f"set/{name}": data for name, data in CHANGED.items()}).get(cache)
-    (parent,) = (other for other in disk.all() if other is not cached)
-    disk.remove(disk.acquire(parent.record))
-    (copy / edited).unlink(), (copy / edited).write_bytes(b"a job's"), (copy / edited).chmod(0o444)
-    touch(copy / edited)
-    cache.claim(Job(ME.uid, "1"), ME, [bytes(copy)], is_directory=True, keeps=False)
-
-    DirectoryRemains(disk, cached).replace_files()
-
-    assert sorted(path.name for path in copy.iterdir() if path.is_symlink()) == list(linked)
-
-
 def test_an_aborted_build_is_charged_for_the_subpacks_that_it_has_written(open_cache):
     cache, tree = open_cache(), Tree(ROOT, {"a": bytes(MIB), "b": bytes(MIB)})
     build = tree.begin(cache)
@@ -315,21 +302,9 @@ def test_a_donor_offers_the_files_of_a_list_only_if_they_leave_no_rest(open_cach
     assert offer(cache.trees.disks(), tree.source, tree.snapshot.segments[0]) == mask
 
 
-def test_eviction_links_the_claimed_files_that_an_aborted_update_has_left(open_cache):
-    cache = open_cache()
-    copy = Tree(ROOT, FILES).get(cache)
-    Tree(ROOT, CHANGED).begin(cache).abort()
-    cache.claim(Job(ME.uid, "1"), ME, [bytes(copy)], is_directory=True, keeps=False)
-
-    DirectoryRemains(*only_copy(cache)).replace_files()
-
-    assert all(path.is_symlink() for path in copy.iterdir())
-
-
 def test_verify_does_not_miss_a_file_that_a_client_has_found_outdated(open_cache):
     cache = open_cache()
     path = Tree(ROOT, FILES).get(cache) / "b"
-    cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
-    path.unlink()  # as the link goes once its job has ended
+    remove_outdated(cache, path)
 
     assert verify_segment(*only_copy(cache), 0) == {b"/data/set/b": Verdict.REPLACED}

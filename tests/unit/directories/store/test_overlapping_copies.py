@@ -11,7 +11,15 @@ import pytest
 
 from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.errors import CacheDirUnusable, SourceChanged
-from tests.support.directories.cached_trees import ME, MIB, Tree, content, open_cache, store
+from tests.support.directories.cached_trees import (
+    ME,
+    MIB,
+    Tree,
+    content,
+    open_cache,
+    remove_outdated,
+    store,
+)
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.local_files import FILES
 
@@ -101,8 +109,7 @@ def outdated(open_cache):
     copy = Tree("/data", FILES).get(cache)
     only_disk(cache).flush()
     for path in (copy / "a", copy / "b"):
-        cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
-        path.unlink()
+        remove_outdated(cache, path)
     return cache, copy
 
 
@@ -146,7 +153,7 @@ def test_many_outdated_files_cost_one_write_of_the_record(open_cache, monkeypatc
     monkeypatch.setattr(only_disk(cache).records, "save", saved.append)
 
     for path in list(copy.iterdir()):
-        cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
+        remove_outdated(cache, path)
 
     assert len(saved) == 1
 

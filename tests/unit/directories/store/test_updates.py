@@ -33,6 +33,7 @@ from tests.support.directories.cached_trees import (
     content,
     job_in,
     open_cache,
+    remove_outdated,
     store,
     version_of,
 )
@@ -148,15 +149,15 @@ def test_a_copied_target_does_not_replace_a_link_to_its_later_state(open_cache, 
     assert (copy / "a" / name).read_bytes() == b"2"
 
 
-def test_a_link_in_place_of_an_outdated_sibling_is_not_taken_back(open_cache):
+def test_the_removal_of_an_outdated_sibling_is_not_taken_back(open_cache):
     cache, tree = open_cache(), Scanned("/d", {"f": b"1"})
     path = tree.get(cache) / "f"
 
-    cache.trees.unlink_outdated(bytes(path), [path.stat().st_ino], ME)
+    remove_outdated(cache, path)
 
     with pytest.raises(SourceChanged):
         tree.get(cache)
-    assert path.readlink() == Path("/d/f")
+    assert not os.path.lexists(path)
 
 
 def test_a_file_that_is_cached_singly_during_a_build_joins_the_copy(open_cache):

@@ -1,57 +1,59 @@
-"""The table of the paths that jobs have been given."""
+"""The table of the copies that jobs have got."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmcache.engine.logic import claims
-from swarmcache.engine.logic.claims import ClaimTable, Job, PathSet
-from swarmcache.values.paths import is_within
+from swarmcache.engine.logic.claims import ClaimTable, Job
 
-paths = st.lists(st.sampled_from([b"/a", b"/ab", b"/b"]), max_size=3).map(b"".join)
-
-
-@given(st.lists(paths, unique=True), st.integers(0, 3), paths)
-def test_a_set_of_paths_answers_as_a_search_would(added, removed_count, asked):
-    found = PathSet()
-    assert all(map(found.add, added))
-    assert not any(map(found.add, added))
-    for path in added[:removed_count]:
-        found.remove(path)
-    kept = added[removed_count:]
-
-    below = [path for path in kept if is_within(path, asked)]
-    is_covered = any(is_within(asked, path) for path in kept)
-    assert (found.covers(asked), found.within(asked)) == (is_covered, below)
-    assert found.overlaps(asked) == (is_covered or bool(below))
+JOBS = [Job(1, "17"), Job(1, session=17), Job(2, "17")]
+KEYS = [b"/a", b"/a/b", b"/c"]
+steps = st.tuples(
+    st.sampled_from(["add", "release", "rest", "run", "end"]),
+    st.sampled_from(JOBS),
+    st.sampled_from(KEYS),
+)
 
 
-def test_a_path_is_claimed_until_its_last_job_ends():
-    table, first, second = ClaimTable(), Job(1, "17"), Job(1, session=17)
-    table.add(first, [b"/data"])
-    table.add(second, [b"/data/file"])
-    assert not table.covers(2, b"/data")
+@given(st.lists(steps))
+def test_the_table_agrees_with_a_set_of_claims_and_reports_each_change(history):
+    table, model, resting = ClaimTable(), set(), set()
+    for verb, job, key in history:
+        counted = {claim for claim in model if claim[0] not in resting}
+        table.changed.clear()
+        if verb == "add":
+            assert table.add(job, [key, key], ()) == ([] if (job, key) in model else [key])
+            model.add((job, key))
+            resting.discard(job)
+        elif verb == "release":
+            assert table.release(key, job.__eq__) == ((job, key) in model)
+            model.discard((job, key))
+        elif verb == "end":
+            table.end(job)
+            model = {claim for claim in model if claim[0] != job}
+        else:
+            table.note_running([job], {job} if verb == "run" else set())
+            resting = resting - {job} if verb == "run" else resting | {job}
 
-    table.end(first)
+        table.check()
+        assert {(each, key) for key in KEYS for each in table.jobs_on(key)} == model
+        now_counted = {claim for claim in model if claim[0] in table.running}
+        assert now_counted == {claim for claim in model if claim[0] not in resting}
+        assert {key for _, key in counted ^ now_counted} <= table.changed
 
-    assert (table.covers(1, b"/data/file"), table.covers(1, b"/data/other")) == (True, False)
-    assert table.jobs_at(1, b"/data") == {second}
 
-
-def test_beyond_the_limit_the_largest_job_loses_what_it_has_not_asked_for_longest(monkeypatch):
-    monkeypatch.setattr(claims, "CLAIMS_PER_USER_MAX", 3)
+def test_beyond_the_limit_only_the_users_oldest_resting_jobs_lose_their_claims(monkeypatch):
+    monkeypatch.setattr(claims, "CLAIMS_MAX", 4)
     table = ClaimTable()
-    table.add(Job(1, "small"), [b"/a"])
-    table.add(Job(1, "large"), [b"/b", b"/c", b"/b", b"/d"])
+    running, older, newer, others = Job(1, "a"), Job(1, "b"), Job(1, "c"), Job(2, "d")
+    for job in others, running, older, newer:
+        table.add(job, [b"/x", b"/y"], ())
+    table.note_running([others, older, newer], set())
 
     assert table.trim(1)
+    assert not table.trim(1)
+    assert table.jobs_on(b"/x") == [others, running, newer]
 
-    assert table.within(1, b"") == {b"/a", b"/b", b"/d"}
-
-
-def test_each_of_a_users_jobs_is_asked():
-    table, jobs = ClaimTable(), {b"/a": Job(1, "a"), b"/b": Job(1, "b")}
-    for path, job in jobs.items():
-        table.add(job, [path])
-
-    for path, job in jobs.items():
-        assert table.covers(1, path) and table.jobs_at(1, path) == {job}
+    table.add(running, [b"/%d" % number for number in range(5)], ())
+    assert table.trim(1)
+    assert (table.jobs_on(b"/x"), len(table.keys[running])) == ([others, running], 7)

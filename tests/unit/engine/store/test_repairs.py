@@ -7,7 +7,14 @@ import pytest
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_listing import Removal
 from swarmcache.errors import LocalError
-from tests.support.directories.cached_trees import ME, MIB, open_cache, store, version_of
+from tests.support.directories.cached_trees import (
+    ME,
+    MIB,
+    open_cache,
+    remove_outdated,
+    store,
+    version_of,
+)
 from tests.support.directories.kept_files import touch
 from tests.support.engine.store.repairs import begin, corrupt, finish
 
@@ -58,7 +65,7 @@ def test_a_suspect_sibling_can_be_found_outdated(open_cache, is_open):
     _, theirs, repair = suspect(cache, is_open=is_open)
     inode = theirs.stat().st_ino
 
-    cache.trees.unlink_outdated(bytes(theirs), [inode], OTHER)
+    remove_outdated(cache, theirs, OTHER)
     finish(repair or begin(cache, VERSION), OLD)
 
     assert cache.disks.all[0].store.tree.linked_inode(OTHER, b"/d/file") != inode

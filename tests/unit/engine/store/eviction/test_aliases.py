@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from swarmcache.directories.records.claims import Remains
 from swarmcache.engine.client.files import link_names
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store.eviction import aliases
 from tests.support.directories.cached_trees import Link, Tree, reopening
 from tests.support.disk_helpers import ME, a_file, open_cache, publish
@@ -127,16 +127,18 @@ def test_a_copy_keeps_the_links_and_directories_that_it_has(tmp_path, selection,
         assert sorted(os.listdir(copy)) == [*staying, "listed"]
 
 
-@pytest.mark.parametrize("keeper", [None, "copy", "claim"])
-def test_links_to_originals_go_once_their_directory_has_no_copy(cache, top, copy, keeper):
+@pytest.mark.parametrize(
+    ("claimed", "staying"), [(b"/nfs/other", ""), (b"/nfs/set/sub/b", "b"), (b"/nfs/set/sub", "bc")]
+)
+def test_an_old_link_to_its_original_stays_only_for_a_job(cache, top, copy, claimed, staying):
     sources = [Path("/nfs/set/a"), Path("/nfs/set/sub/b"), Path("/nfs/set/sub/c")]
     links = [marked_link(top / source.relative_to("/"), source) for source in sources]
-    if keeper == "copy":
-        publish(cache, *a_file(10, b"/nfs/set/sub/d"))
-    elif keeper == "claim":
-        cache.registry.claims.add_remains(Remains(ME, b"/nfs/set/sub/b"))
+    cache.registry.claims.claim(job := Job(ME.uid, "7"), [claimed])
 
     sweep(cache)
+    assert [link.name for link in links if link.is_symlink()] == list(staying)
+    assert cache.registry.has_old_links == bool(staying)
 
-    assert [link.is_symlink() for link in links] == [keeper is not None] * 3
-    assert (top / "nfs/set").exists() == (keeper is not None)
+    cache.registry.claims.end([job])
+    sweep(cache)
+    assert not (top / "nfs/set").exists()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import errno
 import logging
-import math
 import os
 import threading
 import time
@@ -17,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from swarmcache.chunks import FileVersion
-from swarmcache.engine.logic import refusals
-from swarmcache.engine.logic.claims import Asker, Job
+from swarmcache.directories.store.stays import Reason
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store import partial_store
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.eviction.victims import Search
@@ -81,89 +80,17 @@ def test_the_least_recently_used_file_is_evicted_completely(
     assert cache.status().used_bytes == 3 * (SIZE_BYTES + 4096)
 
 
-@pytest.mark.parametrize("is_held", [False, True])
-def test_a_refusal_looks_at_another_jobs_objects_once_and_at_held_ones_never(
-    root, monkeypatch, is_held
-):
-    objects = [a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/%d" % n, n) for n in range(3)]
-    versions, asked = [version for version, _ in objects], []
-    with closing(small_cache(root, 3)) as cache:
-        for version, data in objects:
-            publish(cache, version, data)
-            cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [version.path])
-            if is_held:
-                cache.store.uses.hold(version.version_id)
-        make_old(root, *versions)
-        cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
-        keepers_of = cache.registry.claims.keepers_of
-        monkeypatch.setattr(
-            cache.registry.claims,
-            "keepers_of",
-            lambda user, path: asked.append(path) or keepers_of(user, path),
-        )
-
-        with pytest.raises(NoSpace, match="in use"):
-            begin(cache)
-
-    assert sorted(asked) == ([] if is_held else [version.path for version in versions])
-
-
-@pytest.fixture
-def kept_objects(root, monkeypatch):
-    """A cache full of the old objects of the job "theirs", and the paths that searches examine."""
-    monkeypatch.setattr(refusals, "KEPT_MIN", 3)
-    monkeypatch.setattr(refusals, "REUSE_S", math.inf)
-    objects = [a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/%d" % n, n) for n in range(3)]
-    with closing(small_cache(root, 3)) as cache:
-        for version, data in objects:
-            publish(cache, version, data)
-            cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [version.path])
-        make_old(root, *(version for version, _ in objects))
-        keepers_of, examined = cache.registry.claims.keepers_of, []
-        monkeypatch.setattr(
-            cache.registry.claims,
-            "keepers_of",
-            lambda user, path: examined.append(path) or keepers_of(user, path),
-        )
-        yield cache, examined
-
-
-def test_the_files_of_a_list_share_one_search_among_many_kept_objects(kept_objects):
-    cache, examined = kept_objects
-    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
-
-    for _ in range(4):
-        with pytest.raises(NoSpace, match="in use"):
-            begin(cache)
-
-    assert len(examined) == 3
-
-
-def test_a_job_gives_up_its_own_objects_although_another_was_just_refused(kept_objects):
-    cache, _ = kept_objects
-    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "ours"), has_no_fallback=True)
-    with pytest.raises(NoSpace, match="in use"):
-        begin(cache)
-
-    cache.store.hooks.asker = lambda _: Asker(Job(ME.uid, "theirs"), has_no_fallback=True)
-    begin(cache)
-
-    assert cache.status().file_count == 2
-
-
-def test_an_iterator_gets_the_room_of_a_download_that_has_just_given_way(root, monkeypatch):
-    monkeypatch.setattr(refusals, "KEPT_MIN", 1)
-    monkeypatch.setattr(refusals, "REUSE_S", math.inf)
+def test_an_iterator_gets_the_room_of_a_download_that_has_just_given_way(root):
     kept, data = a_file(SIZE_BYTES, BUCKETS_ROOT + b"/set/kept")
     ahead, reached = numbered(1)[0], numbered(2)[0]
     with closing(small_cache(root, 2)) as cache:
         publish(cache, kept, data)
-        cache.registry.claims.claim(Job(ME.uid, "theirs"), ME, [kept.path])
+        cache.registry.claims.claim(Job(ME.uid, "theirs"), [kept.path])
         make_old(root, kept)
         cache.store.uses.hold(ahead.version_id)
         cache.downloads.begin(ahead, CHUNK_BYTES).close()
         cache.store.hooks.streamed[reached.version_id] = time.monotonic()
-        with pytest.raises(NoSpace, match="in use"):
+        with pytest.raises(NoSpace, match="claimed"):
             cache.downloads.begin(reached, CHUNK_BYTES)
 
         cache.store.uses.release(ahead.version_id)
@@ -614,6 +541,6 @@ def test_a_refusal_does_not_look_up_each_file_of_a_long_call(three, monkeypatch,
     rows, queries = cache.index._rows, []
     monkeypatch.setattr(cache.index, "_rows", lambda *query: queries.append(query) or rows(*query))
 
-    assert Search(cache.registry).kept().in_use_bytes == stored_bytes
+    assert Search(cache.registry).kept() == {Reason.IN_USE: stored_bytes}
     assert cache.estimates.spare_bytes() == 2 * stored_bytes
     assert len(queries) < 20

@@ -1,60 +1,63 @@
-"""What the removal of replicas leaves at claimed paths, and what it spares."""
+"""What the removal of replicas spares."""
 
+import errno
 import math
-from pathlib import Path
+import os
 
 import pytest
 
-from swarmcache.directories.store import remains
 from swarmcache.engine.logic.claims import Job
-from tests.support.disk_helpers import ME, a_file, publish
+from swarmcache.engine.store.eviction.remover import Goal
+from tests.support.disk_helpers import ME, a_file, make_old, publish
+from tests.support.engine.store.eviction import here, unlink_outdated
 
 FILES = [a_file(10, b"/nfs/%d" % number, number) for number in range(3)]
-IDS = [version.version_id for version, _ in FILES]
-PATHS = [version.path for version, _ in FILES]
+VERSIONS = [version for version, _ in FILES]
+IDS = [version.version_id for version in VERSIONS]
 
 
-def claimed_copies(cache):
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("claimed", range(len(FILES)))
+def test_a_claim_that_comes_after_the_choice_protects_a_victim(cache, claimed, force):
+    job = Job(ME.uid, "7")
     for file in FILES:
         publish(cache, *file)
-    cache.registry.claims.claim(Job(ME.uid, "7"), ME, PATHS)
-    return [Path(cache.lookups.lookup(version, ME)) for version, _ in FILES]
+    cache.registry.claims.claim(job, [VERSIONS[claimed].path])
+
+    cache.remover.evict(IDS, math.inf, Goal(force=force))
+
+    assert cache.index.listed_among(IDS) == (set() if force else {IDS[claimed]})
+    assert bool(cache.registry.claims.keys_of(job)) != force
 
 
-def links_among(copies):
-    return [bytes(copy.readlink()) for copy in copies if copy.is_symlink()]
+def test_a_victim_that_cannot_be_removed_is_named_and_others_go(cache, root, monkeypatch, caplog):
+    for file in FILES:
+        publish(cache, *file)
+    make_old(root, *VERSIONS)
+    unlink = os.unlink
 
+    def refuse_first(name, **directory):
+        if name == b"0":
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))  # as for an immutable file
+        unlink(name, **directory)
 
-@pytest.mark.parametrize("leaves_links", [False, True])
-def test_claimed_copies_become_links_unless_a_command_removes_them(cache, leaves_links):
-    copies = claimed_copies(cache)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", refuse_first)
+        cache.evictor.make_room(1)
+        cache.flush()
 
-    assert len(cache.remover.evict(IDS, math.inf, leaves_links=leaves_links)) == len(FILES)
-
-    assert links_among(copies) == (PATHS if leaves_links else [])
-
-
-def test_the_links_that_a_full_disk_has_refused_follow_the_removal(cache, monkeypatch):
-    copies, put_link = claimed_copies(cache), remains._put_link
-
-    def put_link_if_there_is_room(*arguments):
-        return not cache.index.listed_among(IDS) and put_link(*arguments)
-
-    monkeypatch.setattr(remains, "_put_link", put_link_if_there_is_room)
-
-    cache.remover.evict(IDS, math.inf, leaves_links=True)
-
-    assert links_among(copies) == PATHS
+    assert here(cache, VERSIONS) == [True, False, True]
+    assert "skipping the copy of '/nfs/0'" in caplog.text
 
 
 @pytest.mark.parametrize("pinned", IDS, ids=range(len(IDS)))
 def test_a_pin_protects_a_replica_that_is_outdated(cache, pinned):
     for version, data in FILES:
         publish(cache, version, data)
-        cache.listing.unlink_outdated(version.version_id, ME)
+        unlink_outdated(cache, version)
     cache.listing.pin(pinned, ME.uid)
     assert cache.index.outdated.unlinked_among(IDS) == set(IDS)
 
-    cache.remover.evict(IDS, math.inf, leaves_links=False, if_outdated=True)
+    cache.remover.evict(IDS, math.inf, if_outdated=True)
 
     assert set(cache.index.listed_among(IDS)) == {pinned}

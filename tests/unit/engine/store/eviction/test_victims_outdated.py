@@ -17,7 +17,14 @@ from swarmcache.values.locations import VIEW_PREFIX
 from tests.support import disk_helpers
 from tests.support.directories.cached_trees import open_cache, reopening, user_of
 from tests.support.disk_helpers import CHUNK_BYTES, ME, User, a_file, fill, make_old, publish
-from tests.support.engine.store.eviction import SIZE_BYTES, begin, here, numbered, small_cache
+from tests.support.engine.store.eviction import (
+    SIZE_BYTES,
+    begin,
+    here,
+    numbered,
+    small_cache,
+    unlink_outdated,
+)
 
 __all__ = ["open_cache"]  # fixture
 
@@ -136,7 +143,7 @@ def test_an_outdated_version_makes_room_before_an_older_live_file(root, knowledg
         make_old(root, OLD[0])
         make_old(root, live, age_s=10**6)
         if knowledge == "unlinked":
-            cache.listing.unlink_outdated(OLD[0].version_id, ME)
+            unlink_outdated(cache, OLD[0])
             cache.evictor.remove_superseded()
             assert here(cache, [OLD[0]]) == [True]  # it has no successor
         else:
@@ -209,8 +216,8 @@ def test_an_outdated_extraction_stays_while_a_job_has_it(open_cache, tmp_path, k
     old, top = unpacked(cache, 1), tmp_path / "cache" / ME.name
     unpacked(cache, 2)
     if keeper == "claim":  # of a job between two steps
-        cache.hooks.asker, cache.hooks.has_process = lambda _: None, lambda _: False
-        cache.claim(Job(ME.uid, "7"), ME, [bytes(old)], is_directory=True, keeps=True)
+        cache.hooks.running_among = lambda _: set()
+        cache.claim(Job(ME.uid, "7"), set(), ME, [bytes(old)], b"")
     elif keeper == "view":
         (top / f"{VIEW_PREFIX.decode()}0" / old.relative_to(top)).mkdir(parents=True)
     elif keeper == "hit":

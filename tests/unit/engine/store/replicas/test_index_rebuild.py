@@ -127,6 +127,7 @@ def test_every_file_is_served_again_after_any_index_loss(
     assert len([r for r in caplog.records if r.levelno >= logging.WARNING]) == 1
     assert sorted(os.listdir(root / ".swarmcache")) == [
         "form-1",
+        "form-2",
         "index.sqlite",
         "index.sqlite.spare",
         "lock",
