@@ -217,8 +217,10 @@ class LocalDaemons:
         settings: str = "",
         command: Sequence[str | Path] = COMMAND,
         listen: str = "127.0.0.1:0",
+        *,
+        forked: bool = False,
     ) -> Server:
-        """``settings``: in TOML. ``command``: as in ``start_daemon``."""
+        """``settings``: in TOML. ``command`` and ``forked``: as in ``start_daemon``."""
         config = self._directory / "config-tracker.toml"
         config.write_text(settings)
         self.tracker = Server(
@@ -231,6 +233,7 @@ class LocalDaemons:
             "--state-dir",
             self._directory / "state",
             command=command,
+            forked=forked,
         )
         self._stack.callback(self.tracker.kill)
         return self.tracker

@@ -1,0 +1,1 @@
+"""The general test of right bytes."""
