@@ -100,6 +100,7 @@ class TightDisk:
         os.fstatvfs, os.preadv = self._fstatvfs, self._preadv
 
         replace(maintenance, "KEEP_LIMITS_S", 0.1)
+        replace(maintenance, "WATCH_JOBS_S", 0.1)
         replace(files, "SYNC_PAUSE_S", 0.0)
         # Or the end of this time would hide what a cancelled download fails to release.
         replace(cancellations, "CANCELLED_OPEN_S", 3600.0)

@@ -1,18 +1,21 @@
 """The rules of the disk, on a real daemon whose cache holds a fraction of what its users want.
 
 Seeded users get files, lists and directories, cancel, time out, pin, hold, remove and copy, while
-the daemon restarts and another program fills the disk. The model knows only what is protected from
-eviction:
+the daemon restarts and another program fills the disk. Some seeds add long jobs, array tasks and
+interactive shells. The model knows only what is protected from eviction:
 
 1. Each path that a call returns exists when the call ends, and has the content of its source.
 2. A call does not fall back if its files fit beside the protected copies.
 3. Pinned and held copies exist, and ``ls`` shows the pins.
 4. Once the node is quiet, the cache is within its limits, or has only protected copies.
-   ``max_age`` leaves only the pinned ones.
+   ``max_age`` leaves only those that are pinned or that a running job has got.
 5. ``ls`` accounts for the space that the cache takes.
 6. A job that is submitted again reads no chunk twice, and checks none unless the daemon restarted.
 7. A download that outlives its timeout stays while older copies can make room, whatever the shares.
 8. A quiet daemon has no source open.
+9. A job keeps each copy that it has got for as long as it has a process, unless ``rm`` removes it.
+   An interactive shell is no such process. Without one, the job protects nothing.
+10. No copy becomes a link to its original.
 
 ``DISK_SEEDS=100:400`` selects other seeds.
 """
@@ -24,7 +27,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from random import Random
 
@@ -36,7 +39,8 @@ from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
 from swarmcache.engine.wire.local import CachedFile, Ls
 from testbed.box import wait_until
 from testbed.fork_server import Forked
-from tests.support.lasting_jobs import Script
+from tests.support.job_claims import Claims
+from tests.support.lasting_jobs import BatchJob, Script, Shell, new_job_id
 from tests.support.local_daemons import PATIENCE_S, LocalDaemons
 from tests.support.swarm_helpers import random_bytes
 from tests.support.tight_disk import CAPACITY_BYTES, TightDisk
@@ -45,7 +49,8 @@ from tests.support.users import ANN, BEN, OWN_NAME
 pytestmark = pytest.mark.slow
 
 SEEDS = range(*map(int, os.environ.get("DISK_SEEDS", "0:12").split(":")))
-STEPS = 8
+STEPS, STEPS_WITH_JOBS = 8, 4
+JOBS_MAX = 3
 # All sizes are whole units, and each limit leaves half a unit more for the cache's overhead. A unit
 # is too large for a pack, and a quarter of it is not.
 UNIT_BYTES = 1280 << 10
@@ -128,6 +133,11 @@ def require_copy(copy, source):
         assert not (copy / file.relative_to(source)).samefile(file), f"{copy} was evicted"
 
 
+def links_into(top, cache_dir):
+    paths = (Path(above, name) for above, *names in os.walk(cache_dir) for name in chain(*names))
+    return [path for path in paths if path.resolve().is_relative_to(top)]
+
+
 def open_among(node, files):
     """Those of the files that the daemon has open."""
     opened = set()
@@ -173,6 +183,8 @@ class Get:
 class History:
     """A node and its users. The public methods below ``step`` are the possible steps."""
 
+    MIN_AGE_CHANCE = 0.4
+
     def __init__(self, stack, directory, sources, users, seed):
         self.stack, self.users, self.rng, self.numbers = stack, users, Random(seed), count()
         self.paths = sorted(sources.iterdir())
@@ -181,9 +193,10 @@ class History:
         self.results.chmod(0o777)
 
         self.usage_max_units = self.rng.randint(4, 7)
-        self.has_min_age = self.rng.random() < 0.4
+        self.has_min_age = self.rng.random() < self.MIN_AGE_CHANCE
         self.pins = {}  # the copy, by user and source
         self.holds = {}  # the hold, by source
+        self.claims = Claims()
         self.maybe_given = set()  # the user and source of each path that a job may have got
         self.is_overfull = False  # the disk has filled up during a call of this step
         self.running = []  # the calls that have not ended
@@ -236,9 +249,12 @@ class History:
     def _pinned(self):
         return {each for user, path in self.pins for each in stored(user, path)}
 
+    def _claimed(self):
+        return {each for user, path in self.claims.possible() for each in stored(user, path)}
+
     def _protected(self):
         """What may not be evicted. Unfinished downloads are in it only while a call waits."""
-        protected = self._pinned() | stored(None, *self.holds)
+        protected = self._pinned() | self._claimed() | stored(None, *self.holds)
         for call in self.running:
             protected |= stored(call.user, *call.paths)
         if self.has_min_age:
@@ -274,7 +290,7 @@ class History:
         return [row for row in self._ls(**options) if isinstance(row, CachedFile)]
 
     def settle(self):
-        """Wait until the node is quiet, and check rules 3 to 5 and 8."""
+        """Wait until the node is quiet, and check rules 3 to 5 and 8 to 10."""
         self.node.wait_until_idle()
         eventually(self._difference)
         eventually(lambda: open_among(self.node, files_of(*self.paths)))
@@ -283,6 +299,9 @@ class History:
             require_copy(copy, path)
         for path, hold in self.holds.items():
             require_copy(Path(hold.answer), path)
+        for path, copy in self.claims.certain():
+            require_copy(copy, path)
+        assert not (links := links_into(self.paths[0].parent, self.disk.cache_dir)), links
         assert "Traceback" not in self.node.said(), self.node.said()
 
     def _difference(self):
@@ -306,12 +325,19 @@ class History:
             return f"the cache takes {taken_units:.2f} units, but ls shows {sizes}"
         return ""
 
+    def run(self, steps):
+        for _ in range(steps):
+            self.step()
+            self.settle()
+        if self.rng.random() < 0.3:
+            self.expire()
+
     def expire(self):
-        """End with a ``max_age`` so short that only pinned copies survive."""
+        """End with a ``max_age`` so short that only pinned and claimed copies survive."""
         self._stop_daemon(kill=False)
         self._start_daemon(expiring=True)
 
-        allowed_bytes = (units_of(self._pinned()) + 0.5) * UNIT_BYTES
+        allowed_bytes = (units_of(self._pinned() | self._claimed()) + 0.5) * UNIT_BYTES
         eventually(lambda: self.disk.cached_bytes() > allowed_bytes and "max_age leaves files")
         self.settle()
 
@@ -495,7 +521,7 @@ class History:
             self.holds[path] = hold
 
     def rm(self, user):
-        """Remove some paths. Their pins go too: the daemon's user removes those of all users."""
+        """Remove some paths, with their pins and claims; the daemon's user those of all users."""
         paths = [path for path in self._some_paths() if path not in self.holds]
         if paths:
             print(f"  user {user} removes", *(path.name for path in paths))
@@ -503,6 +529,7 @@ class History:
         for owner, path in list(self.pins):
             if path in paths and user in (None, owner):
                 del self.pins[owner, path]
+        self.claims.remove(user, paths)
 
     def cp(self, user):
         source = self.rng.choice(list(filter(Path.is_file, self.paths)))
@@ -622,6 +649,123 @@ class History:
         return next(each for each in self._downloads() if each["path"] == str(file))
 
 
+class HistoryWithJobs(History):
+    """Before each step of ``History``, jobs that outlive their calls act, and room is needed."""
+
+    MIN_AGE_CHANCE = 0.15  # young copies stay anyway
+
+    def _job_gets(self, job, paths):
+        print(f"  {type(job).__name__} of user {job.user} gets", *(path.name for path in paths))
+        with self.claims.calling(job):
+            fitted = self._fits(job.user, paths)
+            copies = self._check_answers(job.user, paths, *job.get(paths), fitted=fitted)
+        self.claims.add(job, copies)
+
+    def _some_that_fit(self, user):
+        """One or two paths that fit, if there are such."""
+        paths = [path for path in self.paths if self._fits(user, [path])] or self.paths
+        return self.rng.sample(paths, min(len(paths), self.rng.randint(1, 2)))
+
+    def _new_job(self, kind, *arguments):
+        """The jobs get room, so that they have something to lose."""
+        self._leave_free(self.usage_max_units + 2)
+        while len(self.claims.jobs) >= JOBS_MAX:
+            self._end(self.claims.jobs[0])
+        job = self._start_job(kind, *arguments)
+        self._job_gets(job, self._some_that_fit(job.user))
+        return job
+
+    def _end(self, job):
+        print(f"  {type(job).__name__} of user {job.user} ends")
+        job.end()
+        self.claims.end(job)
+
+    def _pause(self, job):
+        print(f"  {type(job).__name__} of user {job.user} has no process")
+        job.pause()
+        self.claims.rest(job, may_be_forgotten=isinstance(job, BatchJob))
+
+    def _resume(self, job):
+        print(f"  {type(job).__name__} of user {job.user} has a process again")
+        job.resume()
+        self.claims.wake(job)
+
+    def _press(self):
+        """Make the daemon remove whatever it may, perhaps just after its start."""
+        if self.rng.random() < 0.3:
+            self.restart(None)
+
+        way = self.rng.choice(["get", "get", "fill", "forget"])
+        print("  pressure by", way)
+        if way == "get":
+            user = self.rng.choice(self.users)
+            self._take_room(user, without=[path for _, path in self.claims.possible()])
+            for path in self.rng.sample(self.paths, 3):
+                self._get(user, [path])
+        elif way == "fill":
+            self._leave_free(0)
+            self.settle()
+            self._leave_free(self.usage_max_units + 2)
+        else:
+            done = self.node.run("forget", "--unused-for=0", self.paths[0].parent)
+            assert done.returncode in (0, 1) and b"Traceback" not in done.stderr, done.stderr
+        self.settle()
+
+    # --- steps ----------------------------------------------------------------------------------
+
+    def step(self):
+        step = self.rng.choice(
+            [self.long_job, self.long_job, self.array, self.idle_shell, self.training_in_shell]
+            + 3 * [self.go_on] * bool(self.claims.jobs)
+        )
+        print(step.__name__)
+        step(self.rng.choice(self.users))
+        self._press()
+        super().step()
+
+    def long_job(self, user):
+        """A script, a batch job, or one whose only process has overwritten its variables."""
+        variables = {"SLURM_JOB_ID": new_job_id()}
+        kind, *arguments = self.rng.choice([(Script,), (BatchJob,), (Script, variables)])
+        self._new_job(kind, user, *arguments)
+
+    def array(self, user):
+        """Short tasks come and go beside a long one, whose input they share."""
+        variables = {"SLURM_ARRAY_JOB_ID": new_job_id()}
+        first = self._new_job(BatchJob, user, variables | {"SLURM_ARRAY_TASK_ID": "0"})
+        common = self.claims.paths_of(first)[:1]
+        for number in "123":
+            task = self._start_job(BatchJob, user, variables | {"SLURM_ARRAY_TASK_ID": number})
+            own = self.rng.choice([path for path in self.paths if path not in common])
+            self._job_gets(task, [*common, own])
+            self.settle()
+            self._end(task)
+
+    def idle_shell(self, _):
+        return self._new_job(Shell, self.directory / f"shell-{next(self.numbers)}")
+
+    def training_in_shell(self, user):
+        """It reads what was got at the prompt, and the prompt gets more beside it."""
+        shell = self.idle_shell(user)
+        self.settle()
+        self._resume(shell)
+        if self.rng.random() < 0.5:
+            self._job_gets(shell, self._some_paths())
+
+    def go_on(self, _):
+        """An earlier job gets more, ends, loses its last process, or has one again."""
+        job = self.rng.choice(self.claims.jobs)
+        way = self.rng.choice(["get", "end", "pause", "pause"])
+        if not job.is_running:
+            self._resume(job)
+        elif way == "get":
+            self._job_gets(job, self._some_paths())
+        elif way == "end" or isinstance(job, Script):
+            self._end(job)
+        else:
+            self._pause(job)
+
+
 def with_users(seed):
     """Every third seed has two ordinary users, and the others have only the daemon's."""
     if seed % 3 == 2:
@@ -632,12 +776,13 @@ def with_users(seed):
 @pytest.mark.parametrize(("seed", "users"), list(map(with_users, SEEDS)))
 def test_limits_and_pins_hold_and_what_fits_is_cached(root, sources, seed, users):
     with ExitStack() as stack:
-        history = History(stack, root.parent, sources, users, seed)
-        for _ in range(STEPS):
-            history.step()
-            history.settle()
-        if history.rng.random() < 0.3:
-            history.expire()
+        History(stack, root.parent, sources, users, seed).run(STEPS)
+
+
+@pytest.mark.parametrize(("seed", "users"), list(map(with_users, SEEDS)))
+def test_no_running_job_loses_a_path_and_the_limits_hold(root, sources, seed, users):
+    with ExitStack() as stack:
+        HistoryWithJobs(stack, root.parent, sources, users, seed).run(STEPS_WITH_JOBS)
 
 
 def test_a_cancelled_download_closes_its_source_and_goes_on_with_the_next(root):
