@@ -275,12 +275,6 @@ class ObjectFiles:
             unlink_if_there(name, self.fd)
             unlink_if_there(name + SUFFIX, self.fd)
 
-    def remove_manifest(self, version_id: VersionId) -> None:
-        """Remove the manifest of an object that was moved away."""
-        name = object_name(version_id) + SUFFIX
-        with disk_errors(f"remove {name}"):
-            unlink_if_there(name, self.fd)
-
 
 def read_if_sound(fd: int, size_bytes: int) -> bytes:
     """The first bytes of a file; empty on EIO, such as a bad sector. Raises other OSErrors."""

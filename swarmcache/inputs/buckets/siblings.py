@@ -1,7 +1,7 @@
 """The check of ``engine/client/files/siblings.py`` for a new copy of an object.
 
-An outdated copy beside it has no original to link to. It is fetched again if that adds little to
-the caller's wait. Any other file that differs from the bucket stays, with a warning.
+An outdated copy beside it is fetched again if that adds little to the caller's wait.
+Any other file that differs from the bucket stays, with a warning.
 
 Invariant: nothing is removed, because a running job may have the copy as its input.
 """
@@ -44,6 +44,8 @@ class _Sibling(NamedTuple):
 class ObjectSiblings(Siblings):
     """The entries beside a new copy of an object, and the objects that they come from."""
 
+    _time_step_ns = _SECOND_NS
+
     def __init__(
         self,
         connections: Connections,
@@ -58,9 +60,6 @@ class ObjectSiblings(Siblings):
         self._requested = requested
         self._budget_bytes = max(new.size_bytes, _BUDGET_MIN_BYTES)
         self._has_given_up = False
-
-    def _may_be_outdated(self, entry: os.stat_result) -> bool:
-        return entry.st_ctime_ns <= self._new.changed_ns + _SECOND_NS
 
     def _renew(self, names: Iterable[bytes], *, fetch: bool = True) -> bool:
         """Renew these files in batches, and return whether the others are worth a check too."""

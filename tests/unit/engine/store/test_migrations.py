@@ -2,8 +2,10 @@
 
 import errno
 import itertools
+import math
 import os
 import sqlite3
+import time
 import zlib
 from contextlib import closing
 from pathlib import Path
@@ -12,11 +14,16 @@ import msgspec
 import pytest
 
 from swarmcache.directories.store.extraction import Extractions
+from swarmcache.engine.client.files.link_names import replace_link
+from swarmcache.engine.logic.claims import Job
 from swarmcache.engine.store import cache_root, migrations
 from swarmcache.engine.store.cache_root import FORM
 from swarmcache.engine.store.index.schema import SCHEMA_VERSION
 from swarmcache.errors import CacheDirUnusable
-from tests.support.directories.cached_trees import ME, reopening
+from swarmcache.system.clock import boot_uuid
+from tests.support.directories.cached_trees import ME, Tree, reopening
+
+JOB = Job(ME.uid, "7")
 
 
 class Killed(BaseException):
@@ -180,3 +187,45 @@ def test_the_cache_of_a_later_release_is_refused_and_left_untouched(own, store_l
         reopen()
 
     assert contents() == before
+
+
+def store_claims_as_0_15_0(own, *lines):
+    (own / "form-2").unlink()
+    (own / "claims").write_bytes(msgspec.json.Encoder().encode_lines(lines))
+
+
+def old_claim(path):
+    return {"type": "claim", "boot": boot_uuid(), "job": JOB, "paths": [path], "keeps": False}
+
+
+@pytest.mark.parametrize(
+    ("selection", "claimed"), [(b"", b"/set"), (b"", b"/set/a"), (b"list", b"/set")]
+)
+def test_a_claim_of_0_15_0_keeps_the_copy_that_has_its_path(own, selection, claimed):
+    with reopening(own.parent) as reopen:
+        copy = Tree("/set", {"a": b"a"}, selection=selection).get(reopen())
+    store_claims_as_0_15_0(own, old_claim(claimed))
+
+    with reopening(own.parent) as reopen:
+        reopen().disks.all[0].retention.drop_older(math.inf, 0.0, 100)
+
+    assert (copy / "a").read_bytes() == b"a"
+
+
+def test_the_remains_of_a_directory_are_charged_and_go_when_their_job_ends(own):
+    with reopening(own.parent) as reopen:
+        top = Path(reopen().own_path(b"/set/a", ME)).parent
+    replace_link(bytes(top / "a"), b"/set/a")
+    (top / "added").write_text("by the job")
+    remains = {"type": "remains", "user": ME, "path": b"/set", "since_s": time.time() - 60}
+    store_claims_as_0_15_0(own, old_claim(b"/set"), remains | {"size_bytes": 8192, "inodes": 3})
+
+    with reopening(own.parent) as reopen:
+        reopen().look_after()
+        cache = reopen()
+        cache.look_after()
+        assert (sorted(os.listdir(top)), cache.status().used_bytes) == (["a", "added"], 8192)
+
+        cache.end_jobs([JOB])
+        cache.look_after()
+        assert (top.exists(), cache.status().used_bytes) == (False, 0)
