@@ -5,6 +5,7 @@ Imported on every cache hit: see ``local_socket.py``.
 
 from __future__ import annotations
 
+import os
 import select
 import time
 
@@ -264,6 +265,7 @@ class InFlight:
         """Send the request for one file. Raises NoDescriptor, DaemonUnavailable."""
         source = exchange.source
         fields |= self._call_fields(exchange)
+        fields["above_aliases"] = os.path.dirname(source.link) or None
         line = get_line(source.real_path, self.left_s(), progress=True, **fields)
         exchange.connection, exchange.reused = self._connections.send(line, source.fd)
         exchange.attempts += 1
@@ -273,7 +275,10 @@ class InFlight:
     def look_up(self, look_up: LookUp, tree: bytes | None) -> None:
         """Send a batch of open files. Raises NoDescriptor, DaemonUnavailable."""
         fds = [exchange.source.fd for exchange in look_up.files]
-        line = look_up_line(len(fds), self.left_s(), tree=tree, **self._call_fields(look_up))
+        fields = self._call_fields(look_up)
+        if links := [exchange.source.link for exchange in look_up.files if exchange.source.link]:
+            fields["above_aliases"] = os.path.commonpath(set(map(os.path.dirname, links)))
+        line = look_up_line(len(fds), self.left_s(), tree=tree, **fields)
         look_up.connection, _ = self._connections.send(line, *fds)
         self.heard(look_up)
         self.look_ups[look_up.connection.fileno()] = look_up

@@ -133,6 +133,20 @@ def test_a_job_keeps_its_file_when_the_directory_of_an_ended_job_is_evicted(node
         assert content(path) == content(data / "large")
 
 
+@pytest.mark.parametrize("count", [1, 40])
+def test_an_alias_keeps_the_cached_directory_that_it_is_in(node, data, count):
+    aliases = [data / "sub" / f"alias{number}" for number in range(count)]
+    for alias in aliases:
+        (target := data.with_name(f"{alias.name}.target")).write_text("target")
+        alias.symlink_to(target)
+
+    with job(node, *aliases) as path:
+        node.get(data)
+        fill(node)
+
+        assert path.read_text() == "target"
+
+
 def test_a_path_outlasts_a_killed_daemon(local, node, data, tmp_path):
     with job(node, data) as path:
         node.kill()

@@ -46,7 +46,7 @@ def test_an_outdated_copy_stays_only_for_a_keeper_that_is_spared(open_cache, kee
     if keeper == "earlier job of this cache":
         disk.dedicate_to_job(keeps_used=True, editable=False)
     elif keeper in ("resting job", "running job"):
-        cache.claim(Job(ME.uid, "7"), set(), ME, [bytes(path)])
+        cache.claim_files(Job(ME.uid, "7"), set(), ME, [bytes(path)])
         cache.hooks.running_among = lambda jobs: jobs if keeper == "running job" else set()
     elif keeper == "pin":
         cache.pin(VERSION_ID, ME.uid)

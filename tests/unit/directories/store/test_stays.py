@@ -35,7 +35,7 @@ def test_the_reasons_name_those_who_keep_a_copy(open_cache):
     key, large = cached.record.directory_id, cached.record.large_files[b"large"].version_id
     assert cache.why([key])[key].reasons == {Reason.YOUNG}
 
-    cache.claim(JOB, set(), ME, [bytes(copy)], b"")
+    cache.claim_directory(JOB, set(), ME, bytes(copy))
     cache.disks.hold(large, [OTHER_JOB])
     cache.pin(large, ANN.uid)
     stays = cache.why([key, large], in_use=[key])
@@ -51,8 +51,8 @@ def test_a_claim_rests_without_a_process_and_counts_again_with_one(open_cache):
     copy = Tree("/nfs/set", {"a": b"a"}).get(cache)
     store(cache, b"/nfs/file", b"file")
     file = copy.with_name("file")
-    cache.claim(JOB, set(), ME, [bytes(copy)], b"")
-    cache.claim(JOB, set(), ME, [bytes(file)])
+    cache.claim_directory(JOB, set(), ME, bytes(copy))
+    cache.claim_files(JOB, set(), ME, [bytes(file)])
     assert cache.review_claims() == set()
 
     running.add(JOB)
@@ -71,10 +71,10 @@ def test_a_small_file_keeps_the_directory_that_stores_it(open_cache, is_single_f
     file = Path(cache.own_path(b"/nfs/set/a", ME))
     if is_single_first:
         store(cache, b"/nfs/set/a", b"older")
-        cache.claim(JOB, set(), ME, [bytes(file)])
+        cache.claim_files(JOB, set(), ME, [bytes(file)])
     Tree("/nfs/set", {"a": b"a"}).get(cache)
     if not is_single_first:
-        cache.claim(JOB, set(), ME, [bytes(file)])
+        cache.claim_files(JOB, set(), ME, [bytes(file)])
 
     evict_all(cache)
 
@@ -84,7 +84,7 @@ def test_a_small_file_keeps_the_directory_that_stores_it(open_cache, is_single_f
 def test_a_large_file_does_not_keep_its_directory(open_cache):
     cache = open_cache()
     copy = Tree("/nfs/set", {"a": b"a", "large": LARGE}).get(cache)
-    cache.claim(JOB, set(), ME, [bytes(copy / "large")])
+    cache.claim_files(JOB, set(), ME, [bytes(copy / "large")])
 
     evict_all(cache)
 
@@ -95,7 +95,7 @@ def test_a_list_keeps_no_other_list_with_its_root(open_cache):
     cache = open_cache()
     copy = Tree("/nfs/set", {"a": b"a"}, selection=b"one").get(cache)
     Tree("/nfs/set", {"b": b"b"}, selection=b"other").get(cache)
-    cache.claim(JOB, set(), ME, [bytes(copy)], b"one")
+    cache.claim_directory(JOB, set(), ME, bytes(copy), b"one")
 
     evict_all(cache)
 

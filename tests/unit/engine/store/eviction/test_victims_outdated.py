@@ -217,7 +217,7 @@ def test_an_outdated_extraction_stays_while_a_job_has_it(open_cache, tmp_path, k
     unpacked(cache, 2)
     if keeper == "claim":  # of a job between two steps
         cache.hooks.running_among = lambda _: set()
-        cache.claim(Job(ME.uid, "7"), set(), ME, [bytes(old)], b"")
+        cache.claim_directory(Job(ME.uid, "7"), set(), ME, bytes(old))
     elif keeper == "view":
         (top / f"{VIEW_PREFIX.decode()}0" / old.relative_to(top)).mkdir(parents=True)
     elif keeper == "hit":
