@@ -33,6 +33,7 @@ class ClaimMarks:
                 " WHERE l.version_id = replica.version_id AND instr(?, ',' || l.uid || ','))",
                 [(path, f",{','.join(map(str, uids))},") for path, uids in uids_by_path.items()],
             )
+        self._database.shorten_log()
 
     def paths(self) -> list[bytes]:
         """The sources of all marked replicas."""

@@ -23,6 +23,7 @@ from itertools import groupby
 
 from swarmcache.chunks import FileVersion
 from swarmcache.directories.logic.plan import is_version
+from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.engine.layout.object_files import object_name
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.index.rows import Replica, Trust
@@ -49,7 +50,7 @@ class UserLinks:
         """Those versions that may be linked for a user although no request has just seen them.
 
         The name must be free, with nothing but directories above it. Each cached directory that
-        shows the name must list this version there, since a later scan may have found it deleted.
+        shows the name must have this version there, since a later scan may have found it deleted.
         """
         allowed: list[FileVersion] = []
         for directory, alike in groupby(versions, lambda version: parent_of(version.path)):
@@ -57,11 +58,18 @@ class UserLinks:
             is_new = self._is_free(user, directory)
             for version in alike:
                 path = version.path
-                entries = (cached.entry_at(path) for cached in copies if cached.shows(path))
-                is_listed = all(is_version(entry, version) for entry in entries)
+                is_listed = all(self._has(each, version) for each in copies if each.shows(path))
                 if is_listed and (is_new or self._is_free(user, path)):
                     allowed.append(version)
         return allowed
+
+    def _has(self, cached: CachedDirectory, version: FileVersion) -> bool:
+        """Whether a copy lists a version, or has got it as a guest since its last scan."""
+        if not (cached.ready and version.version_id in cached.record.guests):
+            return is_version(cached.entry_at(version.path), version)
+        replica = self._index.find(version.version_id)
+        is_later = replica is not None and replica.created_s > cached.record.scanned_s
+        return is_later or is_version(cached.entry_at(version.path), version)
 
     def _is_free(self, user: User, path: bytes) -> bool:
         try:

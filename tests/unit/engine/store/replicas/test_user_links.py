@@ -1,6 +1,7 @@
 """Only a request that has just seen the source replaces a name; background work undoes none."""
 
 import os
+import time
 from contextlib import closing
 
 import pytest
@@ -70,6 +71,23 @@ def test_a_repair_does_not_undo_the_update_of_a_directory(open_cache, damage, la
     finish(repair or begin(cache, VERSION), OLD)
 
     assert content(copy) == later | {"stays": b"1"}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_repair_restores_a_guest_unless_a_later_scan_has_missed_it(open_cache, is_deleted):
+    cache = open_cache()
+    Tree("/d", {"stays": b"1"}).get(cache)
+    path = store(cache, b"/d/file", OLD)
+    quarantine(cache, path, corrupt)
+    if is_deleted:
+        tree = Tree("/d", {"stays": b"1"})
+        assert cache.trees.lookup(
+            tree.source, ME, [], digest=tree.snapshot.digest, scanned_s=time.time()
+        )
+
+    finish(begin(cache, VERSION), OLD)
+
+    assert path.exists() != is_deleted
 
 
 def test_a_repair_does_not_replace_a_link_above_its_name(open_cache):
