@@ -1,4 +1,4 @@
-"""Removes the outdated copies that a client has found beside a new one.
+"""Handles the outdated copies that a client has found beside a new one.
 
 ``engine/client/files/siblings.py`` is the other side. It fetches those again that stay.
 """
@@ -7,59 +7,101 @@ from __future__ import annotations
 
 import os
 
+from swarmcache.directories.records.record import CachedDirectory
 from swarmcache.directories.store.dependents import redirect_links
 from swarmcache.directories.store.registry import Registry
 from swarmcache.directories.store.stays import Stays
-from swarmcache.directories.store.user_files import UserFiles, is_directory
+from swarmcache.directories.store.user_files import is_directory
 from swarmcache.engine.layout.user_tree import User
-from swarmcache.engine.wire.local import Outdated
+from swarmcache.engine.wire.local import Outdated, Treatment
+from swarmcache.values.paths import parent_of
 
 
-def remove_outdated(disk: Registry, path: bytes, request: Outdated, user: User) -> bool:
-    """Remove a user's copy as the request says. Returns whether it stays, still outdated.
+class OutdatedSiblings:
+    """Carries out one ``Outdated`` request on one disk. Methods raise LocalError."""
 
-    A job's own file is no copy. A directory still answers for its other files, and its next lookup
-    notices the gap. Raises LocalError.
-    """
-    editor, replicas = disk.editor, disk.replicas
-    # The lock keeps a new version from being linked between the check and the removal.
-    with disk.visiting(user, f"remove the copy of {os.fsdecode(path)!r}") as files, replicas.lock:
-        status = files.status(path)
-        if status is None or status.st_ino not in request.inodes or is_directory(status):
-            return False
-        if editor.is_of_job(files, path, status) or editor.is_work_file(files, path, status):
-            return False
+    def __init__(self, disk: Registry, user: User, request: Outdated) -> None:
+        self._disk = disk
+        self._user = user
+        self._request = request
+        self._stays = Stays(disk, disk.replicas.newest_evictable_s())
+        self._wanted: dict[CachedDirectory, bool] = {}
 
-        version_id = editor.replica_at(path, status)
-        if version_id and disk.is_held_singly(version_id):
-            return True
-        if version_id and user.uid in replicas.index.pinned_by(version_id):
-            return True
-        if request.spare == "all" or (request.spare == "wanted" and _is_wanted(disk, files, path)):
-            return True
+    def treat(self, path: bytes) -> bool:
+        """Remove or note the copy at a path. Returns whether it stays, still outdated.
 
-        redirect_links(disk, files, user, [path])
-        disk.owners.mark(user, path)
-        editor.remove(files, path)
-        owners = [cached for cached in disk.covering(user, path) if cached.owns(path)]
+        A job's own file is no copy. A directory still answers for its other files, and its next
+        lookup notices the gap.
+        """
+        disk, user, treatment = self._disk, self._user, self._request.treatment
+        editor, replicas = disk.editor, disk.replicas
+        may_go = treatment is Treatment.REMOVE or (
+            treatment is Treatment.REMOVE_UNWANTED and not self._is_wanted(path)
+        )
+
+        # The lock keeps a new version from being linked between the check and the removal.
+        with disk.visiting(user, f"remove {os.fsdecode(path)!r}") as files, replicas.lock:
+            status = files.status(path)
+            if status is None or status.st_ino not in self._request.inodes or is_directory(status):
+                return False
+            if editor.is_of_job(files, path, status) or editor.is_work_file(files, path, status):
+                return False
+
+            if treatment is Treatment.NOTE:
+                disk.unrenewed.setdefault((user, parent_of(path)), {})[path] = status.st_ino
+            version_id = editor.replica_at(path, status)
+            is_pinned = version_id and user.uid in replicas.index.pinned_by(version_id)
+            if not may_go or is_pinned or (version_id and disk.is_held_singly(version_id)):
+                return True
+
+            redirect_links(disk, files, user, [path])
+            disk.owners.mark(user, path)
+            editor.remove(files, path)
+            owners = [cached for cached in disk.covering(user, path) if cached.owns(path)]
+            for cached in owners:
+                disk.note_replaced(cached, [path])
+
         for cached in owners:
-            disk.note_replaced(cached, [path])
+            disk.save_replaced(cached)
+        return False
 
-    for cached in owners:
-        disk.save_replaced(cached)
+    def _is_wanted(self, path: bytes) -> bool:
+        """Whether a job may read a file, or the target of an alias."""
+        disk, user = self._disk, self._user
+        showing = (cached for cached in disk.covering(user, path) if cached.shows(path))
+        if any(map(self._is_wanted_directory, showing)):
+            return True
+
+        with disk.visiting(user, f"look at {os.fsdecode(path)!r}") as files:
+            path = (files.link_text(path) or path).removeprefix(disk.replicas.tree.directory(user))
+            version_id = disk.editor.replica_at(path, files.status(path))
+        if disk.replicas.hooks.job_start_s is not None:  # a job's own cache has no claims
+            return bool(version_id and self._stays.why([version_id])[version_id].reasons)
+        keys = disk.claim_keys(user, path)
+        jobs = {job for key in keys for job in disk.claims.jobs_on([user.uid], key)}
+        return bool(disk.claims.running_among(jobs))
+
+    def _is_wanted_directory(self, cached: CachedDirectory) -> bool:
+        """Whether anything keeps a directory. A resting claim counts: a job would miss a gap."""
+        if cached not in self._wanted:
+            disk, key = self._disk, cached.record.directory_id
+            self._wanted[cached] = bool(
+                disk.claims.jobs_on([self._user.uid], cached.record.claim_key)
+                or self._stays.why([key])[key].reasons
+                or disk.in_use([key])
+            )
+        return self._wanted[cached]
+
+
+def has_unrenewed(disk: Registry, user: User, directory: bytes) -> bool:
+    """Whether a directory still has a copy that a client has failed to renew. Raises LocalError."""
+    noted = disk.unrenewed.get((user, directory))
+    if noted is None:
+        return False
+
+    with disk.visiting(user, f"look at {os.fsdecode(directory)!r}") as files, disk.replicas.lock:
+        for path, inode in noted.items():
+            if (status := files.status(path)) and status.st_ino == inode:
+                return True
+        disk.unrenewed.pop((user, directory), None)
     return False
-
-
-def _is_wanted(disk: Registry, files: UserFiles, path: bytes) -> bool:
-    """Whether a cached directory or a running job has a file, or the target of an alias."""
-    user, replicas = files.user, disk.replicas
-    if any(cached.shows(path) for cached in disk.covering(user, path)):
-        return True
-
-    path = (files.link_text(path) or path).removeprefix(replicas.tree.directory(user))
-    if (start_s := replicas.hooks.job_start_s) is not None:  # a job's own cache has no claims
-        version_id = disk.editor.replica_at(path, files.status(path))
-        return bool(version_id and Stays(disk, start_s).why([version_id])[version_id].reasons)
-    keys = disk.claim_keys(user, path)
-    jobs = {job for key in keys for job in disk.claims.jobs_on([user.uid], key)}
-    return bool(disk.claims.running_among(jobs))

@@ -9,7 +9,7 @@ import os
 import time
 
 from swarmcache.engine.client.answers import Answer, NewCopy, NoCopy, Progress
-from swarmcache.engine.client.files.exchanges import Exchanges
+from swarmcache.engine.client.files.exchanges import Exchanges, reported
 from swarmcache.engine.client.files.source import Relayed
 from swarmcache.engine.client.names import absolute
 from swarmcache.engine.client.threads import (
@@ -21,6 +21,7 @@ from swarmcache.engine.client.threads import (
     stream,
     time_left_s,
 )
+from swarmcache.errors import ReasonCode
 from swarmcache.system.lazy_imports import IMPORTING
 from swarmcache.values.locations import DATA_VARIABLE
 
@@ -131,15 +132,25 @@ class SiblingCheck:
         self._follower: Follower | None = None
         self._namesakes: Namesakes | None = None
         self._requested: set[bytes] = set()
+        self._unrenewed: dict[str, Answer] = {}  # ``Siblings.unrenewed``, by directory
 
     def run(self, answers: Iterable[Answer]) -> Iterator[Answer]:
-        """Yield each answer once its siblings are current."""
+        """Yield each answer once its siblings are current, and else a fallback."""
         for answer in answers:
             if isinstance(answer, NewCopy):
                 self._check(answer)
+            if self._unrenewed and (failure := self._unrenewed.get(os.path.dirname(answer))):
+                yield self._fall_back(answer, failure)
+                continue
             if answer.cached and DATA_VARIABLE in os.environ:
                 self._follow(answer)
             yield answer
+
+    def _fall_back(self, answer: Answer, failure: Answer) -> Answer:
+        asked, code = os.fsencode(answer.asked), failure.reason_code or ReasonCode.SOURCE_CHANGED
+        reason = f"the copy of {failure.asked!r} beside it is outdated: {failure.reason}"
+        original = Answer(asked, absolute(asked), reason=reason, reason_code=code)
+        return reported(self._request.connections, original)
 
     def _follow(self, answer: Answer) -> None:
         with IMPORTING:
@@ -173,6 +184,8 @@ class SiblingCheck:
             if is_file:
                 siblings.complete_directory()
             siblings.check()
+        if siblings.unrenewed is not None:
+            self._unrenewed[os.path.dirname(new)] = siblings.unrenewed
 
 
 class Held:

@@ -118,6 +118,7 @@ def fill(node, sources, room_bytes):
     """Cache as many old single files as the room takes."""
     files = sorted((sources / "old").iterdir())[: room_bytes // OLD_BYTES - 4]
     with Client(node.socket) as client:
+        client.connections.claims = False
         for start in range(0, len(files), 8):
             list(client.get_many(files[start : start + 8], strict=True))
     node.wait_until_idle()

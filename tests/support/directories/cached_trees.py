@@ -14,7 +14,7 @@ from swarmcache.disk import Cache
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.store.cache_dir import CacheDir
 from swarmcache.engine.store.space import UNCOUNTED_MAX_BYTES
-from swarmcache.engine.wire.local import Outdated
+from swarmcache.engine.wire.local import Outdated, Treatment
 from swarmcache.engine.wire.snapshot import DirectorySource, Entry, Kind, Snapshot, encode_snapshot
 
 ME = User(os.geteuid(), "me")
@@ -96,10 +96,10 @@ def store(cache, path, data, user=ME, version=None):
     return Path(partial.publish([user])[user.uid])
 
 
-def remove_outdated(cache, path, user=ME, spare="none"):
+def remove_outdated(cache, path, user=ME, treatment=Treatment.REMOVE):
     """Report a copy as outdated, as the check of its siblings does. Returns whether it stays."""
-    request = Outdated([bytes(path)], [path.lstat().st_ino], spare)
-    return cache.trees.remove_outdated(bytes(path), request, user)
+    request = Outdated([bytes(path)], [path.lstat().st_ino], treatment)
+    return bool(cache.trees.treat_outdated(request, user))
 
 
 def content(top):

@@ -19,7 +19,7 @@ from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
-from swarmcache.engine.wire.local import Outdated, Pin
+from swarmcache.engine.wire.local import Outdated, Pin, Treatment
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
@@ -265,7 +265,7 @@ def test_a_first_copy_leaves_no_outdated_copy_in_a_small_directory(client, tmp_p
 def test_an_unlinked_neighbour_is_not_transferred_again_if_it_was_current(client, tmp_path):
     copy = get(client, write(tmp_path / "part", "old"))
 
-    list(ask(client.connections, Outdated([bytes(copy)], [copy.stat().st_ino], "none")))
+    list(ask(client.connections, Outdated([bytes(copy)], [copy.stat().st_ino], Treatment.REMOVE)))
 
     assert not os.path.lexists(copy)
     assert client.get(tmp_path / "part").hit
@@ -276,7 +276,7 @@ def test_removal_by_inode_spares_a_version_that_arrived_meanwhile(client, tmp_pa
     outdated = copy.stat().st_ino
     get(client, write(tmp_path / "part", "newer"))
 
-    list(ask(client.connections, Outdated([bytes(copy)], [outdated], "none")))
+    list(ask(client.connections, Outdated([bytes(copy)], [outdated], Treatment.REMOVE)))
 
     assert copy.read_text() == "newer"
 
@@ -524,16 +524,21 @@ def test_an_outdated_sibling_is_fetched_for_a_job_and_else_removed(
     assert not has_job or (copy.read_text(), copy.samefile(labels)) == ("newer", False)
 
 
-def test_an_outdated_sibling_whose_fetch_fails_is_removed_and_named(client, tmp_path):
-    data, labels = (write(tmp_path / name, "old") for name in ("data", "labels"))
-    copy = get_list(client, [labels, data])
-    write(labels, "newer")
+@pytest.mark.parametrize("count", [1, 40])
+def test_a_sibling_that_cannot_be_renewed_stays_and_the_caller_gets_originals(
+    client, tmp_path, count
+):
+    labels, *files = (write(tmp_path / f"set/{number}", "old") for number in range(count + 1))
+    copy = get_list(client, [labels, *files])
+    for path in (labels, files[0]):
+        write(path, "newer")
     refused = [Answer(bytes(labels), bytes(labels), reason="no room")]
 
-    with mock.patch.object(
-        siblings.Siblings, "_get", lambda _, paths, links: refused[: len(paths)]
-    ):
-        answer = client.get(write(data, "newer"))
+    with mock.patch.object(siblings.Siblings, "_get", lambda _, paths, __: refused[: len(paths)]):
+        for _ in ("a miss", "a hit"):
+            answers = client.get_many(files)
+            assert answers == list(map(str, files))
+            assert "0' beside it is outdated: no room" in answers[0].reason
+    assert copy.read_text() == "old"
 
-    assert not os.path.lexists(copy)
-    assert "labels' is gone: no room" in answer.reason
+    assert get_list(client, files).with_name(copy.name).read_text() == "newer"

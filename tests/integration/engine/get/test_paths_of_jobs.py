@@ -147,6 +147,29 @@ def test_an_alias_keeps_the_cached_directory_that_it_is_in(node, data, count):
         assert path.read_text() == "target"
 
 
+def test_an_alias_keeps_the_target_that_another_job_gives_it(node, data):
+    (alias := data.with_name("latest")).symlink_to(data / "sub/small")
+    with job(node, alias) as path:
+        alias.unlink()
+        alias.symlink_to(data / "large")
+        node.get(alias)
+
+        assert not fill(node)
+        assert content(path) == content(data / "large")
+
+
+@pytest.mark.parametrize("also", [None, "", "other"])
+def test_rm_of_a_jobs_only_file_ends_its_claim_on_the_directory(node, data, also):
+    (data / "other").write_text("other")
+    node.get(data)
+    with job(node, data / "sub/small", *([] if also is None else [data / also])):
+        assert not fill(node)
+
+        assert node.run("rm", data / "sub/small").returncode == 0
+
+        assert fill(node) == (also is None)
+
+
 def test_a_path_outlasts_a_killed_daemon(local, node, data, tmp_path):
     with job(node, data) as path:
         node.kill()

@@ -6,56 +6,67 @@ from pathlib import Path
 import pytest
 
 from swarmcache.engine.logic.claims import Job
-from swarmcache.engine.wire.local import Outdated
+from swarmcache.engine.wire.local import Outdated, Treatment
 from tests.support.directories.cached_trees import (
     Tree,
     open_cache,
     remove_outdated,
     store,
+    user_of,
     version_of,
 )
 from tests.support.disk_helpers import ME
 
 __all__ = ["open_cache"]  # fixture
 VERSION_ID = version_of(b"/d/file", b"old").version_id
-# The least that a request must spare for a copy with each keeper to stay.
-SPARES = ["none", "wanted", "all"]
+KEPT = {Treatment.KEEP, Treatment.NOTE}
+WANTED = {*KEPT, Treatment.REMOVE_UNWANTED}
+# The treatments after which a copy stays.
 KEEPERS = {
-    "nothing": "all",
-    "resting job": "all",
-    "earlier job of this cache": "all",
-    "running job": "wanted",
-    "job of this cache": "wanted",
-    "directory": "wanted",
-    "pin": "none",
-    "hold": "none",
+    "nothing": KEPT,
+    "resting job": KEPT,
+    "earlier job of this cache": KEPT,
+    "old directory": KEPT,
+    "running job": WANTED,
+    "job of this cache": WANTED,
+    "young directory": WANTED,
+    "resting job's directory": WANTED,
+    "used directory": WANTED,
+    "pin": set(Treatment),
+    "hold": set(Treatment),
 }
 
 
-@pytest.mark.parametrize("spare", SPARES)
+@pytest.mark.parametrize("treatment", Treatment)
 @pytest.mark.parametrize("keeper", KEEPERS)
-def test_an_outdated_copy_stays_only_for_a_keeper_that_is_spared(open_cache, keeper, spare):
-    cache = open_cache()
+def test_an_outdated_copy_stays_only_for_a_keeper(open_cache, keeper, treatment):
+    cache = open_cache(min_age_s=3600 if keeper == "young directory" else 0)
     (disk,) = cache.disks.all
     path = Path(cache.own_path(b"/d/file", ME))
     if keeper == "job of this cache":
         disk.dedicate_to_job(keeps_used=True, editable=False)
-    Tree("/d", {"file": b"old"}).get(cache) if keeper == "directory" else store(
-        cache, b"/d/file", b"old"
-    )
+    if keeper.endswith("directory"):
+        Tree("/d", {"file": b"old"}).get(cache)
+    else:
+        store(cache, b"/d/file", b"old")
     if keeper == "earlier job of this cache":
         disk.dedicate_to_job(keeps_used=True, editable=False)
     elif keeper in ("resting job", "running job"):
         cache.claim_files(Job(ME.uid, "7"), set(), ME, [bytes(path)])
         cache.hooks.running_among = lambda jobs: jobs if keeper == "running job" else set()
+    elif keeper == "resting job's directory":
+        cache.claim_directory(Job(ME.uid, "7"), set(), ME, bytes(path.parent))
+        cache.hooks.running_among = lambda _: set()
     elif keeper == "pin":
         cache.pin(VERSION_ID, ME.uid)
     elif keeper == "hold":
         cache.disks.hold(VERSION_ID)
 
-    stays = remove_outdated(cache, path, spare=spare)
+    with user_of(path.parent if keeper == "used directory" else "/"):
+        stays = remove_outdated(cache, path, treatment=treatment)
 
-    assert stays == os.path.lexists(path) == (SPARES.index(spare) >= SPARES.index(KEEPERS[keeper]))
+    assert stays == os.path.lexists(path) == (treatment in KEEPERS[keeper])
+    assert cache.trees.has_unrenewed_beside(ME, b"/d/other") == (treatment is Treatment.NOTE)
 
 
 @pytest.mark.parametrize("entry", ["added", "writable", "directory", "other inode", "missing"])
@@ -67,7 +78,7 @@ def test_what_is_no_outdated_copy_is_left_alone_and_not_fetched(open_cache, entr
     path = copy / {"writable": "lock.mdb", "other inode": "file"}.get(entry, entry)
     inode = 1 if entry in ("other inode", "missing") else path.stat().st_ino
 
-    for spare in SPARES:
-        assert not cache.trees.remove_outdated(bytes(path), Outdated([b"/"], [inode], spare), ME)
+    for treatment in Treatment:
+        assert cache.trees.treat_outdated(Outdated([bytes(path)], [inode], treatment), ME) == []
 
     assert path.exists() == (entry != "missing")
