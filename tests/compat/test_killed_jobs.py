@@ -60,6 +60,8 @@ def test_a_jobs_tree_stays_until_the_job_has_released_its_lock(release_since_0_1
     top = stored.make_users_directory(root)
     stored.unpack(release_since_0_15 / "view.tar.gz", top)
     (lock,) = top.glob("*.lock")
+    # The jobs of concurrent tests may name the same directories, which would keep the tree.
+    lock.write_bytes(lock.read_bytes().replace(b".paths", b"-%d.paths" % os.getpid()))
     os.utime(lock, (1, 1))
     tree = lock.with_suffix("")
 
