@@ -349,8 +349,7 @@ def test_a_timeout_during_the_scan_gives_the_slot_back(cluster, tree, monkeypatc
 
 
 @pytest.mark.slow
-def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path, monkeypatch):
-    monkeypatch.setenv("SLURM_JOB_ID", "ended")  # no process has started with it
+def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path):
     for number in range(300):
         put(tmp_path / f"sources/tree/{number}", 16 << 10)
     other = put(tmp_path / "sources/other", 4 << 20)
@@ -360,9 +359,8 @@ def test_the_daemon_removes_the_rest_of_an_evicted_directory(tmp_path, monkeypat
         daemons.start_tracker()
         node = daemons.start_daemon("a", settings)
         with Client(node.socket) as client:
+            client.connections.claims = False
             copy = Path(client.get(other.with_name("tree"), strict=True))
-            claims = node.cache_dir / ".swarmcache/claims"
-            wait_until(lambda: not claims.exists(), 60, "the end of the job")
             client.get(other, strict=True)
         assert not copy.exists()
         wait_until(lambda: not any(node.cache_dir.glob("*/.swarmcache-evicted-*")), 30, "removal")

@@ -31,7 +31,9 @@ def node(tmp_path_factory):
 
 @pytest.fixture
 def client(node):
+    """A client without claims, which would hide the other protections."""
     with Client(node.socket) as client:
+        client.connections.claims = False
         yield client
 
 

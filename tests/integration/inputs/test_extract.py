@@ -197,6 +197,8 @@ def test_the_path_of_an_archive_selects_its_extraction(node, client, tmp_path):
 
     client.extract(archive)
     node.run("forget", "--unused-for", "0", archive)
+    assert unpacked(node, archive) != [], "this job has got it"
+    node.run("forget", "--force", "--unused-for", "0", archive)
     assert unpacked(node, archive) == []
 
 

@@ -68,7 +68,9 @@ def client(node: LocalNode) -> Iterator[swarmcache.Client]:
 
 @pytest.fixture
 def tight_client(tight_node: LocalNode) -> Iterator[swarmcache.Client]:
+    """A client without claims, so that only holds keep a copy."""
     with swarmcache.Client(bytes(tight_node.socket)) as client:
+        client.connections.claims = False
         yield client
 
 
