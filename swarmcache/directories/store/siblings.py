@@ -66,7 +66,7 @@ class OutdatedSiblings:
         return False
 
     def _is_wanted(self, path: bytes) -> bool:
-        """Whether a job may read a file, or the target of an alias."""
+        """Whether a job may read a file, or the target of an alias. Resting claims count."""
         disk, user = self._disk, self._user
         showing = (cached for cached in disk.covering(user, path) if cached.shows(path))
         if any(map(self._is_wanted_directory, showing)):
@@ -77,12 +77,10 @@ class OutdatedSiblings:
             version_id = disk.editor.replica_at(path, files.status(path))
         if disk.replicas.hooks.job_start_s is not None:  # a job's own cache has no claims
             return bool(version_id and self._stays.why([version_id])[version_id].reasons)
-        keys = disk.claim_keys(user, path)
-        jobs = {job for key in keys for job in disk.claims.jobs_on([user.uid], key)}
-        return bool(disk.claims.running_among(jobs))
+        return any(disk.claims.jobs_on([user.uid], key) for key in disk.claim_keys(user, path))
 
     def _is_wanted_directory(self, cached: CachedDirectory) -> bool:
-        """Whether anything keeps a directory. A resting claim counts: a job would miss a gap."""
+        """Whether anything keeps a directory, or a job that is between two steps has it."""
         if cached not in self._wanted:
             disk, key = self._disk, cached.record.directory_id
             self._wanted[cached] = bool(

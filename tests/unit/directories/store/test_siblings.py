@@ -24,7 +24,7 @@ WANTED = {*KEPT, Treatment.REMOVE_UNWANTED}
 # The treatments after which a copy stays.
 KEEPERS = {
     "nothing": KEPT,
-    "resting job": KEPT,
+    "resting job": WANTED,
     "earlier job of this cache": KEPT,
     "old directory": KEPT,
     "running job": WANTED,
