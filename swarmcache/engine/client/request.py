@@ -183,6 +183,7 @@ class SiblingCheck:
             self._checked.add(key)
             if is_file:
                 siblings.complete_directory()
+                siblings.restore_hidden()
             siblings.check()
         if siblings.unrenewed is not None:
             self._unrenewed[os.path.dirname(new)] = siblings.unrenewed

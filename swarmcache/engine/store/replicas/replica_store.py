@@ -21,7 +21,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from swarmcache.chunks import FileVersion, Manifest, sparse_data_bytes
@@ -58,10 +58,15 @@ class Damaged:
 
 @dataclass(frozen=True, slots=True)
 class Hidden:
-    """The links that a repair may restore: their source's directory, and their users."""
+    """The links that a repair may restore: their source's directory, and their users.
+
+    ``given_up``: former ``users`` who have got a file beside it, and whose clients are yet to hear
+    of this one.
+    """
 
     directory: bytes
     users: set[User]
+    given_up: set[User] = field(default_factory=set)
 
 
 class ViewLinks(Protocol):
@@ -276,6 +281,10 @@ class ReplicaStore:
         """The users whose links are hidden, and whom no request has unlinked since."""
         hidden = self.hidden.get(version_id)
         return [user for user in self.index.links(version_id) if hidden and user in hidden.users]
+
+    def hidden_in(self, directory: bytes) -> dict[VersionId, Hidden]:
+        """The hidden replicas whose sources are in a directory. Needs no lock."""
+        return {key: it for key, it in self.hidden.copy().items() if it.directory == directory}
 
     def withdraw(self, version_id: VersionId) -> tuple[FileVersion, Manifest] | None:
         """Stop serving a replica for a check, and return its manifest; None if it is of no use.

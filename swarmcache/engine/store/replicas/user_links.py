@@ -94,11 +94,13 @@ class UserLinks:
         """Let no repair restore a link beside these new ones.
 
         A request compares the files beside a new link with their sources, and misses a hidden one.
+        Its client requests that instead; see ``single_files.take_given_up``.
         """
         directories = set(map(parent_of, paths)) if self._store.hidden else ()
         for hidden in self._store.hidden.values():
-            if hidden.directory in directories:
-                hidden.users.discard(user)
+            if hidden.directory in directories and user in hidden.users:
+                hidden.given_up.add(user)
+                hidden.users.remove(user)
 
     @contextmanager
     def linking(self, replica: Replica, users: Sequence[User]) -> Iterator[list[User]]:

@@ -19,9 +19,10 @@ from swarmcache.engine.client.files.siblings import SAMPLE_MAX
 from swarmcache.engine.client.request import Request
 from swarmcache.engine.client.route import SELECTION_FILES_MIN, get_answers
 from swarmcache.engine.daemon.upkeep.maintenance import SWEEP_STEPS
-from swarmcache.engine.wire.local import Outdated, Pin, Treatment
+from swarmcache.engine.wire.local import Outdated, Pin, Treatment, Verify
 from testbed.box import wait_until
 from tests.support.directories.kept_files import touch
+from tests.support.engine.store.repairs import corrupt
 from tests.support.local_daemons import COMMAND, PACKAGE_PARENT, PATIENCE_S, LocalDaemons
 
 LARGE_BYTES = 2 << 20  # not packed
@@ -214,6 +215,25 @@ def test_a_new_version_leaves_no_outdated_copy_beside_it(client, tmp_path):
     assert found == {**expected, "output": "written by the job"}
     assert all(answer.hit for answer in client.get_many(unchanged))
     assert not get(client, files["changed"]).is_symlink()
+
+
+@pytest.mark.parametrize("later", ["o" * LARGE_BYTES, "newer", None], ids=["same", "new", "gone"])
+def test_a_pinned_copy_under_repair_is_renewed_beside_a_new_file(client, tmp_path, later):
+    pinned = write(tmp_path / "pinned", "o" * LARGE_BYTES)
+    copy = get(client, pinned)
+    list(ask(client.connections, Pin([bytes(pinned)])))
+    corrupt(copy)
+    list(ask(client.connections, Verify([bytes(pinned)])))
+    assert not copy.exists()
+    if later is None:
+        pinned.unlink()
+    elif later != pinned.read_text():
+        write(pinned, later)
+
+    get(client, write(tmp_path / "other", "other"))
+
+    is_current = (copy.read_text() if copy.exists() else None) == later
+    assert is_current
 
 
 @pytest.mark.parametrize("main_bytes", [1, LARGE_BYTES])
