@@ -26,6 +26,7 @@ from swarmcache.engine.store.replicas.index_rebuild import IndexRebuild
 from swarmcache.errors import LocalError
 from swarmcache.system.files.disk_calls import SharedFile, Stamp, disk_errors, write_file
 from swarmcache.system.files.sparse import SparseWriter
+from swarmcache.values.ids import VersionId
 
 
 class EditedByJob(LocalError):
@@ -167,6 +168,16 @@ class Repairs:
         with self._store.lock:
             if (replica := self._replica_of(repair)) is not None:
                 self._store.hide(replica)
+
+    def unhide(self, version_id: VersionId) -> None:
+        """Restore the hidden links of a replica that was found intact. Needs the lock."""
+        if version_id not in self._store.hidden:
+            return
+        replica, stored = self._index.find(version_id), self._objects.manifest(version_id)
+        if replica is not None and stored is not None:
+            waiting = self._store.hidden_users(version_id)
+            link_download(self._registry, replica, stored[0], time.monotonic(), (), waiting)
+        self._store.repaired(version_id)
 
     def relieve(self, partial: Partial) -> bool:
         """A repair overwrites blocks that it has, so it evicts nothing."""

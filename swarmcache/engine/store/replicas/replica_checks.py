@@ -41,8 +41,10 @@ def no_pause(size_bytes: int) -> None:
 class ReplicaChecks:
     """Syncs and verifies the replicas of one cache directory. Thread-safe."""
 
-    def __init__(self, store: ReplicaStore) -> None:
+    def __init__(self, store: ReplicaStore, unhide: Callable[[VersionId], None]) -> None:
+        """``unhide`` restores the hidden links of an intact replica, under the store's lock."""
         self._store = store
+        self._unhide = unhide
         self._index = store.index
         self._objects = store.objects
         self._durability = store.root.durability
@@ -173,6 +175,11 @@ class ReplicaChecks:
         check a replica is invisible to ``lookup``, but ``begin`` resumes it. ``after_piece``: as
         for ``verify``. Raises LocalError if the disk fails.
         """
+        for version_id in self._index.untrusted_ids():
+            after_piece(0)
+            with self._store.lock:
+                self._store.recall_hidden(version_id)
+
         good: list[VersionId] = []
         began_s = time.monotonic()
         for version_id in self._index.untrusted_ids():
@@ -214,4 +221,5 @@ class ReplicaChecks:
                 self._objects.finish(fd, replica.stamp.mtime_ns)
                 stamp = Stamp.of(os.fstat(fd))
                 self._index.settle(version_id, stamp, Trust.WRITTEN, verified_s=time.time())
+                self._unhide(version_id)
                 return True

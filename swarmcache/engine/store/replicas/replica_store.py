@@ -266,16 +266,30 @@ class ReplicaStore:
         """
         version_id, path = replica.version_id, replica.path
         if version_id not in self.hidden:
-            pins = self.index.pinned_by(version_id)
-            users = self.index.links(version_id)
-            keepers = {user for user in users if user.uid in pins or (user, path) in self.copies}
-            self.hidden[version_id] = Hidden(parent_of(path), keepers)
+            self.hidden[version_id] = Hidden(parent_of(path), self._keepers(replica))
 
         linked = self.tree.linked_users(self.tree.users(), path, replica.stamp.inode)
         self.hidden[version_id].users.update(linked)
         self.unlink_all(replica)
         with suppress(NoSpace):  # a rebuilt index may lack some of the links
             self.index.doubt(version_id, linked)
+
+    def recall_hidden(self, version_id: VersionId) -> None:
+        """Note the links of pins and directories that an earlier run has left hidden.
+
+        Needs the lock. Raises LocalError.
+        """
+        replica = self.index.find(version_id)
+        if replica is None or replica.trusted or self.is_quarantined(version_id):
+            return
+        path = replica.path
+        if users := {u for u in self._keepers(replica) if self.tree.linked_inode(u, path) is None}:
+            self.hidden.setdefault(version_id, Hidden(parent_of(path), users))
+
+    def _keepers(self, replica: Replica) -> set[User]:
+        """The users who keep a replica through a pin or a cached directory."""
+        pins, users = self.index.pinned_by(replica.version_id), self.index.links(replica.version_id)
+        return {user for user in users if user.uid in pins or (user, replica.path) in self.copies}
 
     def hidden_users(self, version_id: VersionId) -> list[User]:
         """The users whose links are hidden, and whom no request has unlinked since."""

@@ -146,6 +146,29 @@ def test_after_a_restart_a_repair_restores_the_link_of_a_kept_copy(open_cache, k
     assert path.exists() == (keeper != "nothing")
 
 
+@pytest.mark.parametrize("then", ["recovery", "a get beside it"])
+@pytest.mark.parametrize("keeper", ["pin", "directory", "nothing"])
+def test_after_a_restart_an_intact_kept_copy_gets_its_link_back(open_cache, keeper, then):
+    cache = open_cache()
+    path = store(cache, b"/d/file", OLD)
+    if keeper == "pin":
+        cache.pin(VERSION.version_id, ME.uid)
+    elif keeper == "directory":
+        Tree("/d", {"file": OLD}).get(cache)
+    quarantine(cache, path, lambda path: os.utime(path, (1, 1)))
+    assert not path.exists()
+    cache = open_cache()
+
+    def while_hashing(size_bytes):
+        if size_bytes and then == "a get beside it":
+            store(cache, b"/d/sibling", b"new")
+
+    list(cache.recover_undurable(while_hashing))
+
+    assert path.exists() == (keeper != "nothing" and then == "recovery")
+    assert cache.lookup(VERSION, ME) == str(path)
+
+
 def store_in_a_batch(cache, path, data, meanwhile=lambda: None):
     version = version_of(path, data)
     [batch] = cache.begin_batch([version], CHUNK_SIZE_MIN_BYTES, ME.name)
