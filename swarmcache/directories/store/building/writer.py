@@ -14,7 +14,7 @@ the lock of the replicas, which requests for single files take as well.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from contextlib import ExitStack
 from functools import partial
 from itertools import groupby
@@ -241,10 +241,17 @@ class Writer:
         return True
 
     def put_pack(
-        self, pack: memoryview, files: list[PackedFile], linked: Set[bytes], *, fresh: bool
+        self,
+        pack: memoryview,
+        files: list[PackedFile],
+        linked: Set[bytes],
+        further_names: Mapping[bytes, list[Entry]],
+        *,
+        fresh: bool,
     ) -> list[Entry]:
         """Write small files of a pack, except those that are ``linked`` already.
 
+        ``further_names``: by file, the hard links that would keep its former version on the disk.
         ``fresh``: no job can have been given any name in the copy, so no rename is needed.
 
         Returns the files that single requests have cached as replicas meanwhile.
@@ -263,6 +270,9 @@ class Writer:
                 data = pack[offset : offset + entry.size_bytes]
                 if self._put_small(entry, data, writable=entry.name in writable):
                     adopted.append(entry)
+                    continue
+            for link in further_names.get(entry.name, ()):
+                self.put_link(self._listing.index_of(link.name), link)
         return adopted
 
     def _owned_among(self, files: list[PackedFile], skipped: Set[bytes]) -> list[PackedFile]:

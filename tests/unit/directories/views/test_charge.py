@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import NoSpace
 from tests.support.directories.cached_trees import ME, MIB, Tree, open_cache, store, version_of
 from tests.support.run.views import Job
@@ -166,3 +167,37 @@ def test_a_tree_is_charged_for_a_directory_as_soon_as_that_is_removed(open_cache
     disk.remove(disk.acquire(disk.all()[0].record))
 
     assert charged_datasets(job) == 1
+
+
+def dataset_with_second_names(version, prefix="twin"):
+    files = {f"all/{n}": bytes(MIB // 2 - version) for n in range(8)}
+    twins = [
+        Entry(f"{prefix}{n}".encode(), Kind.HARD_LINK, target=name.encode())
+        for n, name in enumerate(files)
+    ]
+    return Tree("/d", files, extra=twins)
+
+
+def test_an_update_of_files_with_second_names_takes_their_room_once(open_cache):
+    cache, new = open_cache(room_mib=6, min_age_s=3600), dataset_with_second_names(1)
+    copy = dataset_with_second_names(0).get(cache)
+
+    build = new.begin(cache)
+    new.fill(cache, build)
+    assert stored_bytes(Job(cache)) < 6 * MIB
+    build.commit()
+
+    assert (copy / "twin0").samefile(copy / "all/0")
+    assert (copy / "twin0").read_bytes() == new.files[b"all/0"]
+    assert new.is_hit(cache, exact=True)
+
+
+@pytest.mark.parametrize("keeper", ["tree", "former name"])
+def test_a_file_with_second_names_frees_no_room_while_another_name_stays(open_cache, start, keeper):
+    cache = open_cache(room_mib=6, min_age_s=3600)
+    dataset_with_second_names(0).get(cache)
+    if keeper == "tree":
+        start(cache)
+
+    with pytest.raises(NoSpace):
+        dataset_with_second_names(1, "twin" if keeper == "tree" else "renamed").get(cache)
