@@ -20,7 +20,7 @@ from swarmcache.directories.records.owners import ScanView
 from swarmcache.directories.records.record import ExactCheck, LargeFile, Listing, Record, Scope
 from swarmcache.directories.store.file_digests import changed_files
 from swarmcache.directories.store.registry import Registry
-from swarmcache.directories.store.surplus import Census
+from swarmcache.directories.store.surplus import Census, is_of_single_request
 from swarmcache.directories.store.user_files import UserFiles, is_directory, is_writable
 from swarmcache.engine.layout.user_tree import User
 from swarmcache.engine.wire.snapshot import Entry, Kind
@@ -132,6 +132,12 @@ class CopyCheck:
         """Whether the status of a segment's small file shows that its content is unchanged."""
         written_ns = self.written_ns(index)
         return status.st_ctime_ns <= written_ns or self._is_only_relinked(index, status, written_ns)
+
+    def is_as_written(self, index: int, path: bytes, status: os.stat_result) -> bool:
+        """``is_untouched`` for any entry at the path of a small file, which may be a replica."""
+        return self.is_untouched(index, status) and not is_of_single_request(
+            self._disk, path, status
+        )
 
     def is_borrowed(self, index: int, entry: Entry, status: os.stat_result) -> bool:
         """Whether a small file may be that of a site copy, with attributes that will do."""

@@ -105,7 +105,12 @@ class Damage:
     ) -> bool:
         """Whether a segment has a corrupt file, or one that differs although it is untouched."""
         check = CopyCheck(self._disk, record, listing, files)
-        statuses = list(filter(None, files.statuses(record.root, check.changed_files(index))))
+        paths = [record.path_of(entry.name) for entry in check.changed_files(index)]
+        statuses = {path: status for path in paths if (status := files.status(path))}
         if stored_digests(record, listing, index) is not None:  # or else all count as changed
-            self._corrupt |= {each.st_ino for each in statuses if check.is_untouched(index, each)}
-        return any(status.st_ino in self._corrupt for status in statuses)
+            self._corrupt |= {
+                status.st_ino
+                for path, status in statuses.items()
+                if check.is_as_written(index, path, status)
+            }
+        return any(status.st_ino in self._corrupt for status in statuses.values())

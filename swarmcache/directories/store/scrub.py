@@ -81,9 +81,9 @@ def _replaced_among(
 
 
 def _is_touched(check: CopyCheck, index: int, files: UserFiles, path: bytes) -> bool:
-    """Whether a file was removed or written, as opposed to having decayed on the disk."""
+    """Whether a file was removed, replaced or written, as opposed to having decayed on the disk."""
     status = files.status(path)
-    return status is None or not check.is_untouched(index, status)
+    return status is None or not check.is_as_written(index, path, status)
 
 
 def _has_other_state(other: CachedDirectory, path: bytes, entry: Entry) -> bool:

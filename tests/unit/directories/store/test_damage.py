@@ -7,7 +7,7 @@ import pytest
 from swarmcache.directories.store.scrub import Verdict, verify_segment
 from swarmcache.engine.wire.snapshot import Entry, Kind
 from swarmcache.errors import SourceChanged
-from tests.support.directories.cached_trees import ME, Tree, content, open_cache
+from tests.support.directories.cached_trees import ME, Tree, content, open_cache, store
 from tests.support.directories.kept_files import edit, touch
 from tests.support.directories.shared_trees import FIRST, ROOT, SECOND, SharedTree
 
@@ -80,6 +80,17 @@ def test_no_other_users_copy_vouches_for_a_corrupt_site_file(open_cache, verifie
 
     assert not any(tree.is_hit(cache) for tree in trees.values())
     assert content(trees[SECOND].get(cache)) == {"file": GOOD}
+
+
+@pytest.mark.as_root
+def test_a_replica_in_place_of_a_borrowed_file_is_not_corrupt(open_cache):
+    cache = open_cache()
+    trees = [SharedTree("/d", {"file": GOOD}, user) for user in (ROOT, FIRST)]
+    for tree in trees:
+        tree.get(cache)
+    store(cache, b"/d/file", b"next", FIRST)
+
+    assert verify(cache, trees[1]) == [Verdict.REPLACED]
 
 
 def test_no_earlier_state_of_an_unfinished_copy_vouches_for_a_corrupt_file(open_cache):
