@@ -10,6 +10,7 @@ Paths are absolute source paths, which are taken relative to ``<cache.dir>/<user
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import secrets
 import stat
@@ -39,6 +40,8 @@ from swarmcache.system.files.disk_calls import (
 from swarmcache.system.files.read_ahead import Extent, read_ahead
 from swarmcache.system.logic.copy_modes import Account, Attributes, CopyModes, Rights
 from swarmcache.values.paths import with_ancestors
+
+log = logging.getLogger(__name__)
 
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 # Why a name is not removed: the user has refilled, replaced, mounted on or protected it.
@@ -79,6 +82,7 @@ class UserFiles:
         self._name = os.fsencode(user.name)
         self._daemon_uid = os.geteuid()
         self._open: tuple[bytes, int, bool] | None = None  # path, descriptor, prepared for writing
+        self._has_named_protected = False
 
     def __enter__(self) -> Self:
         return self
@@ -382,16 +386,24 @@ class UserFiles:
         return self._remove(os.rmdir, path)
 
     def _remove(self, remove: Callable[..., None], path: bytes) -> bool:
-        with _Ignoring(*_NOT_REMOVED):
+        try:
             name, parent_fd = self._locate(path)
             try:
                 remove(name, dir_fd=parent_fd)
             except PermissionError:
                 self.make_removable(path.rpartition(b"/")[0])
                 remove(name, dir_fd=self._locate(path)[1])
-            self._root.removed_files += 1
-            return True
-        return False
+        except OSError as error:
+            if error.errno not in _NOT_REMOVED:
+                raise
+            if error.errno == errno.EPERM and not self._has_named_protected:
+                self._has_named_protected = True  # a copy may have millions of them
+                shown = os.fsdecode(self._tree.path(self.user, path))
+                log.warning("skipping %r and any further protected file: %s", shown, error.strerror)
+            return False
+
+        self._root.removed_files += 1
+        return True
 
     def make_removable(self, path: bytes) -> None:
         """Undo a job's ``chmod`` of a directory, which stops a daemon that is not root."""

@@ -178,3 +178,24 @@ def test_each_evicted_file_and_replica_counts_as_progress(open_cache, tmp_path):
     before = disk.root.removed_files
     store(cache, b"/second", bytes(5 * MIB))
     assert disk.root.removed_files == before + 1
+
+
+@pytest.mark.parametrize("inodes_min", [0, 1000], ids=["in a bin", "in place"])
+def test_one_of_the_files_that_cannot_be_removed_is_named(
+    open_cache, monkeypatch, caplog, inodes_min
+):
+    cache, unlink = open_cache(room_mib=6), os.unlink
+    monkeypatch.setattr(trash, "INODES_MIN", inodes_min)
+    Tree("/d", FILES | {"a/immutable1": b"1", "a/immutable2": b"2"}).get(cache)
+
+    def refusing(name, **options):
+        if b"immutable" in os.fsencode(name):
+            raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+        unlink(name, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "unlink", refusing)
+        store(cache, b"/large", bytes(5 * MIB))
+        cache.trees.disks()[0].trash.empty()
+
+    assert caplog.text.count("/a/immutable") == 1
